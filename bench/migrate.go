@@ -156,7 +156,7 @@ func (b *migrationBench) awaitNodes(ctx context.Context) error {
 
 	for {
 		// Errors are retried, because the cluster may still be forming. Record the node IDs on the
-		// way, since session events identify the new owner by its ID.
+		// way, since a session names its owner by ID.
 		nodes, err := b.admin.Nodes(ctx)
 		nodesUp := 0
 		for _, n := range nodes {
@@ -512,17 +512,23 @@ func (w *sessionWriter) appendBlock(ctx context.Context) error {
 	return w.session.Wait(ctx)
 }
 
-// awaitNewOwner returns the new owner announced in the session's events.
+// awaitNewOwner polls the session until another node owns it, and returns that node.
 func (w *sessionWriter) awaitNewOwner(ctx context.Context) (int, error) {
 	for {
-		select {
-		case event := <-w.session.Events():
-			if owner := slices.Index(w.bench.nodeIDs[:], event.Owner); owner >= 0 && owner != w.node {
+		sessions, _, err := w.bench.nodes[w.node].Sessions(ctx, client.SessionFilter{})
+		if err != nil {
+			return 0, fmt.Errorf("wait for the new owner of session %s: %w", w.name, err)
+		}
+		for _, s := range sessions {
+			if owner := slices.Index(
+				w.bench.nodeIDs[:],
+				s.Owner,
+			); s.Session == w.name && owner >= 0 &&
+				owner != w.node {
 				return owner, nil
 			}
-		case <-ctx.Done():
-			return 0, fmt.Errorf("wait for the new owner of session %s: %w", w.name, ctx.Err())
 		}
+		time.Sleep(time.Millisecond)
 	}
 }
 
@@ -533,7 +539,7 @@ func (w *sessionWriter) verify(ctx context.Context) error {
 		return fmt.Errorf("the engine did not observe the migration of session %s: %w", w.name, paging.ErrUnavailable)
 	}
 
-	lease, err := w.bench.nodes[w.node].Fetch(ctx, client.FetchRequest{Namespace: w.bench.ns, Session: w.name})
+	lease, err := w.bench.nodes[w.node].Fetch(ctx, client.FetchRequest{Namespace: w.bench.ns, Hashes: w.hashes})
 	if err != nil {
 		return err
 	}

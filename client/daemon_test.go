@@ -120,31 +120,6 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 	testutil.Eventually(t, "all leases to be released", func() bool { return node.Metrics().Leases == 0 })
 }
 
-// A fetch can continue the prefix that an existing lease holds.
-func TestDaemonPrefixLease(t *testing.T) {
-	t.Parallel()
-
-	n := startDaemon(t, nil)
-	c := openClient(t, localDaemonConfig(n))
-	ns := registerNamespace(t, c)
-	hashes := chain(1, 20)
-	mustWrite(t, c, ns, hashes)
-	head := mustFetch(t, c, ns, hashes[:12])
-	tail, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[12:], PrefixLease: head.ID})
-	if err != nil || tail.UsableBlocks != 8 || tail.Rows != 8 {
-		t.Fatalf("Fetch with PrefixLease = %+v, %v; want the remaining 8 blocks", tail, err)
-	}
-
-	err = errors.Join(verifyLease(tail, hashes[12:], testParts), tail.Release(t.Context()), head.Release(t.Context()))
-	if err != nil {
-		t.Error(err)
-	}
-	_, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[12:], PrefixLease: head.ID})
-	if !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("fetch with a released PrefixLease: got %v, want ErrNotFound", err)
-	}
-}
-
 func TestDaemonRetentionAndPrefetch(t *testing.T) {
 	t.Parallel()
 

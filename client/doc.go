@@ -29,8 +29,6 @@
 //
 // OpenSession returns a Session, to which the engine appends a conversation's block hashes as it
 // commits them. Append never blocks: hashes are queued and retried in the background.
-// Session.Events reports migrations, and FetchRequest.Session fetches a session's blocks without
-// listing them.
 //
 // # Node failures
 //

@@ -546,10 +546,6 @@ func (n *fakeNode) ReadPages(
 
 	hashes := splitHashes(r.GetBlockHashes())
 	first := int(r.GetFirstBlock())
-	if sessionRange := r.GetSessionRange(); sessionRange != nil && len(hashes) == 0 {
-		hashes = n.sessions.resolveRange(sessionRange)
-		first = int(sessionRange.GetFromBlock())
-	}
 
 	resp, keys := n.selectPagesLocked(ns, layout, parts, hashes, first, r.GetMode())
 	pages := map[pageKey]*storedPage{}

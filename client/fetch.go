@@ -36,20 +36,13 @@ type FetchRequest struct {
 	Namespace  paging.NamespaceID
 	Hashes     []paging.BlockHash // in chain order
 	FirstBlock int                // position of Hashes[0] in the prompt's chain of blocks
-	// PrefixLease is the ID of an active lease on the blocks before FirstBlock, or 0.
-	PrefixLease uint64
-	Parts       paging.PartSet // empty means all parts of the layout
-	Mode        Mode
-	TargetTier  Tier          // tier to load into: TierRAM (the default) or TierHBM
-	Timeout     time.Duration // time allowed for loading; 0 returns only resident pages
-	TTL         time.Duration // lease duration; 0 uses the node's default
-	ForGroup    bool          // let the group's other members Adopt the result
-	ForceLoad   bool          // load even if recomputing at Config.PrefillRate would be faster
-
-	// Session selects blocks [From, To) of a session instead of Hashes and FirstBlock. A To of 0 means
-	// the end. Namespace is still used to find the layout.
-	Session  string
-	From, To uint64
+	Parts      paging.PartSet     // empty means all parts of the layout
+	Mode       Mode
+	TargetTier Tier          // tier to load into: TierRAM (the default) or TierHBM
+	Timeout    time.Duration // time allowed for loading; 0 returns only resident pages
+	TTL        time.Duration // lease duration; 0 uses the node's default
+	ForGroup   bool          // let the group's other members Adopt the result
+	ForceLoad  bool          // load even if recomputing at Config.PrefillRate would be faster
 }
 
 // Lookup returns the usable prefix of a chain and the tier of each block. An empty parts set means
@@ -80,16 +73,6 @@ func (c *Client) lookupChain(
 	}
 
 	req.NamespaceId, req.BlockHashes = ns[:], packed
-	p, err := c.lookup(ctx, req)
-	if err == nil && (len(p.Tiers) != len(hashes) || p.UsableBlocks > len(hashes)) {
-		return Prefix{}, fmt.Errorf("lookup: got %d tiers and %d usable blocks for %d blocks: %w",
-			len(p.Tiers), p.UsableBlocks, len(hashes), paging.ErrInvalid)
-	}
-	return p, err
-}
-
-// lookup sends a Lookup request and decodes the response. The caller validates the result.
-func (c *Client) lookup(ctx context.Context, req *kvtierv1.LookupRequest) (Prefix, error) {
 	l, err := c.currentLink()
 	if err != nil {
 		return Prefix{}, fmt.Errorf("lookup: %w", err)
@@ -102,6 +85,10 @@ func (c *Client) lookup(ctx context.Context, req *kvtierv1.LookupRequest) (Prefi
 	})
 	if err != nil {
 		return Prefix{}, err
+	}
+	if len(resp.GetTiers()) != len(hashes) || int(resp.GetUsableBlocks()) > len(hashes) {
+		return Prefix{}, fmt.Errorf("lookup: got %d tiers and %d usable blocks for %d blocks: %w",
+			len(resp.GetTiers()), resp.GetUsableBlocks(), len(hashes), paging.ErrInvalid)
 	}
 
 	return Prefix{
@@ -119,13 +106,13 @@ func (c *Client) lookup(ctx context.Context, req *kvtierv1.LookupRequest) (Prefi
 // remote client, blocks that exceed Config.ReadBufferBytes miss with ReasonNoSpace.
 func (c *Client) Fetch(ctx context.Context, r FetchRequest) (*Lease, error) {
 	// A prompt that is shorter than one block has no hashes.
-	if len(r.Hashes) == 0 && r.Session == "" {
+	if len(r.Hashes) == 0 {
 		lease := &Lease{Parts: r.Parts}
 		lease.state.Store(stateFinished)
 		return lease, nil
 	}
 
-	packed, rows, err := r.encodeBlocks()
+	packed, err := packHashes(r.Hashes)
 	if err != nil {
 		return nil, fmt.Errorf("fetch: %w", err)
 	}
@@ -139,30 +126,11 @@ func (c *Client) Fetch(ctx context.Context, r FetchRequest) (*Lease, error) {
 	}
 
 	c.counts.fetches.Add(1)
-	lease, err := l.transport.fetch(ctx, &r, packed, rows)
+	lease, err := l.transport.fetch(ctx, &r, packed)
 	if err != nil {
 		return nil, fmt.Errorf("fetch: %w", err)
 	}
 	return lease, nil
-}
-
-// encodeBlocks returns the request's packed hashes and its maximum number of rows. A row is one
-// requested block.
-func (r *FetchRequest) encodeBlocks() (packed []byte, rows int, err error) {
-	if r.Session == "" {
-		packed, err = packHashes(r.Hashes)
-		return packed, len(r.Hashes), err
-	}
-	if len(r.Hashes) > 0 || r.Mode == ModeSet || (r.To != 0 && r.To <= r.From) {
-		return nil, 0, fmt.Errorf(
-			"blocks %d to %d of session %q: want a non-empty range, ModePrefix and no block hashes: %w",
-			r.From, r.To, r.Session, paging.ErrInvalid)
-	}
-	return nil, (&SessionRange{r.Session, r.From, r.To}).maxBlocks(), nil
-}
-
-func (r *FetchRequest) sessionRange() *kvtierv1.SessionRange {
-	return (&SessionRange{r.Session, r.From, r.To}).encode()
 }
 
 func (m Mode) encode() kvtierv1.FetchMode {

@@ -26,8 +26,8 @@ type pageTransport interface {
 	// shutdown releases the transport's resources after the connection has closed.
 	shutdown()
 
-	// fetch returns a lease of at most rows blocks. packed is the encoded form of r.Hashes.
-	fetch(ctx context.Context, r *FetchRequest, packed []byte, rows int) (*Lease, error)
+	// fetch returns a lease on the requested blocks. packed is the encoded form of r.Hashes.
+	fetch(ctx context.Context, r *FetchRequest, packed []byte) (*Lease, error)
 	// freeLease frees the memory of a lease that has ended and has no open views.
 	freeLease(lease *Lease, state uint64)
 	// confirmRelease releases a lease synchronously and records whether its pages were lost.
@@ -100,10 +100,9 @@ func (c *Client) connect(ctx context.Context) (*link, error) {
 		return nil, err
 	}
 
-	// A local client's Attach stream delivers session events and keeps its namespaces registered. A
-	// remote client has no such stream, so it needs a goroutine for each job.
+	// A local client's Attach stream keeps its namespaces registered. A remote client has no such
+	// stream, so it needs a goroutine for that.
 	if l.shm == nil {
-		l.Go(func() { c.watchSessions(l) }) //nolint:contextcheck // runs until the link closes
 		l.Go(func() { c.refreshNamespaces(l) })
 	}
 	return l, nil

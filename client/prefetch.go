@@ -24,11 +24,6 @@ type PrefetchRequest struct {
 	Tier      Tier           // TierRAM (the default), or TierHBM for the devices that read the parts
 	Priority  int            // 0 to 100, higher goes first
 	Timeout   time.Duration  // when to give up; default 30 s, maximum 10 min
-
-	// Session selects blocks [From, To) of a session instead of Namespace and Hashes. A To of 0
-	// means the end. Ticket.Ready then reports indexes relative to From.
-	Session  string
-	From, To uint64
 }
 
 // Ticket is the handle of a running prefetch, which the caller uses to follow or cancel it. It is
@@ -51,13 +46,13 @@ type Ticket struct {
 
 // Prefetch starts loading pages and returns without waiting for them. It requires Config.Socket.
 func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, error) {
-	if len(r.Hashes) == 0 && r.Session == "" {
+	if len(r.Hashes) == 0 {
 		t := &Ticket{ready: make(chan int), done: make(chan struct{})}
 		t.finish(ReasonNone)
 		return t, nil
 	}
 
-	packed, maxBlocks, err := r.encodeBlocks()
+	packed, err := packHashes(r.Hashes)
 	if err != nil {
 		return nil, fmt.Errorf("prefetch: %w", err)
 	}
@@ -71,13 +66,8 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 	}
 
 	req := &kvtierv1.PrefetchRequest{
-		Attachment: transport.id, BlockHashes: packed, Parts: r.Parts.Words(),
+		Attachment: transport.id, NamespaceId: r.Namespace[:], BlockHashes: packed, Parts: r.Parts.Words(),
 		Tier: kvtierv1.Tier(r.Tier), Priority: uint32(r.Priority), Timeout: conn.EncodeDuration(r.Timeout),
-		SessionRange: (&SessionRange{r.Session, r.From, r.To}).encode(),
-	}
-
-	if r.Session == "" {
-		req.NamespaceId = r.Namespace[:]
 	}
 
 	// Progress events can arrive before the response that names the ticket, so have them buffered
@@ -89,20 +79,15 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 		return err
 	})
 
-	// Only the node knows where an open-ended session range ends.
-	if r.Session != "" {
-		maxBlocks = min(maxBlocks, int(resp.GetRequestedBlocks()))
-	}
-
 	t := &Ticket{
 		ID:              resp.GetTicket(),
 		AdmittedBlocks:  int(resp.GetAdmittedBlocks()),
 		RefusedBlocks:   int(resp.GetRefusedBlocks()),
 		transport:       transport,
-		requestedBlocks: maxBlocks,
+		requestedBlocks: len(r.Hashes),
 		done:            make(chan struct{}),
-		ready:           make(chan int, maxBlocks),
-		seen:            make([]uint64, (maxBlocks+63)/64),
+		ready:           make(chan int, len(r.Hashes)),
+		seen:            make([]uint64, (len(r.Hashes)+63)/64),
 	}
 
 	// endCall must balance beginCall even if the RPC failed.
@@ -118,24 +103,6 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 		t.update(p)
 	}
 	return t, nil
-}
-
-// encodeBlocks returns the request's packed hashes and its maximum number of blocks.
-func (r *PrefetchRequest) encodeBlocks() (packed []byte, maxBlocks int, err error) {
-	if r.Session == "" {
-		packed, err = packHashes(r.Hashes)
-		return packed, len(r.Hashes), err
-	}
-
-	blockRange := SessionRange{r.Session, r.From, r.To}
-	if err := blockRange.validate(); err != nil {
-		return nil, 0, err
-	}
-	if len(r.Hashes) > 0 {
-		return nil, 0, fmt.Errorf("got both %d block hashes and session %q; set only one: %w",
-			len(r.Hashes), r.Session, paging.ErrInvalid)
-	}
-	return nil, blockRange.maxBlocks(), nil
 }
 
 // prefetchTable tracks the running prefetches of one attachment and routes progress events to their

@@ -124,11 +124,6 @@ type FetchIntoRequest struct {
 	// Signal, if set, is raised when the node has stopped writing, even on failure. It is not raised
 	// for invalid arguments that the client rejects without calling the node.
 	Signal *Fence
-
-	// Session selects len(Blocks) blocks of a session, starting at From, instead of Namespace,
-	// Hashes and FirstBlock.
-	Session string
-	From    uint64
 }
 
 // FetchIntoResult is the result of FetchInto.
@@ -143,14 +138,8 @@ type FetchIntoResult struct {
 // no lease. The engine must not use the destination blocks once r.Wait is reached. If r.Wait times
 // out, FetchInto returns ErrExpired and writes nothing.
 func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoResult, error) {
-	wantHashes := len(r.Blocks)
-	if r.Session != "" {
-		wantHashes = 0
-	}
-	if r.Region == nil || len(r.Blocks) == 0 || len(r.Hashes) != wantHashes {
-		return nil, fmt.Errorf(
-			"fetch into: need a region and one source per block; got %d blocks, %d hashes and session %q: %w",
-			len(r.Blocks), len(r.Hashes), r.Session, paging.ErrInvalid)
+	if r.Region == nil || len(r.Blocks) == 0 || len(r.Hashes) != len(r.Blocks) {
+		return nil, fmt.Errorf("fetch into: need a region and one block per hash: %w", paging.ErrInvalid)
 	}
 
 	transport := r.Region.transport
@@ -171,15 +160,11 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 		return nil, fmt.Errorf("fetch into: %w", err)
 	}
 
-	// The source is either a range of a session or an explicit chain of hashes.
-	if r.Session != "" {
-		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(len(r.Blocks))}).encode()
-	} else if req.BlockHashes, err = packHashes(r.Hashes); err != nil {
+	if req.BlockHashes, err = packHashes(r.Hashes); err != nil {
 		return nil, fmt.Errorf("fetch into: %w", err)
-	} else {
-		req.NamespaceId = r.Namespace[:]
-		req.FirstBlock = uint32(r.FirstBlock)
 	}
+	req.NamespaceId = r.Namespace[:]
+	req.FirstBlock = uint32(r.FirstBlock)
 
 	// The node may wait for the fence and then for the pages, so the call's timeout covers both.
 	var resp *kvtierv1.FetchIntoResponse

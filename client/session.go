@@ -26,7 +26,6 @@ const (
 	maxRetryDelay = time.Second
 
 	migrationTimeout = 10 * time.Minute // limits OpenSession with MigrateHere
-	maxQueuedEvents  = 16               // unread events; older ones are dropped
 
 	// catchUpTimeout is how long a restarted node may take to learn about existing sessions. Until
 	// then, ErrNotFound is retried.
@@ -47,19 +46,6 @@ type SessionOptions struct {
 	MigrateHere bool
 }
 
-// SessionEvent is the current state of a session. Consecutive changes may be coalesced.
-type SessionEvent struct {
-	Session      string
-	Tenant       string
-	Gone         bool   // closed or expired; the fields below are empty
-	State        string // "active", "migrating" or "frozen"
-	Owner        string // node id, hex
-	OwnerAddress string // gRPC address; empty if the owner has no TCP listener
-	Epoch        uint64
-	Target       string // hex ID of the migration target, if any
-	Blocks       uint64
-}
-
 // Session is the client's handle of a session: a named, append-only chain of blocks, typically one
 // conversation, that one node owns.
 //
@@ -74,19 +60,16 @@ type Session struct {
 	wakeup chan struct{} // cuts a retry delay short
 	loops  sync.WaitGroup
 
-	mu           sync.Mutex
-	info         SessionInfo
-	takenOver    bool               // this node took the session over from a failed owner
-	lostBlocks   uint64             // trailing blocks lost in takeovers
-	ackedBlocks  uint64             // length of the chain that a quorum has acknowledged
-	queued       []paging.BlockHash // appended by the caller, but not yet acknowledged
-	openedOn     *link              // the link on which the session was last opened
-	running      bool               // appendLoop is running
-	reportedGone bool               // an event reported the session as gone
-	changed      chan struct{}      // closed and replaced when ackedBlocks or err changes
-	err          error              // set once appending has stopped
-	closed       bool
-	events       chan SessionEvent
+	mu          sync.Mutex
+	info        SessionInfo
+	takenOver   bool               // this node took the session over from a failed owner
+	lostBlocks  uint64             // trailing blocks lost in takeovers
+	ackedBlocks uint64             // length of the chain that a quorum has acknowledged
+	queued      []paging.BlockHash // appended by the caller, but not yet acknowledged
+	openedOn    *link              // the link on which the session was last opened
+	running     bool               // appendLoop is running
+	changed     chan struct{}      // closed and replaced when ackedBlocks or err changes
+	err         error              // set once appending has stopped
 }
 
 // OpenSession opens or creates a session on the client's node, taking it over if its owner is down.
@@ -101,14 +84,13 @@ func (c *Client) OpenSession(ctx context.Context, o SessionOptions) (*Session, e
 		opts:    o,
 		wakeup:  make(chan struct{}, 1),
 		changed: make(chan struct{}),
-		events:  make(chan SessionEvent, maxQueuedEvents),
 	}
 
 	s.opts.Hashes = nil
 	s.ctx, s.cancel = context.WithCancel(c.ctx)
 
-	// Register first, because events can arrive before the response.
-	if err := c.sessions.add(s, c.cfg.Address != ""); err != nil {
+	// Register first, so that the name cannot be opened twice.
+	if err := c.sessions.add(s); err != nil {
 		s.cancel()
 		return nil, err
 	}
@@ -131,7 +113,6 @@ func (c *Client) OpenSession(ctx context.Context, o SessionOptions) (*Session, e
 // open sends OpenSession on l. The options apply only the first time.
 func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) error {
 	req := &kvtierv1.OpenSessionRequest{Session: s.opts.Name, NamespaceId: s.opts.Namespace[:]}
-	req.Attachment = l.attachmentID() // subscribes the attachment to the session's events
 	s.mu.Lock()
 	firstOpen := s.openedOn == nil
 	s.mu.Unlock()
@@ -291,24 +272,13 @@ func (s *Session) Pending() (first uint64, hashes []paging.BlockHash) {
 	return s.ackedBlocks, slices.Clone(s.queued)
 }
 
-// Events returns a channel of session changes. A slow reader misses older events. The channel is
-// closed when the session or the client is closed.
-func (s *Session) Events() <-chan SessionEvent { return s.events }
-
 // Close stops appending without sending queued blocks; call Wait first to flush them. The session
 // remains in the cluster until CloseSession. Close is idempotent.
 func (s *Session) Close() {
 	s.c.sessions.remove(s)
 	s.stop(fmt.Errorf("session %q: %w", s.opts.Name, paging.ErrClosed))
-	s.mu.Lock()
-	firstClose := !s.closed
-	s.closed = true
-	s.mu.Unlock()
 	s.cancel()
 	s.loops.Wait()
-	if firstClose {
-		close(s.events)
-	}
 }
 
 // stop ends appending with err. Only the first error is kept.
@@ -343,7 +313,7 @@ func (s *Session) onReconnect() {
 // wakeLocked starts appendLoop if it is not running. If retryNow is set, it also interrupts a retry
 // delay.
 func (s *Session) wakeLocked(retryNow bool) {
-	if s.err != nil || s.closed {
+	if s.err != nil {
 		return
 	}
 	if retryNow {
@@ -372,7 +342,7 @@ func (s *Session) appendLoop() {
 			retryBackoff.Reset()
 			frozenBackoff.Reset()
 		case errors.Is(err, paging.ErrFrozen):
-			// A freeze is brief, and an event normally ends this wait early.
+			// A freeze is brief, so retry soon.
 			s.waitBeforeRetry(frozenBackoff.NextBackOff())
 		case errors.Is(err, paging.ErrNotFound) && s.nodeMayBeCatchingUp():
 			s.waitBeforeRetry(retryBackoff.NextBackOff())
@@ -421,7 +391,7 @@ func (s *Session) nodeMayBeCatchingUp() bool {
 	return l == nil || (s.openedOn != l && time.Since(l.connectedAt) < catchUpTimeout)
 }
 
-// sendNextRequest makes the next RPC: a reopen, an existence check or an append.
+// sendNextRequest makes the next RPC: a reopen or an append.
 func (s *Session) sendNextRequest() error {
 	l, err := s.c.currentLink()
 	if err != nil {
@@ -432,8 +402,7 @@ func (s *Session) sendNextRequest() error {
 	// then either queues its blocks before this check or starts a new loop.
 	s.mu.Lock()
 	needsReopen := s.openedOn != l
-	reportedGone := s.reportedGone
-	if s.err != nil || (!needsReopen && !reportedGone && len(s.queued) == 0) {
+	if s.err != nil || (!needsReopen && len(s.queued) == 0) {
 		s.running = false
 		s.mu.Unlock()
 		return errIdle
@@ -441,7 +410,6 @@ func (s *Session) sendNextRequest() error {
 
 	// The blocks stay in the queue until they are acknowledged, so a retry sends them again at the
 	// same position.
-	s.reportedGone = false
 	batchSize := min(len(s.queued), maxAppendBatch)
 	req := &kvtierv1.AppendSessionRequest{
 		Session:     s.opts.Name,
@@ -451,19 +419,9 @@ func (s *Session) sendNextRequest() error {
 	}
 	s.mu.Unlock()
 
-	// The session must be open on this link, and known to exist, before anything is appended.
-	switch {
-	case needsReopen:
+	// The session must be open on this link before anything is appended.
+	if needsReopen {
 		return s.reopen(l)
-	case reportedGone:
-		err := s.checkExists(l)
-		if err != nil {
-			// Check again if the error is retried.
-			s.mu.Lock()
-			s.reportedGone = true
-			s.mu.Unlock()
-		}
-		return err
 	}
 
 	err = l.Unary(s.ctx, "append", s.c.cfg.CallTimeout, func(ctx context.Context) error {
@@ -489,48 +447,4 @@ func (s *Session) sendNextRequest() error {
 	}
 	s.notifyLocked()
 	return nil
-}
-
-// handleEvent publishes an event and reacts to it. It does not block.
-func (s *Session) handleEvent(event SessionEvent) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
-	if s.closed {
-		return
-	}
-
-	// Publish the event, making room for it if the channel is full.
-	for sent := false; !sent; {
-		select {
-		case s.events <- event:
-			sent = true
-		default:
-			select {
-			case <-s.events: // drop the oldest
-			default:
-			}
-		}
-	}
-
-	switch {
-	case s.openedOn == nil:
-		// OpenSession is still running, and its response will carry the state.
-	case event.Gone:
-		// A watch that started before the session was created also reports it as gone, so verify.
-		s.reportedGone = true
-		s.wakeLocked(true /* retryNow */)
-	case event.Epoch > s.info.Epoch && event.Owner != s.info.Owner:
-		// Another node now owns the session. The epoch increases with each change of owner.
-		owner := event.Owner[:min(8, len(event.Owner))]
-		if event.OwnerAddress != "" {
-			owner += " (" + event.OwnerAddress + ")"
-		}
-
-		s.stopLocked(fmt.Errorf("session %q is owned by node %s since epoch %d: %w",
-			s.opts.Name, owner, event.Epoch, paging.ErrMoved))
-	case event.State != "frozen" && len(s.queued) > 0:
-		// The session accepts appends, so stop waiting to retry.
-		s.wakeLocked(true /* retryNow */)
-	}
 }

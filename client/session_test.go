@@ -10,12 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -23,23 +19,19 @@ import (
 // fakeSessions is a fake SessionsService. Its state survives restarts of the node.
 type fakeSessions struct {
 	kvtierv1.UnimplementedSessionsServiceServer
-	node *fakeNode
 
-	mu            sync.Mutex
-	byName        map[string]*fakeSession
-	appendErr     error             // if set, AppendSession fails with this error
-	changed       chan struct{}     // closed and replaced at each change
-	opens         int               // number of OpenSession calls
-	appends       int               // number of AppendSession calls
-	watches       []int             // for each open WatchSessions stream, the number of sessions that it watches
-	rangeReads    int               // number of page streams that used a session range
-	attachmentIDs map[string][]byte // the attachment that last opened each session
+	mu        sync.Mutex
+	byName    map[string]*fakeSession
+	appendErr error // if set, AppendSession fails with this error
+	opens     int   // number of OpenSession calls
+	appends   int   // number of AppendSession calls
 }
 
 // fakeSession is the service's record of one session.
 type fakeSession struct {
-	hashes []byte                 // the appended block hashes, 32 bytes each
-	event  *kvtierv1.SessionEvent // the current state, as watchers receive it
+	hashes []byte // the appended block hashes, 32 bytes each
+	owner  []byte
+	epoch  uint64
 }
 
 // The IDs of the nodes that can own a session.
@@ -51,25 +43,10 @@ var (
 // addSessionsService adds a SessionsService to a node that has not started yet.
 func addSessionsService(n *fakeNode) *fakeSessions {
 	s := &fakeSessions{
-		node:          n,
-		byName:        map[string]*fakeSession{},
-		attachmentIDs: map[string][]byte{},
-		changed:       make(chan struct{}),
+		byName: map[string]*fakeSession{},
 	}
 	n.sessions = s
 	return s
-}
-
-// resolveRange resolves a session range to hashes and counts the call.
-func (s *fakeSessions) resolveRange(r *kvtierv1.SessionRange) []paging.BlockHash {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.rangeReads++
-	session := s.byName[r.GetSession()]
-	if session == nil {
-		return nil
-	}
-	return splitHashes(session.hashes)[r.GetFromBlock():r.GetToBlock()]
 }
 
 // findOwnedLocked returns the named session. It fails with ErrNotFound if there is none, and with
@@ -79,7 +56,7 @@ func (s *fakeSessions) findOwnedLocked(name string) (*fakeSession, error) {
 	switch {
 	case session == nil:
 		return nil, kvstatus.Status(fmt.Errorf("session: %w", paging.ErrNotFound))
-	case !bytes.Equal(session.event.GetOwner(), thisNodeID):
+	case !bytes.Equal(session.owner, thisNodeID):
 		return nil, kvstatus.Status(fmt.Errorf("session: %w", paging.ErrMoved))
 	}
 	return session, nil
@@ -94,13 +71,7 @@ func (s *fakeSessions) OpenSession(
 
 	s.opens++
 	if s.byName[r.GetSession()] == nil {
-		s.byName[r.GetSession()] = &fakeSession{event: &kvtierv1.SessionEvent{
-			Session: r.GetSession(),
-			Tenant:  testTenant,
-			State:   kvtierv1.SessionState_SESSION_STATE_ACTIVE,
-			Owner:   thisNodeID,
-			Epoch:   1,
-		}}
+		s.byName[r.GetSession()] = &fakeSession{owner: thisNodeID, epoch: 1}
 	}
 
 	session, err := s.findOwnedLocked(r.GetSession())
@@ -108,12 +79,11 @@ func (s *fakeSessions) OpenSession(
 		return nil, err
 	}
 
-	s.attachmentIDs[r.GetSession()] = r.GetAttachment()
 	return &kvtierv1.OpenSessionResponse{Session: &kvtierv1.SessionInfo{
 		Session: r.GetSession(),
-		Owner:   session.event.GetOwner(),
-		Epoch:   session.event.GetEpoch(),
-		State:   session.event.GetState(),
+		Owner:   session.owner,
+		Epoch:   session.epoch,
+		State:   kvtierv1.SessionState_SESSION_STATE_ACTIVE,
 		Blocks:  uint64(len(session.hashes) / 32),
 	}}, nil
 }
@@ -150,7 +120,7 @@ func (s *fakeSessions) AppendSession(
 
 	offset := 32 * int(r.GetFirstBlock())
 	switch {
-	case r.GetEpoch() != session.event.GetEpoch():
+	case r.GetEpoch() != session.epoch:
 		return nil, kvstatus.Status(fmt.Errorf("epoch %d: %w", r.GetEpoch(), paging.ErrMoved))
 	case offset > len(session.hashes):
 		return nil, kvstatus.Status(fmt.Errorf("gap: %w", paging.ErrInvalid))
@@ -159,86 +129,11 @@ func (s *fakeSessions) AppendSession(
 	return &kvtierv1.AppendSessionResponse{Blocks: uint64(len(session.hashes) / 32)}, nil
 }
 
-// WatchSessions sends the state of every requested session, and sends them all again after each
-// change.
-func (s *fakeSessions) WatchSessions(
-	r *kvtierv1.WatchSessionsRequest,
-	stream grpc.ServerStreamingServer[kvtierv1.WatchSessionsResponse],
-) error {
+// setOwner changes a session's owner and epoch.
+func (s *fakeSessions) setOwner(name string, owner []byte, epoch uint64) {
 	s.mu.Lock()
-	s.watches = append(s.watches, len(r.GetSessions()))
-	s.mu.Unlock()
-	defer func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		i := slices.Index(s.watches, len(r.GetSessions()))
-		s.watches = slices.Delete(s.watches, i, i+1)
-	}()
-
-	for {
-		s.mu.Lock()
-		var events []*kvtierv1.SessionEvent
-		for _, name := range r.GetSessions() {
-			events = append(events, s.eventLocked(name))
-		}
-
-		changed := s.changed
-		s.mu.Unlock()
-		for _, e := range events {
-			if err := stream.Send(&kvtierv1.WatchSessionsResponse{Event: e}); err != nil {
-				return err
-			}
-		}
-
-		select {
-		case <-changed:
-		case <-stream.Context().Done():
-			return stream.Context().Err()
-		}
-	}
-}
-
-// eventLocked returns the event that describes the named session's current state.
-func (s *fakeSessions) eventLocked(name string) *kvtierv1.SessionEvent {
-	if session := s.byName[name]; session != nil {
-		return session.event
-	}
-	return &kvtierv1.SessionEvent{Session: name, Gone: true}
-}
-
-// publish sets a session's state to e, or deletes the session if e is nil. It notifies watchers and
-// the attachment that opened the session.
-func (s *fakeSessions) publish(t *testing.T, name string, e *kvtierv1.SessionEvent) {
-	t.Helper()
-	s.mu.Lock()
-	if e == nil {
-		delete(s.byName, name)
-	} else {
-		e.Session = name
-		s.byName[name].event = e
-	}
-
-	close(s.changed)
-	s.changed = make(chan struct{})
-	e = s.eventLocked(name)
-	id := s.attachmentIDs[name]
-	s.mu.Unlock()
-
-	if len(id) == 0 {
-		return
-	}
-
-	s.node.mu.Lock()
-	a := s.node.attachments[shm.AttachmentID(id)]
-	s.node.mu.Unlock()
-
-	a.sendMu.Lock()
-	defer a.sendMu.Unlock()
-
-	err := a.stream.Send(&kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Session{Session: e}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	defer s.mu.Unlock()
+	s.byName[name].owner, s.byName[name].epoch = owner, epoch
 }
 
 // setAppendError makes appends fail with reason, or succeed again if reason is nil.
@@ -386,7 +281,7 @@ func TestAppendQueueIsBounded(t *testing.T) {
 	}
 }
 
-// After a node restart the session is reopened, events resume and queued blocks are appended.
+// After a node restart the session is reopened and queued blocks are appended.
 func TestSessionAfterTheNodeRestarts(t *testing.T) {
 	t.Parallel()
 
@@ -412,41 +307,12 @@ func TestSessionAfterTheNodeRestarts(t *testing.T) {
 
 		service.mu.Lock()
 		opens := service.opens
-		isLocal := len(service.attachmentIDs["s"]) > 0
 		service.mu.Unlock()
 
-		if opens < 2 && isLocal {
+		if opens < 2 {
 			t.Errorf("opened %d times, want again after the restart", opens)
 		}
-
-		service.publish(
-			t,
-			"s",
-			&kvtierv1.SessionEvent{
-				State:  kvtierv1.SessionState_SESSION_STATE_MIGRATING,
-				Owner:  thisNodeID,
-				Epoch:  1,
-				Target: otherNodeID,
-			},
-		)
-		awaitEvent(t, s, func(e client.SessionEvent) bool { return e.State == "migrating" })
 	})
-}
-
-// awaitEvent discards session events until wanted accepts one. It fails the test after a minute.
-func awaitEvent(t *testing.T, s *client.Session, wanted func(client.SessionEvent) bool) {
-	t.Helper()
-	timeout := time.After(time.Minute)
-	for {
-		select {
-		case e := <-s.Events():
-			if wanted(e) {
-				return
-			}
-		case <-timeout:
-			t.Fatal("timed out waiting for the event")
-		}
-	}
 }
 
 // A migration stops appending and leaves the pending blocks available. A session that returns with
@@ -462,8 +328,7 @@ func TestSessionMigration(t *testing.T) {
 		}
 
 		// The session has migrated away and back, so its epoch is now 3.
-		service.publish(t, "s",
-			&kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: thisNodeID, Epoch: 3})
+		service.setOwner("s", thisNodeID, 3)
 		if err := errors.Join(session.Append(10, hashes[10:20]), waitForAppends(t, session)); err != nil {
 			t.Errorf("append after the session migrated back: %v", err)
 		}
@@ -474,23 +339,12 @@ func TestSessionMigration(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		service.publish(
-			t,
-			"s",
-			&kvtierv1.SessionEvent{
-				State:        kvtierv1.SessionState_SESSION_STATE_ACTIVE,
-				Owner:        otherNodeID,
-				OwnerAddress: "10.0.0.2:7440",
-				Epoch:        4,
-			},
-		)
+		service.setOwner("s", otherNodeID, 4)
+		service.setAppendError(nil)
 		if err := waitForAppends(t, session); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("owned by another node: got %v, want ErrMoved", err)
 		}
 
-		awaitEvent(t, session, func(event client.SessionEvent) bool {
-			return event.Epoch == 4 && event.OwnerAddress == "10.0.0.2:7440"
-		})
 		if first, rest := session.Pending(); first != 20 || !slices.Equal(rest, hashes[20:]) {
 			t.Errorf("Pending returned %d blocks from position %d, want the 10 unacknowledged blocks", len(rest), first)
 		}
@@ -525,10 +379,11 @@ func TestSessionEnds(t *testing.T) {
 		}
 
 		// One session is deleted while the client is connected.
-		service.publish(t, "deleted", nil)
-		awaitEvent(t, deleted, func(e client.SessionEvent) bool { return e.Gone })
-		testutil.Eventually(t, "appending to stop", func() bool { return deleted.Err() != nil })
-		if err := deleted.Append(10, chain(1, 11)[10:]); !errors.Is(err, paging.ErrNotFound) {
+		service.mu.Lock()
+		delete(service.byName, "deleted")
+		service.mu.Unlock()
+		err = errors.Join(deleted.Append(10, chain(1, 11)[10:]), waitForAppends(t, deleted))
+		if !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("append to a deleted session: got %v, want ErrNotFound", err)
 		}
 
@@ -536,8 +391,9 @@ func TestSessionEnds(t *testing.T) {
 		node.stop()
 		service.mu.Lock()
 		service.byName["truncated"].hashes = service.byName["truncated"].hashes[:4*len(paging.BlockHash{})]
-		service.byName["moved"].event = &kvtierv1.SessionEvent{Session: "moved", Owner: otherNodeID, Epoch: 2}
 		service.mu.Unlock()
+
+		service.setOwner("moved", otherNodeID, 2)
 
 		node.start(t)
 		for session, want := range map[*client.Session]error{truncated: paging.ErrLost, moved: paging.ErrMoved} {
@@ -562,31 +418,5 @@ func TestSessionEnds(t *testing.T) {
 		if err := reopened.Append(4, chain(1, 5)[4:]); !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("after the client was closed: got %v, want ErrClosed", err)
 		}
-		for range truncated.Events() { // terminates because the channel is closed
-		}
-	})
-}
-
-// A remote client watches all of its sessions with one stream.
-func TestOneWatchForAllSessions(t *testing.T) {
-	t.Parallel()
-
-	n := newFakeNode(t)
-	service := addSessionsService(n)
-	n.start(t)
-	cfg := localConfig(n)
-	cfg.Socket = ""
-	cfg.Address = n.address
-	c := openClient(t, cfg)
-	for i := range 50 {
-		openTestSession(t, c, fmt.Sprint(i))
-	}
-
-	last := openTestSession(t, c, "last")
-	awaitEvent(t, last, func(client.SessionEvent) bool { return true })
-	testutil.Eventually(t, "exactly one open stream, which watches all 51 sessions", func() bool {
-		service.mu.Lock()
-		defer service.mu.Unlock()
-		return slices.Equal(service.watches, []int{51})
 	})
 }

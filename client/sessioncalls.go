@@ -41,7 +41,6 @@ type SessionInfo struct {
 	TTLSeconds   float64     `json:"ttl_s"` // idle seconds until expiry; 0 means never
 	IdleSeconds  float64     `json:"idle_s"`
 	Opened       time.Time   `json:"opened"`
-	Parent       string      `json:"parent"` // session from which it was forked, if any
 	Migrations   uint32      `json:"migrations"`
 	OwnerUsage   []TierUsage `json:"owner_usage"`   // blocks on the owner by fastest tier, if known
 	AbsentBlocks uint64      `json:"absent_blocks"` // blocks that the owner lacks; valid with OwnerUsage
@@ -79,7 +78,6 @@ func decodeSession(s *kvtierv1.SessionInfo) SessionInfo {
 		TTLSeconds:   s.GetRetention().GetTtl().AsDuration().Seconds(),
 		IdleSeconds:  s.GetIdle().AsDuration().Seconds(),
 		Opened:       s.GetOpened().AsTime(),
-		Parent:       s.GetParent(),
 		Migrations:   s.GetMigrations(),
 		OwnerUsage:   []TierUsage{},
 		AbsentBlocks: s.GetAbsentBlocks(),
@@ -266,22 +264,6 @@ func (c SessionCalls) CloseSession(ctx context.Context, tenant, session string) 
 	return err
 }
 
-// ShareSession creates a new session, named fork, that shares the given number of leading blocks
-// with the original, or all of them if blocks is 0. The two then grow independently.
-func (c SessionCalls) ShareSession(
-	ctx context.Context,
-	tenant, session, fork string,
-	blocks uint64,
-) (*SessionInfo, error) {
-	resp, err := callSessions(ctx, c, "share session", kvtierv1.SessionsServiceClient.ShareSession,
-		&kvtierv1.ShareSessionRequest{Session: session, Tenant: tenant, Fork: fork, Blocks: blocks})
-	if err != nil {
-		return nil, err
-	}
-	info := decodeSession(resp.GetSession())
-	return &info, nil
-}
-
 // RetainSession changes the retention of a session's current and future blocks.
 func (c SessionCalls) RetainSession(ctx context.Context, tenant, session string, r Retention) error {
 	retention, err := encodeRetention(&r)
@@ -292,38 +274,6 @@ func (c SessionCalls) RetainSession(ctx context.Context, tenant, session string,
 	_, err = callSessions(ctx, c, "retain session", kvtierv1.SessionsServiceClient.RetainSession,
 		&kvtierv1.RetainSessionRequest{Session: session, Tenant: tenant, Retention: retention})
 	return err
-}
-
-// WatchSessions calls report with the current state of up to 1,024 sessions, and then with each
-// change. An empty list selects all of the tenant's sessions, or all tenants' for an operator who
-// names no tenant.
-//
-// It runs until ctx ends or the stream fails, and never returns nil. Call it again after
-// ErrUnavailable.
-func (c SessionCalls) WatchSessions(
-	ctx context.Context,
-	tenant string,
-	sessions []string,
-	report func(SessionEvent),
-) error {
-	ctx, service, cancel, err := c.stream(ctx)
-	if err != nil {
-		return fmt.Errorf("watch sessions: %w", err)
-	}
-	defer cancel()
-
-	stream, err := service.WatchSessions(ctx, &kvtierv1.WatchSessionsRequest{Sessions: sessions, Tenant: tenant})
-	for err == nil {
-		var m *kvtierv1.WatchSessionsResponse
-		if m, err = stream.Recv(); err == nil {
-			report(decodeSessionEvent(m.GetEvent()))
-		}
-	}
-
-	if errors.Is(err, io.EOF) {
-		return fmt.Errorf("watch sessions: the node closed the stream: %w", paging.ErrUnavailable)
-	}
-	return fmt.Errorf("watch sessions: %w", kvstatus.Err(err))
 }
 
 // CancelMigration aborts a session's migration, if one is running.

@@ -253,8 +253,6 @@ func (t *shmTransport) handleEvent(msg *kvtierv1.AttachResponse) {
 		t.leases.revoke(m.Revocation.GetLeaseIds())
 	case *kvtierv1.AttachResponse_Prefetch:
 		t.prefetches.handleProgress(m.Prefetch)
-	case *kvtierv1.AttachResponse_Session:
-		t.client.sessions.handleEvent(m.Session)
 	case *kvtierv1.AttachResponse_Stopping:
 		t.client.log.Info("node is stopping", "within", m.Stopping.GetTimeout().AsDuration())
 	case *kvtierv1.AttachResponse_Fetch:

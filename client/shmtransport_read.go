@@ -20,7 +20,7 @@ import (
 // own parts with Client.Adopt.
 
 // fetch requests a lease and validates the node's grant.
-func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes []byte, maxRows int) (*Lease, error) {
+func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes []byte) (*Lease, error) {
 	// Have the node respond with a partial result before the caller's deadline.
 	timeout := r.Timeout
 	if deadline, ok := ctx.Deadline(); ok {
@@ -28,17 +28,15 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes 
 	}
 
 	req := &kvtierv1.FetchRequest{
-		NamespaceId:  r.Namespace[:],
-		BlockHashes:  packedHashes,
-		FirstBlock:   uint32(r.FirstBlock),
-		PrefixLease:  r.PrefixLease,
-		Parts:        r.Parts.Words(),
-		Mode:         r.Mode.encode(),
-		WantedTier:   kvtierv1.Tier(r.TargetTier),
-		Timeout:      conn.EncodeDuration(timeout),
-		LeaseTtl:     conn.EncodeDuration(r.TTL),
-		ForGroup:     r.ForGroup,
-		SessionRange: r.sessionRange(),
+		NamespaceId: r.Namespace[:],
+		BlockHashes: packedHashes,
+		FirstBlock:  uint32(r.FirstBlock),
+		Parts:       r.Parts.Words(),
+		Mode:        r.Mode.encode(),
+		WantedTier:  kvtierv1.Tier(r.TargetTier),
+		Timeout:     conn.EncodeDuration(timeout),
+		LeaseTtl:    conn.EncodeDuration(r.TTL),
+		ForGroup:    r.ForGroup,
 	}
 	req.PrefillTokensPerSecond = t.client.cfg.fetchPrefillRate(r.ForceLoad)
 
@@ -83,7 +81,7 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes 
 		earlyRevocationCount: revocationCount,
 	}
 
-	return lease, t.acceptLease(ctx, lease, resp, t.client.namespace(r.Namespace), r.Mode, maxRows)
+	return lease, t.acceptLease(ctx, lease, resp, t.client.namespace(r.Namespace), r.Mode, len(r.Hashes))
 }
 
 // grant is a FetchResponse or an AdoptResponse, both of which grant a lease.

@@ -87,15 +87,8 @@ func (t *streamTransport) releasePageConn(pc *pageConn) {
 }
 
 // fetch receives pages into private memory and verifies their checksums.
-func (t *streamTransport) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows int) (*Lease, error) {
-	first := r.FirstBlock
-	if r.Session != "" {
-		var err error
-		if rows, err = t.sessionRows(ctx, r); err != nil {
-			return nil, err
-		}
-		first = int(r.From)
-	}
+func (t *streamTransport) fetch(ctx context.Context, r *FetchRequest, _ []byte) (*Lease, error) {
+	first, rows := r.FirstBlock, len(r.Hashes)
 
 	// The client allocates the pages itself, so it needs the layout to know their sizes.
 	ns := t.client.namespace(r.Namespace)
@@ -172,13 +165,10 @@ func (t *streamTransport) readPages(ctx context.Context, r *FetchRequest, receiv
 	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: receiver.Parts.Words(), Mode: r.Mode.encode()}
 	req.PrefillTokensPerSecond = t.client.cfg.fetchPrefillRate(r.ForceLoad)
 	var err error
-	if r.Session != "" {
-		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(receiver.Blocks)}).encode()
-	} else if req.BlockHashes, err = packHashes(r.Hashes[:receiver.Blocks]); err != nil {
+	if req.BlockHashes, err = packHashes(r.Hashes[:receiver.Blocks]); err != nil {
 		return err
-	} else {
-		req.FirstBlock = uint32(r.FirstBlock)
 	}
+	req.FirstBlock = uint32(r.FirstBlock)
 
 	pc := t.acquirePageConn()
 	defer t.releasePageConn(pc)
@@ -191,26 +181,4 @@ func (t *streamTransport) readPages(ctx context.Context, r *FetchRequest, receiv
 		return transfer.Err(ctx, err)
 	}
 	return receiver.Receive(ctx, transfer, stream)
-}
-
-// sessionRows returns the length of the requested session range, querying the node if it is
-// open-ended.
-func (t *streamTransport) sessionRows(ctx context.Context, r *FetchRequest) (int, error) {
-	if r.To != 0 {
-		return int(min(r.To-r.From, paging.MaxCallBlocks+1)), nil // the node rejects an oversized range
-	}
-
-	var resp *kvtierv1.GetSessionResponse
-	err := t.Unary(ctx, "session", t.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = t.Sessions.GetSession(ctx, &kvtierv1.GetSessionRequest{Session: r.Session})
-		return err
-	})
-	if err != nil {
-		return 0, err
-	}
-
-	if blocks := resp.GetSession().GetBlocks(); blocks > r.From {
-		return int(min(blocks-r.From, paging.MaxCallBlocks)), nil
-	}
-	return 0, fmt.Errorf("session %q has no blocks from %d on: %w", r.Session, r.From, paging.ErrNotFound)
 }

@@ -105,10 +105,8 @@ var allowedCallers = map[string]roles{
 	"SessionsService.AppendSession":   tenantWriters,
 	"SessionsService.GetSession":      tenantReaders,
 	"SessionsService.ListSessions":    tenantReaders,
-	"SessionsService.ShareSession":    tenantWriters,
 	"SessionsService.RetainSession":   tenantWriters,
 	"SessionsService.CloseSession":    tenantWriters,
-	"SessionsService.WatchSessions":   tenantReaders,
 	"SessionsService.MigrateSession":  tenantReaders, // read-only callers get only a dry run
 	"SessionsService.CancelMigration": tenantWriters,
 
@@ -479,7 +477,6 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 			"group_id":            session,
 			"lease_id":            lease,
 			"lease_ids":           lease,
-			"prefix_lease":        lease,
 			"adopt_token":         adoptToken,
 			"adopt_tokens":        adoptToken,
 			"ticket":              ticket,
@@ -489,7 +486,6 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 			// The remaining fields are not IDs, but requests need them to be valid.
 			"block_hashes":     hashes,
 			"protocol_version": uint32(wire.ProtocolVersion),
-			"fork":             "fork",
 			"placement":        true,
 			"usage":            true,
 			"to":               "nowhere",
@@ -534,7 +530,7 @@ func (res *tenantResources) validRequest(d protoreflect.MessageDescriptor) *dyna
 	m := dynamicpb.NewMessage(d)
 	for name, value := range res.fields {
 		// These fields change what a request does, so only a probe of that field sets them.
-		optional := name == "previous_attachment" || name == "prefix_lease" || name == "group_id" ||
+		optional := name == "previous_attachment" || name == "group_id" ||
 			(d.Name() == "ReserveRequest" && (name == "reservation" || name == "region_id")) ||
 			(d.Name() == "ReleaseRequest" && name != "attachment")
 		if field := d.Fields().ByName(name); field != nil && !optional && fitsField(field, value) {
@@ -560,11 +556,6 @@ func fitsField(field protoreflect.FieldDescriptor, value any) bool {
 // a client stream, and is nil for other methods.
 func (res *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDescriptor, id any) string {
 	req := res.validRequest(field.ContainingMessage())
-	if field.Name() == "session_range" {
-		req.Clear(req.Descriptor().Fields().ByName("block_hashes"))
-		req.Clear(req.Descriptor().Fields().ByName("namespace_id"))
-		id = &kvtierv1.SessionRange{Session: id.(string)}
-	}
 	setField(req, field, id)
 	if kind != nil {
 		envelope := dynamicpb.NewMessage(m.Input())
@@ -730,8 +721,8 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 	}
 
 	// Tenant a's resources are unchanged and still usable.
-	if after := victim.describeState(node); after != before || probes < 80 {
-		t.Errorf("after %d probes (want at least 80), tenant a has\n%s\nwant\n%s", probes, after, before)
+	if after := victim.describeState(node); after != before || probes < 55 {
+		t.Errorf("after %d probes (want at least 55), tenant a has\n%s\nwant\n%s", probes, after, before)
 	}
 	if outcomes := victim.commit(victim.fields["reservation"].([]byte)); len(outcomes) != 1 ||
 		outcomes[0] != byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED) {

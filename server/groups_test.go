@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"testing"
-	"time"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
@@ -267,34 +266,4 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 			stats := node.Metrics()
 			return stats.AdoptTokens == 0 && stats.Hierarchy.LeasedBytes == 0
 		})
-}
-
-// A fetch with a prefix lease continues after that lease's blocks.
-func TestFetchWithPrefixLease(t *testing.T) {
-	t.Parallel()
-	node := startNode(t, servertest.Config(t))
-	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := engine.register(4096, onePart)
-	hashes := blockHashes(0, 8)
-	engine.put(ns, hashes)
-	prefixLease := engine.fetch(ns, hashes[:5], time.Minute)
-	res, err := engine.pages.Fetch(
-		engine.ctx,
-		&kvtierv1.FetchRequest{
-			Attachment:  engine.id,
-			NamespaceId: ns,
-			BlockHashes: packHashes(hashes[5:]),
-			PrefixLease: prefixLease.GetLeaseId(),
-		},
-	)
-	if err != nil || res.GetUsableBlocks() != 3 {
-		t.Fatalf("Fetch = %v, %v; want 3 usable blocks", res, err)
-	}
-
-	for i, slot := range engine.decodeSlots(res.GetSlots()) {
-		if !bytes.Equal(engine.slotBytes(slot), expectedPage(4096, hashes[5+i], 0)) {
-			t.Errorf("block %d: wrong bytes", 5+i)
-		}
-	}
-	engine.release(prefixLease.GetLeaseId(), res.GetLeaseId())
 }

@@ -156,7 +156,7 @@ func checkLongPrompt(t testing.TB, blocks int) {
 
 	_, err = scheduler.Drop(ctx, ns, hashes)
 	checkStep("drop", err)
-	lease, err = remote.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s"})
+	lease, err = remote.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes})
 	checkStep("streamed fetch", err)
 	checkNeededPages(t, lease, layout, hashes)
 }

@@ -39,10 +39,8 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 	ns := engineA.register(4096, onePart)
 	engineA.put(ns, blockHashes(0, 4))
 
-	// In addition to its Attach stream, tenant a opens a watch and an upload.
+	// In addition to its Attach stream, tenant a opens an upload.
 	remote := dialTCP(t, n, insecure.NewCredentials(), tokenA)
-	sessions := kvtierv1.NewSessionsServiceClient(remote)
-	watch := must(sessions.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{}))
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	upload := must(kvtierv1.NewPagesServiceClient(remote).WritePages(ctx))
@@ -55,7 +53,7 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for name, stream := range map[string]grpc.ClientStream{"attach": engineA.stream, "watch": watch, "upload": upload} {
+	for name, stream := range map[string]grpc.ClientStream{"attach": engineA.stream, "upload": upload} {
 		err := runWithoutBlocking(t, func() (err error) {
 			for err == nil {
 				err = stream.RecvMsg(&emptypb.Empty{})

@@ -74,12 +74,6 @@ func TestInvalidRequests(t *testing.T) {
 			paging.ErrInvalid,
 			"block 3 repeats block 0"},
 		{
-			"unknown lease",
-			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, PrefixLease: 12}),
-			paging.ErrNotFound,
-			"prefix_lease",
-		},
-		{
 			"no group",
 			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, ForGroup: true}),
 			paging.ErrInvalid,

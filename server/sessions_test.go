@@ -3,7 +3,6 @@ package server_test
 import (
 	"context"
 	"errors"
-	"strings"
 	"testing"
 	"time"
 
@@ -11,7 +10,6 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
@@ -57,7 +55,7 @@ func TestSessionLifecycle(t *testing.T) {
 
 	appendAll(t, session, hashes[:200])
 	testutil.Eventually(t, "the other node sees the session", func() bool {
-		_, err := engines["second"].Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s"})
+		_, err := engines["second"].Session(t.Context(), "", "s")
 		return err == nil
 	})
 
@@ -71,29 +69,6 @@ func TestSessionLifecycle(t *testing.T) {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
-
-	// Both nodes can fetch the whole session, or a range of it, by name.
-	for _, fetch := range []struct {
-		req      client.FetchRequest
-		wantRows int
-	}{
-		{client.FetchRequest{Namespace: ns, Session: "s"}, 200},
-		{client.FetchRequest{Namespace: ns, Session: "s", From: 150, To: 180}, 30},
-	} {
-		req := fetch.req
-		for name, c := range engines {
-			l, err := c.Fetch(t.Context(), withFetchTimeout(req))
-			if err != nil || l.Rows != fetch.wantRows {
-				t.Fatalf("%s, blocks %d to %d: %v, %v", name, req.From, req.To, l, err)
-			}
-			checkLease(t, l, hashes[req.From:], twoParts)
-		}
-	}
-
-	_, err = engines["first"].Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "missing"})
-	if !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("fetch of an unknown session: got %v, want ErrNotFound", err)
-	}
 
 	// Migrate the session to the second node.
 	var plan *client.MigrationPlan
@@ -123,11 +98,10 @@ func TestSessionLifecycle(t *testing.T) {
 			second.Metrics().Cluster.Sessions.OwnedSessions == 1
 	})
 
-	// The first engine's next append is rejected, and an event names the new owner.
+	// The first engine's next append is rejected.
 	write(t, engines["first"], ns, hashes[200:210])
-	appendErr := session.Append(200, hashes[200:210])
-	if appendErr != nil && !errors.Is(appendErr, paging.ErrMoved) {
-		t.Fatal(appendErr)
+	if err := session.Append(200, hashes[200:210]); err != nil {
+		t.Fatal(err)
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -137,21 +111,8 @@ func TestSessionLifecycle(t *testing.T) {
 		t.Errorf("append at the former owner: got %v, want ErrMoved", err)
 	}
 
-	moved := false
-	for !moved {
-		select {
-		case e := <-session.Events():
-			moved = e.Epoch == 2 && e.OwnerAddress == second.Addr().String()
-		case <-ctx.Done():
-			t.Fatal("no migration event")
-		}
-	}
-
 	// The second engine resumes the session with the rejected blocks.
 	position, pending := session.Pending()
-	if appendErr != nil && position == 200 && len(pending) == 0 { // the event arrived before the append
-		pending = hashes[200:210]
-	}
 
 	resumed, err := engines["second"].OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if err != nil {
@@ -167,7 +128,7 @@ func TestSessionLifecycle(t *testing.T) {
 	}
 
 	// The migrated blocks are already in the new owner's RAM, for local and remote clients.
-	l, err := engines["second"].Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", To: 200})
+	l, err := engines["second"].Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes[:200]})
 	if err != nil || l.Rows != 200 {
 		t.Fatalf("fetch without waiting: got %v, %v; want 200 rows", l, err)
 	}
@@ -183,7 +144,10 @@ func TestSessionLifecycle(t *testing.T) {
 	if _, err := remote.RegisterNamespace(ctx, testNamespace(10000, twoParts)); err != nil {
 		t.Fatal(err)
 	}
-	if l, err := remote.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", From: 190}); err != nil ||
+	if l, err := remote.Fetch(
+		ctx,
+		client.FetchRequest{Namespace: ns, Hashes: hashes[190:200], FirstBlock: 190},
+	); err != nil ||
 		l.Rows < 10 {
 		t.Errorf("fetch over TCP = %v, %v; want at least 10 blocks", l, err)
 	} else {
@@ -210,12 +174,6 @@ func TestSessionLifecycle(t *testing.T) {
 	if err := resumed.Wait(ctx); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("append to a closed session: got %v, want ErrNotFound", err)
 	}
-}
-
-// withFetchTimeout returns r with enough time to fetch from another node.
-func withFetchTimeout(r client.FetchRequest) client.FetchRequest {
-	r.Timeout = 20 * time.Second
-	return r
 }
 
 // appendAll appends hashes from block 0 and waits until they are committed.
@@ -246,38 +204,16 @@ func dialRemote(t *testing.T, n testNode) *client.Client {
 	return c
 }
 
-// awaitSessionEvent reads the Attach stream until a session event matches.
-func (e *rawEngine) awaitSessionEvent(what string, matches func(*kvtierv1.SessionEvent) bool) {
-	e.t.Helper()
-	for {
-		m, err := e.stream.Recv()
-		if err != nil {
-			e.t.Fatalf("%s: %v", what, err)
-		}
-		if ev := m.GetSession(); ev != nil && matches(ev) {
-			return
-		}
-	}
-}
-
-// Session events reach both the Attach stream and WatchSessions, and shutdown ends both.
-func TestSessionEvents(t *testing.T) {
+// A plain gRPC client can open, extend, read, list and close a session.
+func TestSessionCalls(t *testing.T) {
 	t.Parallel()
 	node := startNode(t, clusterConfig(t, ""))
 	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{})
 	ns := engine.register(4096, onePart)
 	sessions := kvtierv1.NewSessionsServiceClient(engine.conn)
-	_, err := sessions.OpenSession(
-		t.Context(),
-		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: make([]byte, 16)},
-	)
-	if !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
-		t.Errorf("open with an unknown attachment: got %v, want ErrUnknownAttachment", err)
-	}
-
 	opened, err := sessions.OpenSession(
 		t.Context(),
-		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: engine.id},
+		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns},
 	)
 	if err != nil {
 		t.Fatal(err)
@@ -288,29 +224,6 @@ func TestSessionEvents(t *testing.T) {
 		t.Errorf("opened session %v, want default/s, active at epoch 1", session)
 	}
 
-	engine.awaitSessionEvent("initial state",
-		func(event *kvtierv1.SessionEvent) bool { return event.GetSession() == "s" && event.GetEpoch() == 1 })
-
-	// A watch starts with the current state of each session, whether it exists or not.
-	watch, err := sessions.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"s", "other"}})
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	isGone := map[string]bool{}
-	for range 2 {
-		msg, err := watch.Recv()
-		if err != nil {
-			t.Fatal(err)
-		}
-		isGone[msg.GetEvent().GetSession()] = msg.GetEvent().GetGone()
-	}
-
-	if gone, known := isGone["s"]; gone || !known || !isGone["other"] {
-		t.Errorf("initial events: %v, want s present and other absent", isGone)
-	}
-
-	// An append and a close each produce an event.
 	hashes := blockHashes(0, 40)
 	appended, err := sessions.AppendSession(t.Context(),
 		&kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packHashes(hashes), Epoch: 1})
@@ -318,7 +231,6 @@ func TestSessionEvents(t *testing.T) {
 		t.Fatalf("append: %v, %v", appended, err)
 	}
 
-	engine.awaitSessionEvent("append event", func(event *kvtierv1.SessionEvent) bool { return event.GetBlocks() == 40 })
 	got, err := sessions.GetSession(t.Context(),
 		&kvtierv1.GetSessionRequest{Session: "s", FromBlock: 10, ToBlock: 20, Usage: true, Placement: true})
 	if err != nil || string(got.GetBlockHashes()) != string(packHashes(hashes[10:20])) ||
@@ -332,33 +244,6 @@ func TestSessionEvents(t *testing.T) {
 	}
 	if _, err := sessions.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Session: "s"}); err != nil {
 		t.Error(err)
-	}
-
-	engine.awaitSessionEvent("close event", func(event *kvtierv1.SessionEvent) bool { return event.GetGone() })
-
-	// Shutdown ends an idle watch at once with an explicit error. Otherwise the watch would stay open
-	// until the shutdown timeout, and the client would see only a closed connection.
-	idle, err := sessions.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"other"}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := idle.Recv(); err != nil {
-		t.Fatal(err)
-	}
-	if err := node.Stop(); err != nil {
-		t.Error(err)
-	}
-
-	// A watch may repeat an unchanged state, for example when the node rescans its sessions after
-	// startup, so more events can precede the error.
-	repeated, err := idle.Recv()
-	for ; err == nil; repeated, err = idle.Recv() {
-		if event := repeated.GetEvent(); event.GetSession() != "other" || !event.GetGone() {
-			t.Fatalf("event on the idle watch = %v, want session other to be absent", event)
-		}
-	}
-	if !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) || !strings.Contains(err.Error(), "shutting down") {
-		t.Errorf("watch after shutdown: got %v, want ErrUnavailable that mentions the shutdown", err)
 	}
 }
 

@@ -218,8 +218,7 @@ func (c *faultCluster) checkSessionUsable(ctx context.Context, node int, session
 			ctx,
 			client.FetchRequest{
 				Namespace: e.Namespace,
-				Session:   session,
-				To:        uint64(len(hashes)),
+				Hashes:    hashes,
 				Timeout:   workload.FetchTimeout,
 			},
 		)

@@ -153,7 +153,6 @@ func cannedSession() *kvtierv1.SessionInfo {
 		Retention:    &kvtierv1.Retention{Priority: 50, Ttl: durationpb.New(time.Hour)},
 		Idle:         durationpb.New(1500 * time.Millisecond),
 		Opened:       timestamppb.New(fixedTime),
-		Parent:       "chat-41",
 		Migrations:   2,
 		AtOwner:      []*kvtierv1.TierUsage{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: 60_500, Bytes: 120 << 30}},
 		AbsentBlocks: 2000,

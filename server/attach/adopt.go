@@ -47,9 +47,7 @@ func (s *sharedPins) Release() (intact bool) {
 // releases it, it expires or the group ends. Each adopted lease holds its own reference.
 type groupFetch struct {
 	pins           *sharedPins
-	namespace      paging.NamespaceID
 	layout         *paging.Layout
-	firstBlock     int // position of the first block in its chain
 	usableBlocks   int // number of leading blocks that were fetched
 	deadline       time.Time
 	costPages      int                       // bookkeeping cost, charged against the group's limit

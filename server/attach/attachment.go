@@ -12,7 +12,6 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -110,11 +109,6 @@ func (a *Attachment) TakeEvents() []*kvtierv1.AttachResponse {
 	return a.outbox.takeMessages(a.prefetches.takeProgress())
 }
 
-// WatchSession adds the events of one of the tenant's sessions to the attachment's notifications.
-func (a *Attachment) WatchSession(source *sessions.Service, session string) error {
-	return a.outbox.watchSession(source, a.caller.Tenant, session)
-}
-
 // Ended returns a channel that is closed when the node wants the stream to end.
 func (a *Attachment) Ended() <-chan struct{} { return a.ended }
 
@@ -164,7 +158,6 @@ func (a *Attachment) Detach() {
 	a.mu.Unlock()
 
 	// The remaining steps call into other packages, so they run without the lock.
-	a.outbox.closeWatch()
 	a.prefetches.close()
 	for _, rsv := range reservations {
 		rsv.space.Abort()

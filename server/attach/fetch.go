@@ -19,9 +19,8 @@ import (
 // which the other ranks of the engine can lease the same pages; see groupFetch.
 type FetchRequest struct {
 	tier.FetchRequest
-	PrefixLease uint64        // lease on the preceding blocks of the chain; 0 if none
-	Timeout     time.Duration // how long to wait for loads; 0 fetches only resident pages
-	TTL         time.Duration // lease lifetime; 0 uses the node's default
+	Timeout time.Duration // how long to wait for loads; 0 fetches only resident pages
+	TTL     time.Duration // lease lifetime; 0 uses the node's default
 }
 
 // TryFetch serves a fetch that needs no I/O. Otherwise it returns false without pinning or counting
@@ -63,7 +62,7 @@ func (a *Attachment) pinPages(ctx context.Context, req tier.FetchRequest) (*tier
 	return a.mgr.hier.Fetch(ctx, req)
 }
 
-// resolveFetch validates r and works out the parts to pin and the starting position.
+// resolveFetch validates r and works out the parts to pin.
 func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layout *paging.Layout, err error) {
 	req = r.FetchRequest
 	req.ResidentOnly = r.Timeout <= 0
@@ -91,35 +90,13 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		req.Parts = r.Parts.Union(a.group.parts(layout))
 	}
 
-	// A fetch that continues an earlier lease starts at the chain position where that lease ends.
-	if r.PrefixLease != 0 {
-		req.FirstBlock, err = a.prefixLeaseEnd(r)
-	}
-	return req, layout, err
+	return req, layout, nil
 }
 
 // readsSameBlocksAsRankZero reports whether the attachment serves only ranks other than 0. Such
 // ranks read the same blocks as rank 0, so their reads are left out of the hit rate.
 func (a *Attachment) readsSameBlocksAsRankZero() bool {
 	return len(a.ranks) > 0 && !slices.Contains(a.ranks, 0)
-}
-
-// prefixLeaseEnd returns the chain position after the last block of r.PrefixLease.
-func (a *Attachment) prefixLeaseEnd(r *FetchRequest) (int, error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	l, ok := a.leases.held[r.PrefixLease]
-	switch {
-	case !ok:
-		return 0, fmt.Errorf("prefix_lease %d is not held: %w", r.PrefixLease, paging.ErrNotFound)
-	case l.namespace != r.Namespace:
-		return 0, fmt.Errorf("prefix_lease %d belongs to another namespace: %w", r.PrefixLease, paging.ErrInvalid)
-	case r.FirstBlock != 0 && r.FirstBlock != l.endBlock:
-		return 0, fmt.Errorf("first_block is %d, but prefix_lease ends at %d: %w",
-			r.FirstBlock, l.endBlock, paging.ErrInvalid)
-	}
-	return l.endBlock, nil
 }
 
 // grantLease takes ownership of pages, leases them and overwrites every field of resp.
@@ -159,9 +136,7 @@ func (a *Attachment) grantLease(
 		pins = shared.ref()
 		token, err := a.group.registerFetch(&groupFetch{
 			pins:         shared.ref(),
-			namespace:    r.Namespace,
 			layout:       layout,
-			firstBlock:   resolved.FirstBlock,
 			usableBlocks: pages.UsableBlocks,
 			deadline:     time.Now().Add(max(minTokenTTL, r.TTL, a.mgr.cfg.LeaseTTL)),
 		}, resolved.Parts)
@@ -191,8 +166,6 @@ func (a *Attachment) grantLease(
 	resp.LeaseId, err = a.addLease(&lease{
 		pins:      pins,
 		table:     table,
-		namespace: r.Namespace,
-		endBlock:  resolved.FirstBlock + pages.UsableBlocks,
 		costPages: entryCostPages + len(pages.Slots),
 		bytes:     bytes,
 	}, ttl)
@@ -254,8 +227,6 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 	id, err := a.addLease(&lease{
 		pins:      pins,
 		table:     table,
-		namespace: fetch.namespace,
-		endBlock:  fetch.firstBlock + fetch.usableBlocks,
 		costPages: entryCostPages + table.rows()*parts.Len(),
 		bytes:     table.pageBytes(),
 	}, a.mgr.cfg.LeaseTTL)

@@ -100,8 +100,6 @@ type pinSet interface {
 type lease struct {
 	pins      pinSet
 	table     slotTable
-	namespace paging.NamespaceID
-	endBlock  int // chain position after the last leased block
 	deadline  time.Time
 	costPages int   // cost charged to the bookkeeping quota
 	bytes     int64 // total size of the leased pages

@@ -7,7 +7,6 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions"
 )
 
 // maxAnnouncedExtents limits how many new-extent notifications are kept for an engine that is not
@@ -16,8 +15,7 @@ const maxAnnouncedExtents = 1 << 14
 
 // outbox buffers the notifications for one engine until the handler of its Attach stream sends
 // them. It holds announcements of new extents (shared memory allocations), revocations (requests
-// to return leases that are past their deadline), changes to watched sessions, and the shutdown
-// notice.
+// to return leases that are past their deadline), and the shutdown notice.
 //
 // Producers never wait for the engine: they add a notification and wake the handler, which calls
 // takeMessages. The outbox stays bounded even if the engine stops reading.
@@ -28,10 +26,6 @@ type outbox struct {
 	extents         []*kvtierv1.Extent // extents whose descriptors were sent; oldest first
 	revoked         []uint64           // IDs of the leases that the engine should return
 	shutdownTimeout time.Duration      // nonzero if a shutdown notice is pending
-
-	watchMu     sync.Mutex      // separate from mu because it is held across calls into package sessions
-	watch       *sessions.Watch // created on first use
-	watchClosed bool            // the engine has detached, so no watch may be created
 }
 
 // wake signals ch unless it is nil or already signaled.
@@ -73,47 +67,9 @@ func (o *outbox) addShutdownNotice(timeout time.Duration) {
 	wake(o.signal)
 }
 
-// watchSession subscribes the engine to changes of one session. All subscriptions share one
-// sessions.Watch, which wakes the stream handler through o.signal.
-func (o *outbox) watchSession(service *sessions.Service, tenant, session string) (err error) {
-	o.watchMu.Lock()
-	defer o.watchMu.Unlock()
-	if o.watchClosed {
-		return errDetached
-	}
-	if o.watch == nil {
-		if o.watch, err = service.NewDynamicWatch(tenant, o.signal); err != nil {
-			return err
-		}
-	}
-	return o.watch.Add(session)
-}
-
-// closeWatch ends all session subscriptions and makes later calls to watchSession fail.
-func (o *outbox) closeWatch() {
-	o.watchMu.Lock()
-	defer o.watchMu.Unlock()
-	if o.watch != nil {
-		o.watch.Close()
-	}
-	o.watch = nil
-	o.watchClosed = true
-}
-
-// takeSessionEvents returns an event for each watched session that changed since the last call.
-func (o *outbox) takeSessionEvents() []*kvtierv1.SessionEvent {
-	o.watchMu.Lock()
-	defer o.watchMu.Unlock()
-	if o.watch == nil {
-		return nil
-	}
-	return o.watch.TakeEvents()
-}
-
 // takeMessages empties the outbox and returns its notifications in sending order. The caller passes
 // in the prefetch progress, which prefetchTable buffers.
 func (o *outbox) takeMessages(progress []*kvtierv1.PrefetchProgress) (out []*kvtierv1.AttachResponse) {
-	sessionEvents := o.takeSessionEvents()
 	o.mu.Lock()
 	defer o.mu.Unlock()
 
@@ -128,10 +84,6 @@ func (o *outbox) takeMessages(progress []*kvtierv1.PrefetchProgress) (out []*kvt
 
 	for _, p := range progress {
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Prefetch{Prefetch: p}})
-	}
-
-	for _, e := range sessionEvents {
-		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Session{Session: e}})
 	}
 
 	if o.shutdownTimeout > 0 {

@@ -48,8 +48,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	wantedBlocks := min(int64(len(req.Hashes)), int64(a.mgr.cfg.PrefetchBytes)/4/blockBytes+1)
 	grantedBlocks := int(min(wantedBlocks, budget.Available(tenant)/blockBytes))
 	resp := &kvtierv1.PrefetchResponse{
-		RequestedBlocks: uint32(len(req.Hashes)),
-		RefusedBlocks:   uint32(len(req.Hashes)),
+		RefusedBlocks: uint32(len(req.Hashes)),
 	}
 	if grantedBlocks == 0 || budget.TryAcquire(tenant, int64(grantedBlocks)*blockBytes) != nil {
 		return resp, nil

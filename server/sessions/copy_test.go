@@ -88,11 +88,8 @@ func TestForksMigrateTogether(t *testing.T) {
 		source.writeAndAppend("s", chainA, 0, 300)
 		all := []string{"s", "f1", "f2", "f3"}
 		for i, fork := range all[1:] {
-			_, err := source.svc.Share(t.Context(),
-				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "s", Fork: fork})
-			if err != nil {
-				t.Fatal(err)
-			}
+			source.mustOpen(fork, nil)
+			source.writeAndAppend(fork, chainA, 0, 300)
 			source.writeAndAppend(fork, 2+i, 300, 10)
 		}
 

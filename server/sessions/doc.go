@@ -16,5 +16,5 @@
 //   - hashRepairer restores hashes that a damaged Store has lost.
 //   - migrator runs outgoing migrations; package migrate makes the decisions.
 //   - hashStore caches, persists, backs up and recovers block hashes.
-//   - recordView reads, watches and updates session records.
+//   - recordView reads and updates session records.
 package sessions

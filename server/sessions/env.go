@@ -160,7 +160,6 @@ func (e *env) tokensOf(rec *dirstate.Session, blocks int) (uint64, error) {
 // sessionInfo converts a record to its API form.
 func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 	tenant, name := splitName(rec.GetSession())
-	_, parent := splitName(rec.GetParent())
 	info := &kvtierv1.SessionInfo{
 		Session:     name,
 		Tenant:      tenant,
@@ -173,7 +172,6 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 		Tokens:      rec.GetChain().GetTokens(),
 		Retention:   decodeRetention(rec.GetRetention()),
 		Opened:      timestamppb.New(time.UnixMilli(rec.GetOpenedUnixMs())),
-		Parent:      parent,
 		Migrations:  rec.GetMigrations(),
 		Pinned:      rec.GetPinned(),
 	}

@@ -96,8 +96,6 @@ func (h *hashStore) lockSession(ctx context.Context, fullName string) (state *se
 		state.hashCount = 0
 		if state.chain != nil {
 			state.hashCount = int(state.chain.End().Blocks)
-		} else if c := state.committed.Load(); c != nil {
-			state.hashCount = len(c.hashes)
 		}
 		h.mu.Unlock()
 		<-state.lock
@@ -198,31 +196,9 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 	return nil
 }
 
-// publishLocked makes the committed prefix visible to lock-free readers.
+// publishLocked makes the end of the committed prefix visible to lock-free readers.
 func (state *sessionState) publishLocked() {
-	hashes, _ := state.chain.Hashes(0, state.applied.Blocks) // never fails: the chain has them
-	state.committed.Store(&committedChain{state.epoch, state.sequence, state.applied, hashes})
-}
-
-// committedHashes returns the cached, committed hashes of an owned session, and whether they are up
-// to date with rec. The caller must not modify them. It avoids the session lock, which an append
-// holds across disk, network and Raft latency.
-func (h *hashStore) committedHashes(rec *dirstate.Session) (hashes []paging.BlockHash, current bool) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	state := h.mu.cache[rec.GetSession()]
-	if state == nil {
-		return nil, false
-	}
-
-	// Hashes from another epoch may describe a different chain.
-	c := state.committed.Load()
-	if c == nil || c.epoch != rec.GetEpoch() {
-		return nil, false
-	}
-	state.lastUsed = time.Now()
-	return c.hashes, c.sequence >= rec.GetSequence()
+	state.committed.Store(&committedChain{state.epoch, state.sequence, state.applied})
 }
 
 // shrinkCache evicts the least recently used sessions once the cache is over its limit, down to
@@ -320,11 +296,10 @@ type sessionState struct {
 	committed atomic.Pointer[committedChain] // written under lock, read without it
 }
 
-// committedChain is an immutable snapshot of a chain's committed prefix.
+// committedChain is an immutable snapshot of the end of a chain's committed prefix.
 type committedChain struct {
 	epoch, sequence uint64
 	end             paging.SessionEnd
-	hashes          []paging.BlockHash
 }
 
 // acknowledgedEnd returns the end of rec's chain, including the appends that this node has
@@ -436,10 +411,9 @@ func (h *hashStore) rollbackAppendLocked(fullName string, state *sessionState) (
 	return err
 }
 
-// refresh commits an empty append, which renews the session's backup and, if used is set, its
-// last-use time. If used is false and no backup accepts the hashes, it commits nothing and returns
-// paging.ErrUnavailable.
-func (h *hashStore) refresh(ctx context.Context, fullName string, used bool) error {
+// refresh commits an empty append, which renews the session's backup but not its last-use time. If
+// no backup accepts the hashes, it commits nothing and returns paging.ErrUnavailable.
+func (h *hashStore) refresh(ctx context.Context, fullName string) error {
 	_, state, release, err := h.lockOwned(ctx, fullName)
 	if err != nil {
 		return err
@@ -455,12 +429,12 @@ func (h *hashStore) refresh(ctx context.Context, fullName string, used bool) err
 	if err := h.persistAndReplicateLocked(ctx, state, fullName, state.chain.End().Blocks); err != nil {
 		return err
 	}
-	if !used && state.backup == (ids.NodeID{}) {
+	if state.backup == (ids.NodeID{}) {
 		return fmt.Errorf("no backup node accepted the hashes: %w", paging.ErrUnavailable)
 	}
 
 	state.stageAppend(completeBackupID(state))
-	state.pending.Unused = !used
+	state.pending.Unused = true
 	return h.commitPendingLocked(ctx, fullName, state)
 }
 
@@ -484,60 +458,4 @@ func (h *hashStore) readAll(ctx context.Context, rec *dirstate.Session) ([]pagin
 			len(hashes), rec.GetChain().GetBlocks(), rec.GetSession(), paging.ErrUnavailable)
 	}
 	return hashes, err
-}
-
-// readRange returns a session's hashes in [from, to), where to 0 means the end. Engines call it on
-// every request, so for a cached session its cost must not depend on the chain's length.
-func (h *hashStore) readRange(
-	ctx context.Context,
-	rec *dirstate.Session,
-	from, to uint64,
-) ([]paging.BlockHash, error) {
-	checkRange := func(length uint64) error {
-		if to == 0 {
-			to = length
-		}
-		if from > to || to > length {
-			_, name := splitName(rec.GetSession())
-			return fmt.Errorf(
-				"invalid block range %d to %d: session %q has %d blocks: %w",
-				from, to, name, length, paging.ErrInvalid)
-		}
-		return nil
-	}
-
-	if ownerOf(rec) != h.cfg.Self {
-		hashes, err := h.readAll(ctx, rec) // only a whole chain can be verified
-		if err != nil {
-			return nil, err
-		}
-		if err := checkRange(uint64(len(hashes))); err != nil {
-			return nil, err
-		}
-		return hashes[from:to], nil
-	}
-
-	// Within an epoch the chain only grows, so older cached hashes are valid for an explicit range.
-	if hashes, current := h.committedHashes(rec); current || to > 0 {
-		end := to
-		if end == 0 {
-			end = uint64(len(hashes))
-		}
-		if from <= end && end <= uint64(len(hashes)) {
-			return hashes[from:end:end], nil
-		}
-	}
-
-	// The cached hashes do not cover the range, so wait for the session lock.
-	_, state, release, err := h.lockOwned(ctx, rec.GetSession()) // the range may be part of a running append
-	if err != nil {
-		return nil, err
-	}
-	defer release()
-
-	if err := checkRange(state.chain.End().Blocks); err != nil {
-		return nil, err
-	}
-	hashes, err := state.chain.Hashes(from, to)
-	return slices.Clone(hashes), err
 }

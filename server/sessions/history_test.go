@@ -203,7 +203,7 @@ func (c *client) flushUnknown() {
 // append reads the chain from a node and appends up to three new blocks to it there.
 func (c *client) append(node int, p *process) {
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
-	_, hashes, err := p.svc.Hashes(ctx, "t", c.name, 0, 0)
+	hashes, err := readChain(ctx, p.svc, c.name)
 	cancel()
 	if err != nil {
 		return

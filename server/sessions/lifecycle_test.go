@@ -32,8 +32,16 @@ func (m *testNode) closeSession(session string) {
 func (m *testNode) readHashes(session string) ([]paging.BlockHash, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
-	_, hashes, err := m.svc.Hashes(ctx, "t", session, 0, 0)
-	return hashes, err
+	return readChain(ctx, m.svc, session)
+}
+
+// readChain returns the block hashes of a session of tenant t.
+func readChain(ctx context.Context, s *Service, session string) ([]paging.BlockHash, error) {
+	rec := s.records.lookup(ctx, "t/"+session)
+	if rec == nil {
+		return nil, s.unknownSessionError("t/" + session)
+	}
+	return s.hashes.readAll(ctx, rec)
 }
 
 // waitCaughtUp waits until a restarted node is connected to the others and agrees with them on the
@@ -521,46 +529,13 @@ func TestOpenReportsCommittedBlocksOnly(t *testing.T) {
 	})
 }
 
-// Concurrent forks and takeovers do not overwrite each other.
+// Concurrent takeovers do not overwrite each other.
 func TestConcurrentCalls(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		nodeA, nodeB := tc.Nodes[2], tc.Nodes[1]
 		nodeA.mustOpen("s", nil)
 		nodeA.writeAndAppend("s", chainA, 0, 60)
-		nodeA.mustOpen("p", nil)
-		nodeA.writeAndAppend("p", chainB, 0, 60)
-
-		// Four calls race to create fork "f". One wins, and its chain survives a restart.
-		var calls sync.WaitGroup
-		forkErrs := make([]error, 4)
-		for i := range forkErrs {
-			calls.Go(func() {
-				_, forkErrs[i] = nodeA.svc.Share(t.Context(), &kvtierv1.ShareSessionRequest{
-					Session: []string{"s", "p"}[i%2],
-					Tenant:  "t",
-					Fork:    "f",
-					Blocks:  uint64(30 + i),
-				})
-			})
-		}
-
-		calls.Wait()
-		winner := -1
-		for i, err := range forkErrs {
-			if err == nil && winner >= 0 {
-				t.Errorf("more than one call created the fork; errors: %v", forkErrs)
-			} else if err == nil {
-				winner = i
-			}
-		}
-
-		nodeA.Crash()
-		nodeA.Start()
-		nodeA.waitCaughtUp("f")
-		if hashes, err := nodeA.readHashes("f"); err != nil || !slices.Equal(hashes, chain(1+winner%2, 0, 30+winner)) {
-			t.Errorf("fork %d: %d hashes, %v", winner, len(hashes), err)
-		}
 
 		// Five calls race to take the session over and repeat the same append.
 		nodeA.Crash()
@@ -569,6 +544,7 @@ func TestConcurrentCalls(t *testing.T) {
 			"the owner to be marked down",
 			func() bool { return !nodeB.svc.isServing(nodeA.ID) },
 		)
+		var calls sync.WaitGroup
 		for range 5 {
 			calls.Go(func() {
 				if _, err := nodeB.open("s", nil); err != nil {
@@ -699,21 +675,18 @@ func TestBackupRejectsWrites(t *testing.T) {
 	})
 }
 
-// Every use restarts a session's TTL.
-func TestUseRestartsSessionTTL(t *testing.T) {
+// Every append restarts a session's TTL.
+func TestAppendRestartsSessionTTL(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) { // no backup
 		owner := tc.Nodes[0]
 		owner.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
-			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second), RefreshOnHit: true}
+			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second)}
 		})
 
-		owner.writeAndAppend("s", chainA, 0, 3)
-		for range 18 {
+		for i := range 18 {
 			time.Sleep(5 * time.Second)
-			if hashes, err := owner.readHashes("s"); err != nil || len(hashes) != 3 {
-				t.Fatalf("session in use: got %d hashes, %v; want 3", len(hashes), err)
-			}
+			owner.writeAndAppend("s", chainA, i, 1)
 		}
 
 		time.Sleep(20*time.Second + 2*expireInterval)

@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/server/sessions/migrate"
 )
 
-// Block quotas apply per session and per tenant, including forks. A session over quota keeps its
+// Block quotas apply per session and per tenant. A session over quota keeps its
 // blocks and can grow once there is room.
 func TestBlockQuotas(t *testing.T) {
 	t.Parallel()
@@ -42,11 +42,6 @@ func TestBlockQuotas(t *testing.T) {
 
 		checkOverQuota("long", maxBlocks, `session "long" has 1048576 blocks and the limit is 1048576`)
 		checkOverQuota("short", 0, "the tenant's sessions have 1048576 blocks and the limit is 1048576")
-		_, err := owner.svc.Share(t.Context(),
-			&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1})
-		if !errors.Is(err, paging.ErrOverQuota) {
-			t.Errorf("fork over the tenant's quota: got %v, want ErrOverQuota", err)
-		}
 
 		// Repeating an append needs no quota, and closing a session frees its quota.
 		got, err := owner.append("long", maxBlocks-1, hashes[maxBlocks-1:])

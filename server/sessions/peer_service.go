@@ -124,16 +124,6 @@ func (p peerService) RetainSession(
 	return p.service.Retain(ctx, req)
 }
 
-func (p peerService) ShareSession(
-	ctx context.Context,
-	req *kvtierv1.ShareSessionRequest,
-) (*kvtierv1.ShareSessionResponse, error) {
-	if _, err := p.checkOwner(req.GetTenant(), req.GetSession()); err != nil {
-		return nil, err
-	}
-	return p.service.Share(ctx, req)
-}
-
 func (p peerService) StartMigration(
 	ctx context.Context,
 	req *kvtierv1.MigrateSessionRequest,

@@ -147,35 +147,6 @@ func (s *Service) getFromOwner(
 	}
 }
 
-// Hashes returns a session's namespace and its block hashes in the range [from, to), where to 0
-// means the end. The caller must not modify them. On the owner, committed hashes are returned
-// without waiting for appends, and the call restarts the session's TTL if its retention has
-// RefreshOnHit.
-//
-// It returns paging.ErrNotFound, paging.ErrInvalid or paging.ErrUnavailable.
-func (s *Service) Hashes(
-	ctx context.Context,
-	tenant, session string,
-	from, to uint64,
-) (ns paging.NamespaceID, hashes []paging.BlockHash, err error) {
-	fullName, _, err := s.parseRequest(tenant, session, nil)
-	if err != nil {
-		return ns, nil, err
-	}
-
-	rec := s.records.lookup(ctx, fullName)
-	if rec == nil {
-		return ns, nil, s.unknownSessionError(fullName)
-	}
-	if hashes, err = s.hashes.readRange(ctx, rec, from, to); err != nil {
-		return ns, nil, err
-	}
-	if ownerOf(rec) == s.cfg.Self && rec.GetRetention().GetRefresh() {
-		s.touch(rec) //nolint:contextcheck // outlives the call
-	}
-	return namespaceOf(rec), hashes, nil
-}
-
 // lookupChunkBlocks limits the blocks examined each time the tier lock is taken.
 const lookupChunkBlocks = 4096
 

@@ -33,7 +33,6 @@ const (
 	expireTimeSlice       = 100 * time.Millisecond // longest run of expireSessions per tick
 	maxRepairsPerPass     = 512                    // sessions per pass
 	maxConcurrentRepairs  = 16
-	touchInterval         = time.Minute // between updates of a session's last-use time
 )
 
 // reconciler keeps this node's state consistent with the directory. It follows record changes,
@@ -91,7 +90,7 @@ func (r *reconciler) reconcile(sessionNames []string, all, startup bool) {
 	for _, fullName := range sessionNames {
 		r.reconcileSession(fullName, startup)
 	}
-	r.records.notify(sessionNames, all)
+	r.records.notify()
 }
 
 // trackedSessions returns the sessions for which this node has any in-memory state.
@@ -457,5 +456,5 @@ func (r *reconciler) repairBackup(ctx context.Context, fullName string) error {
 			return err
 		}
 	}
-	return r.hashes.refresh(ctx, fullName, false /* used */)
+	return r.hashes.refresh(ctx, fullName)
 }

@@ -22,7 +22,7 @@ const (
 )
 
 // recordView is this node's view of the session records: the local directory replica, overlaid
-// with ownership changes that are committed but not yet applied here. It also notifies watchers.
+// with ownership changes that are committed but not yet applied here.
 type recordView struct {
 	*env
 
@@ -30,7 +30,6 @@ type recordView struct {
 		sync.Mutex
 		changed     chan struct{} // closed and replaced when any session changes
 		provisional map[string]provisionalRecord
-		watchers    map[*Watch]struct{}
 	}
 }
 
@@ -45,7 +44,6 @@ func newRecordView(e *env) *recordView {
 	v := &recordView{env: e}
 	v.mu.changed = make(chan struct{})
 	v.mu.provisional = map[string]provisionalRecord{}
-	v.mu.watchers = map[*Watch]struct{}{}
 	return v
 }
 
@@ -210,7 +208,15 @@ func (v *recordView) setProvisional(rec *dirstate.Session) {
 		v.mu.provisional[rec.GetSession()] = provisionalRecord{rec, time.Now()}
 	}
 	v.mu.Unlock()
-	v.notify([]string{rec.GetSession()}, false)
+	v.notify()
+}
+
+// notify wakes the await calls. Each one reads its own record again.
+func (v *recordView) notify() {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	close(v.mu.changed)
+	v.mu.changed = make(chan struct{})
 }
 
 // expireProvisional removes the provisional records that are older than provisionalTTL.

@@ -29,9 +29,6 @@ const residualRetentionTTL = time.Hour
 // maxPriority is the highest retention priority.
 const maxPriority = 100
 
-// maxTouches limits the concurrent background updates of last-use times; see Service.touch.
-const maxTouches = 16
-
 // residualRetention returns the retention for blocks that a session leaves behind, or nil if r
 // needs no change.
 func residualRetention(r *kvtierv1.RetainSession) *kvtierv1.RetainSession {
@@ -180,40 +177,6 @@ func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessio
 			Retention: decodeRetention(residual),
 		})
 	}
-}
-
-// touch records a cache hit as a use of the session. It is asynchronous and rate-limited.
-func (s *Service) touch(rec *dirstate.Session) {
-	var idle time.Duration
-	s.directory().Read(
-		func(dir *dirstate.State) {
-			idle = durationFromMillis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs())))
-		})
-
-	// Each update is a Raft commit, so a hit is recorded at most once per interval. A short TTL
-	// shortens the interval, so that a session in use does not expire.
-	interval := touchInterval
-	if ttl := rec.GetRetention().GetTtlMs(); ttl > 0 {
-		interval = min(interval, durationFromMillis(ttl)/4)
-	}
-
-	if idle < interval {
-		return
-	}
-
-	select {
-	case s.lastUsePermits <- struct{}{}:
-	default:
-		return // the next hit tries again
-	}
-
-	fullName := rec.GetSession()
-	s.runInBackground(func() {
-		defer func() { <-s.lastUsePermits }()
-		ctx, cancel := context.WithTimeout(s.ctx, callTimeout)
-		defer cancel()
-		_ = s.hashes.refresh(ctx, fullName, true /* used */) // the next hit tries again
-	})
 }
 
 // copySettings passes the priorities and pins of blocks to a session's new owner, and logs and

@@ -67,11 +67,10 @@ type Service struct {
 	puller     *blockPuller
 	repairer   *hashRepairer
 
-	started        chan struct{} // closed by Start
-	mu             sync.Mutex    // keeps goroutines from being added to loops once cancel was called
-	cancel         context.CancelFunc
-	loops          sync.WaitGroup
-	lastUsePermits chan struct{} // one permit per running update of a last-use time
+	started chan struct{} // closed by Start
+	mu      sync.Mutex    // keeps goroutines from being added to loops once cancel was called
+	cancel  context.CancelFunc
+	loops   sync.WaitGroup
 
 	appends        atomic.Int64
 	appendedBlocks atomic.Int64
@@ -90,9 +89,8 @@ func New(cfg Config) *Service {
 
 	// The components share one env, whose cluster and tiers are set later, by Start.
 	s := &Service{
-		env:            &env{cfg: cfg, log: cfg.Logger},
-		started:        make(chan struct{}),
-		lastUsePermits: make(chan struct{}, maxTouches),
+		env:     &env{cfg: cfg, log: cfg.Logger},
+		started: make(chan struct{}),
 	}
 
 	s.ctx, s.cancel = context.WithCancel(context.Background())

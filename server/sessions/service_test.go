@@ -1,7 +1,6 @@
 package sessions
 
 import (
-	"context"
 	"errors"
 	"math"
 	"slices"
@@ -57,8 +56,8 @@ func TestSessionGrows(t *testing.T) {
 			func() bool {
 				return nodeB.getSession("s").GetBackupName() != "" && nodeB.getSession("s").GetBlocks() == 1150
 			})
-		ns, hashes, err := nodeB.svc.Hashes(t.Context(), "t", "s", 1000, 1100)
-		if err != nil || ns != tc.NamespaceID || !slices.Equal(hashes, chain(chainA, 1000, 100)) {
+		hashes, err := nodeB.readHashes("s")
+		if err != nil || len(hashes) != 1150 || !slices.Equal(hashes[1000:1100], chain(chainA, 1000, 100)) {
 			t.Errorf("hashes at another node: %d, %v", len(hashes), err)
 		}
 
@@ -299,33 +298,18 @@ func TestTakenOverByTheTarget(t *testing.T) {
 	}
 }
 
-// Share forks a session. The fork has its parent's prefix without copying it, and then grows
-// independently.
-func TestShare(t *testing.T) {
+// The prefix that two sessions share is sent only once when both migrate.
+func TestSharedPrefixMigratesOnce(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		source, target := tc.Nodes[0], tc.Nodes[1]
 		source.mustOpen("s", nil)
 		source.writeAndAppend("s", chainA, 0, 30)
-		before := source.Tiers.Metrics()
-		r, err := target.svc.Share(t.Context(),
-			&kvtierv1.ShareSessionRequest{Session: "s", Tenant: "t", Fork: "f", Blocks: 20})
-		if err != nil || r.GetSession().GetBlocks() != 20 || r.GetSession().GetParent() != "s" ||
-			r.GetSession().GetOwnerName() != "node0" {
-			t.Fatalf("Share = %v, %v; want a fork of s with 20 blocks on node0", r, err)
-		}
-
-		source.writePages(chain(chainB, 20, 5), 20)
-		if got, err := source.append("f", 20, chain(chainB, 20, 5)); err != nil || got.GetBlocks() != 25 {
-			t.Errorf("append to the fork = %v, %v; want 25 blocks", got, err)
-		}
-
 		source.writeAndAppend("s", chainA, 30, 1)
-		if after := source.Tiers.Metrics(); after.MigratedBlocks != before.MigratedBlocks {
-			t.Error("creating the fork copied blocks")
-		}
+		source.mustOpen("f", nil)
+		source.writeAndAppend("f", chainA, 0, 20)
+		source.writeAndAppend("f", chainB, 20, 5)
 
-		// When both sessions migrate, their shared prefix is sent only once.
 		if p := source.mustMigrate("s", target); p.GetSentBytes() != 31*pageBytes {
 			t.Errorf("got progress %v, want 31 pages sent", p)
 		}
@@ -350,24 +334,10 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 			t.Errorf("open over the tenant's limit: got %v, want ErrOverQuota", err)
 		}
 
-		// Watch from another node until the short session expires.
+		// Wait until another node sees the short session expire.
 		tc.awaitOwner("short", owner)
-		watch, err := tc.Nodes[1].svc.Watch("t", []string{"short"})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer watch.Close()
-
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-
-		for gone := false; !gone; {
-			events, err := watch.Next(ctx)
-			if err != nil {
-				t.Fatal(err)
-			}
-			gone = events[0].GetGone()
-		}
+		tc.Eventually(time.Minute, "the session to expire",
+			func() bool { return tc.Nodes[1].svc.records.get("t/short") == nil })
 
 		owner.mustOpen("more", nil)
 		tc.awaitOwner("more", owner)

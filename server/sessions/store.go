@@ -26,7 +26,7 @@ import (
 //
 // A chain is stored in chunks: full segments of paging.SegmentBlocks hashes, then one chunk per
 // later append. The key is the session name, a zero byte, the epoch and the first position (both 8
-// bytes, big-endian). The value is the packed hashes. Epoch 0 holds a fork that is being created.
+// bytes, big-endian). The value is the packed hashes.
 type Store struct {
 	cfg    pebbledb.Config
 	resets atomic.Int64 // damaged databases that were replaced

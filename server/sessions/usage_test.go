@@ -61,12 +61,8 @@ func TestChainsOfForks(t *testing.T) {
 		m.writeAndAppend("a", chainA, 0, 100)
 		tc.Eventually(10*time.Second, "the replica to reflect the session",
 			func() bool { return m.svc.records.get("t/a").GetChain().GetBlocks() == 100 })
-		_, err := m.svc.Share(t.Context(),
-			&kvtierv1.ShareSessionRequest{Session: "a", Tenant: "t", Fork: "b", Blocks: 60})
-		if err != nil {
-			t.Fatal(err)
-		}
-
+		m.mustOpen("b", nil)
+		m.writeAndAppend("b", chainA, 0, 60)
 		m.writeAndAppend("b", chainB, 60, 10)
 		tc.Eventually(10*time.Second, "the replica to reflect the fork",
 			func() bool { return m.svc.records.get("t/b").GetChain().GetBlocks() == 70 })

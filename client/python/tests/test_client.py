@@ -170,30 +170,6 @@ def test_release(shared_node: Node) -> None:
         eventually("the deferred drop to finish", lambda: client.lookup(ns, hashes).usable_blocks == 0)
 
 
-def test_prefix_lease_and_first(shared_node: Node) -> None:
-    with local_client(shared_node) as client:
-        ns = client.register(LAYOUT)
-        hashes = chain(52, 20)
-        write(client, ns, hashes)
-        with client.fetch(ns, hashes[:12]) as head, client.fetch(ns, hashes[12:], prefix=head) as tail:
-            assert tail.usable_blocks == 8
-            assert_pages(tail, hashes[12:])
-        with pytest.raises(kvtier.NotFoundError):
-            client.fetch(ns, hashes[12:], prefix=_FakeLease(12345))
-
-
-class _FakeLease(kvtier.Lease):
-    """A lease with an ID that the node never granted."""
-
-    def __init__(self, number: int) -> None:
-        super().__init__(parts=0)
-        self._fake_id = number
-
-    @property
-    def id(self) -> int:
-        return self._fake_id
-
-
 def test_group_fetches_once_and_adopts(shared_node: Node) -> None:
     secret = b"0123456789abcdef"
     layout = layout_with(

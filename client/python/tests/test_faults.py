@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import stat
@@ -26,10 +25,7 @@ from conftest import (
 
 import kvtier
 from kvtier import check
-from kvtier.aio import AsyncClient
 from kvtier.bench import runner
-from kvtier.prefetch import Ticket
-from kvtier.v1 import pages_pb2 as pb
 
 
 def test_restart_serves_from_nvme_and_keeps_old_views(nodes: Nodes) -> None:
@@ -218,80 +214,6 @@ def test_socket_of_another_program(tmp_path: Path) -> None:
             assert not client.attached, "an unresponsive socket counts as an unavailable node"
 
 
-def test_async_client(shared_node: Node) -> None:
-    hashes = chain(400, 12)
-
-    def fill(block: int, part: int, page: np.ndarray) -> None:
-        page[:] = page_content(hashes[block], part, page.size)
-
-    async def run() -> None:
-        async with await AsyncClient.open(shared_node.socket, stall_timeout=30, dial_timeout=30) as client:
-            await client.wait_ready(30)
-            ns = await client.register(LAYOUT)
-            assert all(o.stored for o in await client.write(ns, hashes, fill))
-            leases = await asyncio.gather(*(client.fetch(ns, hashes) for _ in range(20)))
-            for lease in leases:
-                assert_pages(lease, hashes)
-                await client.release(lease)
-
-            # A fetch that is cancelled must not leak its lease.
-            cancelled = asyncio.ensure_future(client.fetch(ns, hashes))
-            await asyncio.sleep(0)
-            cancelled.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                (await cancelled).release()
-            for _ in range(6000):
-                if not client.client._reconnector.conn.leases:
-                    break
-                await asyncio.sleep(0.01)
-            assert not client.client._reconnector.conn.leases, "a cancelled call must release its lease"
-
-            # Prefetch progress can be awaited and iterated.
-            await client.demote(ns, hashes)
-            ticket = await client.prefetch(ns, hashes)
-            assert await client.wait(ticket, 30) is kvtier.Reason.NONE
-            assert len([block async for block in client.ready(ticket)]) == ticket.admitted
-
-    asyncio.run(run())
-
-
-def test_async_waits_take_no_thread(shared_node: Node) -> None:
-    async def run() -> None:
-        async with await AsyncClient.open(shared_node.socket, stall_timeout=30, dial_timeout=30) as client:
-            await client.wait_ready(30)
-            ns = await client.register(LAYOUT)
-
-            # Start more waits than the client has threads. Another call must still get through.
-            ticket = Ticket(client.client._connection(), 1 << 40, blocks=4, admitted=4, refused=0)
-            waits = [asyncio.ensure_future(client.wait(ticket)) for _ in range(50)]
-
-            async def all_ready() -> list[int]:
-                return [block async for block in client.ready(ticket)]
-
-            blocks = asyncio.ensure_future(all_ready())
-            await asyncio.sleep(0)
-            await asyncio.wait_for(client.lookup(ns, chain(410, 1)), 20)
-            with pytest.raises(kvtier.ExpiredError):
-                await client.wait(ticket, 0.01)
-
-            # Progress from another thread wakes all of the waits.
-            for block, done in ((2, False), (0, True)):
-                progress = pb.PrefetchProgress(ready=block.to_bytes(4, "little"), done=done)
-                await asyncio.get_running_loop().run_in_executor(None, ticket.update, progress)
-            assert set(await asyncio.gather(*waits)) == {kvtier.Reason.NONE}
-            assert await blocks == [2, 0]
-            assert not ticket.changed.listeners
-            await client.renew()
-            with pytest.raises(kvtier.InvalidError, match="this node has none"):
-                await client.fetch(ns, chain(410, 1), target_tier=kvtier.Tier.HBM)
-
-        with pytest.raises(kvtier.ClosedError):
-            await client.lookup(ns, chain(410, 1))
-        await client.close()
-
-    asyncio.run(run())
-
-
 @pytest.mark.e2e
 def test_check(shared_node: Node, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert check.main(["--socket", shared_node.socket]) == 0
@@ -411,7 +333,7 @@ def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest
                 lambda caller=caller, ns=ns: caller.lookup(ns, chain(1, 1)),
                 lambda caller=caller, ns=ns: caller.fetch(ns, chain(1, 1)),
                 lambda caller=caller, ns=ns: caller.reserve(ns, chain(1, 1)),
-                lambda caller=caller: next(kvtier.watch(caller)),
+                lambda caller=caller: next(kvtier.migrate(caller, "s", "other")),
             ):
                 with pytest.raises(kvtier.UnavailableError):
                     call()

@@ -26,10 +26,10 @@ page = lease.page(0)
 other = client.fetch(ns, chain(310, 4))
 ticket = client.prefetch(ns, chain(310, 4))
 reservation = client.reserve(ns, chain(311, 2))
-events = kvtier.watch(client)
+events = kvtier.migrate(client, "s", "other")
 locked, forked = threading.Event(), threading.Event()
 def hold():
-    with other._state._lock, client._reconnector._changed, ticket.changed:
+    with other._state._lock, client._reconnector._changed, ticket._changed:
         locked.set()
         forked.wait()
 holder = threading.Thread(target=hold)  # the child inherits its locks but not the thread
@@ -104,34 +104,6 @@ def test_exit_with_a_live_view_is_quiet(shared_node: Node) -> None:
     script = EXITING_CHILD.format(tests=str(Path(__file__).parent), socket=shared_node.socket)
     result = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True, timeout=120)
     assert "Exception ignored" not in result.stderr
-
-
-# Forks with an AsyncClient, whose thread pool does not exist in the child.
-ASYNC_CHILD = """
-import asyncio, os, sys, kvtier
-sys.path.insert(0, {tests!r})
-from conftest import LAYOUT, chain
-from kvtier.aio import AsyncClient
-client = AsyncClient(kvtier.Client({socket!r}, stall_timeout=30, dial_timeout=30))
-ns = asyncio.run(client.register(LAYOUT))
-pid = os.fork()
-if pid == 0:
-    try:
-        asyncio.run(client.lookup(ns, chain(310, 4)))
-    except kvtier.ForkedError:
-        asyncio.run(client.close())
-        os._exit(0)
-    os._exit(3)
-_, status = os.waitpid(pid, 0)
-assert status == 0, status
-asyncio.run(client.lookup(ns, chain(310, 4)))
-asyncio.run(client.close())
-"""
-
-
-def test_fork_of_an_async_client(shared_node: Node) -> None:
-    script = ASYNC_CHILD.format(tests=str(Path(__file__).parent), socket=shared_node.socket)
-    subprocess.run([sys.executable, "-c", script], check=True, timeout=120)
 
 
 def report_usable_blocks(socket: str, queue: multiprocessing.Queue) -> None:

@@ -1,15 +1,11 @@
-"""Tests opening, appending to, watching and migrating sessions on real nodes."""
+"""Tests opening, appending to and migrating sessions on real nodes."""
 
 from __future__ import annotations
-
-import asyncio
-import threading
 
 import pytest
 from conftest import LAYOUT, Nodes, assert_pages, chain, eventually, local_client, write
 
 import kvtier
-from kvtier.aio import AsyncClient
 
 CLUSTER = {"peer_listen": "127.0.0.1:0", "gossip_listen": "127.0.0.1:0", "listen": "127.0.0.1:0", "nvme": "64MiB"}
 
@@ -31,18 +27,6 @@ def test_migration_during_appends(nodes: Nodes) -> None:
             with pytest.raises(kvtier.InvalidError):
                 session.append(31, hashes[31:])
 
-            # Migrate the session while a watcher follows it.
-            events: list[kvtier.SessionEvent] = []
-
-            def watch_until_migrated() -> None:
-                for event in kvtier.watch(source, ["s"]):
-                    events.append(event)
-                    if event.epoch == 2 or event.gone:
-                        return
-
-            watcher = threading.Thread(target=watch_until_migrated)
-            watcher.start()
-
             def try_migrate() -> bool:
                 try:  # the second node takes a moment to appear in the directory
                     return list(kvtier.migrate(source, "s", "second"))[-1].state == "done"
@@ -50,8 +34,7 @@ def test_migration_during_appends(nodes: Nodes) -> None:
                     return False
 
             eventually("the migration", try_migrate)
-            watcher.join(60)
-            assert events[-1].owner_address == second.address
+            assert kvtier.session_info(source, "s").owner_address == second.address
 
             # The old owner now rejects appends, and the handle keeps the unacknowledged blocks.
             write(source, ns, hashes[30:35], first_block=30)
@@ -104,40 +87,3 @@ def test_appends_survive_node_restart(nodes: Nodes) -> None:
 def test_standalone_node_rejects_sessions(nodes: Nodes) -> None:
     with local_client(nodes()) as client, pytest.raises(kvtier.IncompatibleError, match="--bootstrap"):
         kvtier.Session(client, "s", client.register(LAYOUT))
-
-
-def test_async_sessions(nodes: Nodes) -> None:
-    node = nodes(name="only", bootstrap="true", **CLUSTER)
-    hashes = chain(3, 20)
-
-    async def run() -> None:
-        async with await AsyncClient.open(node.socket, stall_timeout=30, dial_timeout=30) as client:
-            await client.wait_ready(60)
-            session = await client.session("s", await client.register(LAYOUT))
-            events: list[kvtier.SessionEvent] = []
-
-            async def follow() -> None:
-                async for event in client.watch(["s"]):
-                    events.append(event)
-                    if event.gone:
-                        return
-
-            follower = asyncio.ensure_future(follow())
-            session.append(0, hashes)
-            await client.appended(session, 60)
-            assert (await client.session_info("s")).blocks == 20
-            await client.close_appends(session)
-            while not events:
-                await asyncio.sleep(0.01)
-            await client.close_session("s")
-            await asyncio.wait_for(follower, 60)
-
-            # Cancel a watch that has received no event.
-            idle_watch = asyncio.ensure_future(anext(client.watch(["other"])))
-            await asyncio.sleep(0.05)
-            idle_watch.cancel()  # must also stop its thread, or close would hang
-            with pytest.raises(kvtier.KvtierError):
-                async for _ in client.migrate("s", "nowhere"):
-                    pass
-
-    asyncio.run(asyncio.wait_for(run(), 180))

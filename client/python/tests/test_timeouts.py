@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 import queue
@@ -31,7 +30,6 @@ from test_client import layout_with
 import kvtier
 from kvtier import _stream
 from kvtier._transport.connection import Connection
-from kvtier.aio import AsyncClient
 from kvtier.v1 import pages_pb2 as pb
 
 
@@ -498,123 +496,3 @@ def test_thread_exhaustion_makes_stream_unavailable(shared_node: Node, monkeypat
         assert not conn._calls
         assert not conn._transfers
         assert client.read_budget.used == 0
-
-
-def test_cancelled_async_open_closes_client(nodes: Nodes) -> None:
-    node = nodes()
-    before = set(threading.enumerate())
-
-    def has_new_thread(name: str) -> bool:
-        return any(thread.name.startswith(name) for thread in set(threading.enumerate()) - before)
-
-    async def run() -> None:
-        opening = asyncio.ensure_future(AsyncClient.open(node.socket, dial_timeout=120))
-        while not has_new_thread("kvtier-stream"):
-            await asyncio.sleep(0.01)
-        opening.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await opening
-
-    node.freeze()
-    try:
-        asyncio.run(run())
-    finally:
-        node.thaw()
-    eventually("the client to close", lambda: not has_new_thread("kvtier"))
-
-
-def test_cleanup_after_cancel_runs_off_event_loop(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Cleanup runs on a pool thread even if the result was ready when the caller was cancelled."""
-    futures = []
-    cleanups = []  # (class, whether its cleanup ran on the event loop's thread)
-    wrap = asyncio.wrap_future
-
-    def record_future(future: Any) -> Any:
-        futures.append(future)
-        return wrap(future)
-
-    def record_calls(owner: type, name: str) -> None:
-        real_method = getattr(owner, name)
-
-        def record(instance: Any) -> None:
-            cleanups.append((owner, threading.current_thread() is threading.main_thread()))
-            real_method(instance)
-
-        monkeypatch.setattr(owner, name, record)
-
-    async def cancel_when_done(call: Any) -> None:
-        futures.clear()
-        task = asyncio.ensure_future(call)
-        while not futures:
-            await asyncio.sleep(0)
-        eventually("the call to finish", lambda: futures[0].done())  # the loop does not see it yet
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-    async def run() -> None:
-        monkeypatch.setattr(asyncio, "wrap_future", record_future)
-        settings = {"stall_timeout": 30, "dial_timeout": 30}
-        record_calls(kvtier.Client, "close")
-        await cancel_when_done(AsyncClient.open(shared_node.socket, **settings))
-        eventually("the client to close", lambda: cleanups)
-        async with await AsyncClient.open(shared_node.socket, **settings) as client:
-            ns = await client.register(LAYOUT)
-            record_calls(kvtier.Reservation, "abort")
-            await cancel_when_done(client.reserve(ns, chain(730, 1)))
-            eventually("the reservation to abort", lambda: len(cleanups) > 1)
-
-    asyncio.run(run())
-    assert cleanups[:2] == [(kvtier.Client, False), (kvtier.Reservation, False)]
-
-
-@pytest.mark.parametrize("block_in_last_page", [False, True])
-def test_cancelled_write_discards_pages_filled_later(shared_node: Node, block_in_last_page: bool) -> None:
-    """After cancelling, the caller may reuse the source memory, so later pages must not be committed."""
-    hashes = chain(740 + block_in_last_page, 4)
-    source = np.ones(64 << 10, np.uint8)
-    filled = []
-    reading = threading.Event()
-    overwritten = threading.Event()
-
-    # Block in the first or the last page until the write is cancelled and its source overwritten.
-    def fill(block: int, part: int, page: np.ndarray) -> np.ndarray:
-        filled.append((block, part))
-        if filled[-1] == ((3, 1) if block_in_last_page else (0, 0)):
-            reading.set()
-            assert overwritten.wait(60)
-        return source[: page.size]
-
-    async def run(client: AsyncClient, ns: kvtier.Namespace) -> None:
-        writing = asyncio.ensure_future(client.write(ns, hashes, fill))
-        assert await asyncio.to_thread(reading.wait, 60)
-        writing.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await writing
-
-    with local_client(shared_node) as client:
-        ns = client.register(LAYOUT)
-        writer = AsyncClient(client)
-        asyncio.run(run(writer, ns))
-        source[:] = 2
-        overwritten.set()
-        writer._threads.shutdown()
-        assert len(filled) == (8 if block_in_last_page else 1)
-        assert set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NONE}
-
-
-def test_async_client_starts_all_threads_or_fails(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With lazy thread creation, a call could raise and still run later on another thread."""
-    start = threading.Thread.start
-    before = set(threading.enumerate())
-
-    def start_unless_refused(thread: threading.Thread) -> None:
-        if thread.name == "kvtier-aio_1":
-            raise RuntimeError("can't start new thread")
-        start(thread)
-
-    monkeypatch.setattr(threading.Thread, "start", start_unless_refused)
-    with pytest.raises(RuntimeError, match="thread"):
-        asyncio.run(AsyncClient.open(shared_node.socket, dial_timeout=30))
-
-    eventually("the client to close", lambda: not any("kvtier" in t.name for t in set(threading.enumerate()) - before))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import subprocess
 import sys
@@ -12,7 +11,7 @@ from pathlib import Path
 import numpy as np
 
 import kvtier
-from kvtier import aio, check
+from kvtier import check
 from kvtier.hashing import hash_tokens
 
 LAYOUT = kvtier.Layout(
@@ -29,7 +28,7 @@ LAYOUT = kvtier.Layout(
 
 
 def check_clients(socket: str, address: str) -> None:
-    """Write four blocks and read them back with the local, remote and asyncio clients."""
+    """Write four blocks and read them back with the local and remote clients."""
     hashes = hash_tokens(list(range(64)), 16)
     with kvtier.Client(socket, stall_timeout=30, dial_timeout=30) as client:
         ns = client.register(LAYOUT)
@@ -41,13 +40,6 @@ def check_clients(socket: str, address: str) -> None:
     with kvtier.Client(address=address, stall_timeout=30, dial_timeout=30) as remote_client:
         ns = remote_client.register(LAYOUT)
         assert np.array_equal(remote_client.fetch(ns, hashes).page(3), np.full(8192, 4, np.uint8))
-
-    async def check_async_client() -> None:
-        async with await aio.AsyncClient.open(socket, stall_timeout=30, dial_timeout=30) as client:
-            found = await client.lookup(await client.register(LAYOUT), hashes)
-            assert found.usable_blocks == 4
-
-    asyncio.run(check_async_client())
 
 
 def main(binary: str) -> None:

@@ -1891,10 +1891,6 @@ type OpenSession struct {
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Retention.
 	Retention *RetainSession `protobuf:"bytes,2,opt,name=retention,proto3" json:"retention,omitempty"`
-	// Session to fork from. Empty: start without blocks.
-	Parent string `protobuf:"bytes,3,opt,name=parent,proto3" json:"parent,omitempty"`
-	// Initial chain of a fork.
-	Chain *SessionChain `protobuf:"bytes,4,opt,name=chain,proto3" json:"chain,omitempty"`
 	// The tenant's session limit. 0: unlimited.
 	MaxSessions uint32 `protobuf:"varint,5,opt,name=max_sessions,json=maxSessions,proto3" json:"max_sessions,omitempty"`
 	// Pin the new session to its owner.
@@ -1943,20 +1939,6 @@ func (x *OpenSession) GetNamespaceId() []byte {
 func (x *OpenSession) GetRetention() *RetainSession {
 	if x != nil {
 		return x.Retention
-	}
-	return nil
-}
-
-func (x *OpenSession) GetParent() string {
-	if x != nil {
-		return x.Parent
-	}
-	return ""
-}
-
-func (x *OpenSession) GetChain() *SessionChain {
-	if x != nil {
-		return x.Chain
 	}
 	return nil
 }
@@ -2635,8 +2617,6 @@ type SessionRecord struct {
 	Target []byte `protobuf:"bytes,11,opt,name=target,proto3" json:"target,omitempty"`
 	// Node with the backup copy of the block hashes, 16 bytes. Empty: none.
 	Backup []byte `protobuf:"bytes,12,opt,name=backup,proto3" json:"backup,omitempty"`
-	// Session that this one was forked from, if any.
-	Parent string `protobuf:"bytes,13,opt,name=parent,proto3" json:"parent,omitempty"`
 	// When it was opened, in Unix milliseconds.
 	OpenedUnixMs int64 `protobuf:"varint,14,opt,name=opened_unix_ms,json=openedUnixMs,proto3" json:"opened_unix_ms,omitempty"`
 	// Number of migrations and takeovers.
@@ -2769,13 +2749,6 @@ func (x *SessionRecord) GetBackup() []byte {
 		return x.Backup
 	}
 	return nil
-}
-
-func (x *SessionRecord) GetParent() string {
-	if x != nil {
-		return x.Parent
-	}
-	return ""
 }
 
 func (x *SessionRecord) GetOpenedUnixMs() int64 {
@@ -4843,12 +4816,10 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	" \x01(\v2\x1a.kvtier.v1.CommitMigrationH\x00R\x06commit\x121\n" +
 	"\x05abort\x18\v \x01(\v2\x19.kvtier.v1.AbortMigrationH\x00R\x05abort\x122\n" +
 	"\ttake_over\x18\f \x01(\v2\x13.kvtier.v1.TakeOverH\x00R\btakeOverB\b\n" +
-	"\x06change\"\xe4\x01\n" +
+	"\x06change\"\x9d\x01\n" +
 	"\vOpenSession\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x126\n" +
-	"\tretention\x18\x02 \x01(\v2\x18.kvtier.v1.RetainSessionR\tretention\x12\x16\n" +
-	"\x06parent\x18\x03 \x01(\tR\x06parent\x12-\n" +
-	"\x05chain\x18\x04 \x01(\v2\x17.kvtier.v1.SessionChainR\x05chain\x12!\n" +
+	"\tretention\x18\x02 \x01(\v2\x18.kvtier.v1.RetainSessionR\tretention\x12!\n" +
 	"\fmax_sessions\x18\x05 \x01(\rR\vmaxSessions\x12\x10\n" +
 	"\x03pin\x18\x06 \x01(\bR\x03pin\"\x87\x01\n" +
 	"\fSessionChain\x12\x16\n" +
@@ -4891,7 +4862,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x0eExpireSessions\x12\x1a\n" +
 	"\bsessions\x18\x01 \x03(\tR\bsessions\x12 \n" +
 	"\fused_unix_ms\x18\x02 \x03(\x03R\n" +
-	"usedUnixMs\"\x9a\x06\n" +
+	"usedUnixMs\"\x82\x06\n" +
 	"\rSessionRecord\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x14\n" +
@@ -4906,8 +4877,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\tmigration\x18\n" +
 	" \x01(\fR\tmigration\x12\x16\n" +
 	"\x06target\x18\v \x01(\fR\x06target\x12\x16\n" +
-	"\x06backup\x18\f \x01(\fR\x06backup\x12\x16\n" +
-	"\x06parent\x18\r \x01(\tR\x06parent\x12$\n" +
+	"\x06backup\x18\f \x01(\fR\x06backup\x12$\n" +
 	"\x0eopened_unix_ms\x18\x0e \x01(\x03R\fopenedUnixMs\x12\x1e\n" +
 	"\n" +
 	"migrations\x18\x0f \x01(\rR\n" +
@@ -5220,47 +5190,46 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	29, // 30: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
 	30, // 31: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
 	25, // 32: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
-	22, // 33: kvtier.v1.OpenSession.chain:type_name -> kvtier.v1.SessionChain
-	22, // 34: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
-	56, // 35: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
-	22, // 36: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
-	1,  // 37: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
-	22, // 38: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
-	25, // 39: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
-	56, // 40: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
-	5,  // 41: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
-	6,  // 42: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
-	3,  // 43: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
-	33, // 44: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
-	34, // 45: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 46: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
-	35, // 47: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
-	38, // 48: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
-	6,  // 49: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
-	34, // 50: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 51: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
-	33, // 52: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
-	44, // 53: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
-	47, // 54: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
-	48, // 55: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
-	49, // 56: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
-	50, // 57: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
-	51, // 58: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
-	52, // 59: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
-	32, // 60: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
-	35, // 61: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
-	45, // 62: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
-	55, // 63: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
-	10, // 64: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
-	0,  // 65: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
-	2,  // 66: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
-	53, // 67: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
-	53, // 68: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
-	69, // [69:69] is the sub-list for method output_type
-	69, // [69:69] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	22, // 33: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
+	56, // 34: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
+	22, // 35: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
+	1,  // 36: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
+	22, // 37: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
+	25, // 38: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
+	56, // 39: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
+	5,  // 40: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
+	6,  // 41: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
+	3,  // 42: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
+	33, // 43: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
+	34, // 44: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
+	4,  // 45: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
+	35, // 46: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
+	38, // 47: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
+	6,  // 48: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
+	34, // 49: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
+	4,  // 50: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
+	33, // 51: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
+	44, // 52: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
+	47, // 53: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
+	48, // 54: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
+	49, // 55: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
+	50, // 56: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
+	51, // 57: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
+	52, // 58: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
+	32, // 59: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
+	35, // 60: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
+	45, // 61: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
+	55, // 62: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
+	10, // 63: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
+	0,  // 64: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
+	2,  // 65: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
+	53, // 66: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
+	53, // 67: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
+	68, // [68:68] is the sub-list for method output_type
+	68, // [68:68] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_directory_proto_init() }

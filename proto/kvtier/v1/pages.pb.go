@@ -732,7 +732,6 @@ type AttachResponse struct {
 	//	*AttachResponse_Prefetch
 	//	*AttachResponse_Stopping
 	//	*AttachResponse_Abort
-	//	*AttachResponse_Session
 	Message       isAttachResponse_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -881,15 +880,6 @@ func (x *AttachResponse) GetAbort() *AbortResponse {
 	return nil
 }
 
-func (x *AttachResponse) GetSession() *SessionEvent {
-	if x != nil {
-		if x, ok := x.Message.(*AttachResponse_Session); ok {
-			return x.Session
-		}
-	}
-	return nil
-}
-
 type isAttachResponse_Message interface {
 	isAttachResponse_Message()
 }
@@ -949,11 +939,6 @@ type AttachResponse_Abort struct {
 	Abort *AbortResponse `protobuf:"bytes,12,opt,name=abort,proto3,oneof"`
 }
 
-type AttachResponse_Session struct {
-	// Event: a session opened with this attachment has changed.
-	Session *SessionEvent `protobuf:"bytes,13,opt,name=session,proto3,oneof"`
-}
-
 func (*AttachResponse_Welcome) isAttachResponse_Message() {}
 
 func (*AttachResponse_Fetch) isAttachResponse_Message() {}
@@ -975,192 +960,6 @@ func (*AttachResponse_Prefetch) isAttachResponse_Message() {}
 func (*AttachResponse_Stopping) isAttachResponse_Message() {}
 
 func (*AttachResponse_Abort) isAttachResponse_Message() {}
-
-func (*AttachResponse_Session) isAttachResponse_Message() {}
-
-// SessionEvent holds a session's current state. Rapid changes may be coalesced, and an unchanged
-// state may be repeated.
-type SessionEvent struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Name.
-	Session string `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
-	// Tenant.
-	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// The session was closed or has expired. The fields below are empty.
-	Gone bool `protobuf:"varint,3,opt,name=gone,proto3" json:"gone,omitempty"`
-	// While FROZEN, the engine buffers its appends.
-	State SessionState `protobuf:"varint,4,opt,name=state,proto3,enum=kvtier.v1.SessionState" json:"state,omitempty"`
-	// Owner node id, 16 bytes.
-	Owner []byte `protobuf:"bytes,5,opt,name=owner,proto3" json:"owner,omitempty"`
-	// Ownership epoch, which increases with each new owner.
-	Epoch uint64 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// Migration target node id, 16 bytes. Empty unless migrating.
-	Target []byte `protobuf:"bytes,7,opt,name=target,proto3" json:"target,omitempty"`
-	// Blocks.
-	Blocks uint64 `protobuf:"varint,8,opt,name=blocks,proto3" json:"blocks,omitempty"`
-	// gRPC address of the owner. Empty: none.
-	OwnerAddress  string `protobuf:"bytes,9,opt,name=owner_address,json=ownerAddress,proto3" json:"owner_address,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SessionEvent) Reset() {
-	*x = SessionEvent{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SessionEvent) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SessionEvent) ProtoMessage() {}
-
-func (x *SessionEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SessionEvent.ProtoReflect.Descriptor instead.
-func (*SessionEvent) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *SessionEvent) GetSession() string {
-	if x != nil {
-		return x.Session
-	}
-	return ""
-}
-
-func (x *SessionEvent) GetTenant() string {
-	if x != nil {
-		return x.Tenant
-	}
-	return ""
-}
-
-func (x *SessionEvent) GetGone() bool {
-	if x != nil {
-		return x.Gone
-	}
-	return false
-}
-
-func (x *SessionEvent) GetState() SessionState {
-	if x != nil {
-		return x.State
-	}
-	return SessionState_SESSION_STATE_UNSPECIFIED
-}
-
-func (x *SessionEvent) GetOwner() []byte {
-	if x != nil {
-		return x.Owner
-	}
-	return nil
-}
-
-func (x *SessionEvent) GetEpoch() uint64 {
-	if x != nil {
-		return x.Epoch
-	}
-	return 0
-}
-
-func (x *SessionEvent) GetTarget() []byte {
-	if x != nil {
-		return x.Target
-	}
-	return nil
-}
-
-func (x *SessionEvent) GetBlocks() uint64 {
-	if x != nil {
-		return x.Blocks
-	}
-	return 0
-}
-
-func (x *SessionEvent) GetOwnerAddress() string {
-	if x != nil {
-		return x.OwnerAddress
-	}
-	return ""
-}
-
-// SessionRange refers to a session's blocks instead of listing their hashes. The request's
-// namespace_id must be the session's, or empty.
-type SessionRange struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session name within the caller's tenant.
-	Session string `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
-	// First block.
-	FromBlock uint64 `protobuf:"varint,2,opt,name=from_block,json=fromBlock,proto3" json:"from_block,omitempty"`
-	// End of the range, exclusive. 0: the end of the session.
-	ToBlock       uint64 `protobuf:"varint,3,opt,name=to_block,json=toBlock,proto3" json:"to_block,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SessionRange) Reset() {
-	*x = SessionRange{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SessionRange) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SessionRange) ProtoMessage() {}
-
-func (x *SessionRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SessionRange.ProtoReflect.Descriptor instead.
-func (*SessionRange) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *SessionRange) GetSession() string {
-	if x != nil {
-		return x.Session
-	}
-	return ""
-}
-
-func (x *SessionRange) GetFromBlock() uint64 {
-	if x != nil {
-		return x.FromBlock
-	}
-	return 0
-}
-
-func (x *SessionRange) GetToBlock() uint64 {
-	if x != nil {
-		return x.ToBlock
-	}
-	return 0
-}
 
 // Welcome is the response to Hello.
 type Welcome struct {
@@ -1202,7 +1001,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1214,7 +1013,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1227,7 +1026,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{6}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Welcome) GetAttachment() []byte {
@@ -1361,7 +1160,7 @@ type Arena struct {
 
 func (x *Arena) Reset() {
 	*x = Arena{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1373,7 +1172,7 @@ func (x *Arena) String() string {
 func (*Arena) ProtoMessage() {}
 
 func (x *Arena) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1386,7 +1185,7 @@ func (x *Arena) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arena.ProtoReflect.Descriptor instead.
 func (*Arena) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Arena) GetId() uint32 {
@@ -1456,7 +1255,7 @@ type ExtentsAdded struct {
 
 func (x *ExtentsAdded) Reset() {
 	*x = ExtentsAdded{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1468,7 +1267,7 @@ func (x *ExtentsAdded) String() string {
 func (*ExtentsAdded) ProtoMessage() {}
 
 func (x *ExtentsAdded) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1481,7 +1280,7 @@ func (x *ExtentsAdded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtentsAdded.ProtoReflect.Descriptor instead.
 func (*ExtentsAdded) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ExtentsAdded) GetExtents() []*Extent {
@@ -1506,7 +1305,7 @@ type Extent struct {
 
 func (x *Extent) Reset() {
 	*x = Extent{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1518,7 +1317,7 @@ func (x *Extent) String() string {
 func (*Extent) ProtoMessage() {}
 
 func (x *Extent) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1531,7 +1330,7 @@ func (x *Extent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Extent.ProtoReflect.Descriptor instead.
 func (*Extent) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Extent) GetId() uint32 {
@@ -1568,7 +1367,7 @@ type Revocation struct {
 
 func (x *Revocation) Reset() {
 	*x = Revocation{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1580,7 +1379,7 @@ func (x *Revocation) String() string {
 func (*Revocation) ProtoMessage() {}
 
 func (x *Revocation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1593,7 +1392,7 @@ func (x *Revocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
 func (*Revocation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Revocation) GetLeaseIds() []uint64 {
@@ -1621,7 +1420,7 @@ type Revoked struct {
 
 func (x *Revoked) Reset() {
 	*x = Revoked{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1633,7 +1432,7 @@ func (x *Revoked) String() string {
 func (*Revoked) ProtoMessage() {}
 
 func (x *Revoked) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1646,7 +1445,7 @@ func (x *Revoked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoked.ProtoReflect.Descriptor instead.
 func (*Revoked) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Revoked) GetLeaseIds() []uint64 {
@@ -1667,7 +1466,7 @@ type Stopping struct {
 
 func (x *Stopping) Reset() {
 	*x = Stopping{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1679,7 +1478,7 @@ func (x *Stopping) String() string {
 func (*Stopping) ProtoMessage() {}
 
 func (x *Stopping) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1692,7 +1491,7 @@ func (x *Stopping) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stopping.ProtoReflect.Descriptor instead.
 func (*Stopping) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Stopping) GetTimeout() *durationpb.Duration {
@@ -1722,7 +1521,7 @@ type RegisterNamespaceRequest struct {
 
 func (x *RegisterNamespaceRequest) Reset() {
 	*x = RegisterNamespaceRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1734,7 +1533,7 @@ func (x *RegisterNamespaceRequest) String() string {
 func (*RegisterNamespaceRequest) ProtoMessage() {}
 
 func (x *RegisterNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1747,7 +1546,7 @@ func (x *RegisterNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*RegisterNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RegisterNamespaceRequest) GetLayout() *Layout {
@@ -1793,7 +1592,7 @@ type RegisterNamespaceResponse struct {
 
 func (x *RegisterNamespaceResponse) Reset() {
 	*x = RegisterNamespaceResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1805,7 +1604,7 @@ func (x *RegisterNamespaceResponse) String() string {
 func (*RegisterNamespaceResponse) ProtoMessage() {}
 
 func (x *RegisterNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1818,7 +1617,7 @@ func (x *RegisterNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*RegisterNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RegisterNamespaceResponse) GetNamespaceId() []byte {
@@ -1851,8 +1650,6 @@ type LookupRequest struct {
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Part set that must be present. Empty: all parts of the layout.
 	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
-	// A session's blocks from its start, as an alternative to block_hashes.
-	SessionRange *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	// How the caller will fetch. With SET, stored blocks after the first gap do not count as misses.
 	Mode FetchMode `protobuf:"varint,5,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Leave the call out of the hit rate, because it serves no prompt or repeats another one.
@@ -1863,7 +1660,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1875,7 +1672,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1888,7 +1685,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *LookupRequest) GetNamespaceId() []byte {
@@ -1908,13 +1705,6 @@ func (x *LookupRequest) GetBlockHashes() []byte {
 func (x *LookupRequest) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
-	}
-	return nil
-}
-
-func (x *LookupRequest) GetSessionRange() *SessionRange {
-	if x != nil {
-		return x.SessionRange
 	}
 	return nil
 }
@@ -1948,7 +1738,7 @@ type LookupResponse struct {
 
 func (x *LookupResponse) Reset() {
 	*x = LookupResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1960,7 +1750,7 @@ func (x *LookupResponse) String() string {
 func (*LookupResponse) ProtoMessage() {}
 
 func (x *LookupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1973,7 +1763,7 @@ func (x *LookupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupResponse.ProtoReflect.Descriptor instead.
 func (*LookupResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LookupResponse) GetUsableBlocks() uint32 {
@@ -2004,11 +1794,8 @@ type FetchRequest struct {
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashes in chain order, 32 bytes each. With prefix_lease: the blocks after it. At most
-	// 2^20 blocks and 2^24 pages.
+	// Block hashes in chain order, 32 bytes each. At most 2^20 blocks and 2^24 pages.
 	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// A lease of this attachment whose blocks come before block_hashes. 0: none.
-	PrefixLease uint64 `protobuf:"varint,4,opt,name=prefix_lease,json=prefixLease,proto3" json:"prefix_lease,omitempty"`
 	// Requested part set. Empty: all parts of the layout.
 	Parts []uint64 `protobuf:"varint,5,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Whether to return a prefix or each block independently.
@@ -2023,8 +1810,6 @@ type FetchRequest struct {
 	ForGroup bool `protobuf:"varint,10,opt,name=for_group,json=forGroup,proto3" json:"for_group,omitempty"`
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,11,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// An alternative to block_hashes and first_block.
-	SessionRange *SessionRange `protobuf:"bytes,12,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
 	// whatever can arrive in time.
 	PrefillTokensPerSecond float64 `protobuf:"fixed64,13,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
@@ -2036,7 +1821,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2048,7 +1833,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2061,7 +1846,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FetchRequest) GetAttachment() []byte {
@@ -2083,13 +1868,6 @@ func (x *FetchRequest) GetBlockHashes() []byte {
 		return x.BlockHashes
 	}
 	return nil
-}
-
-func (x *FetchRequest) GetPrefixLease() uint64 {
-	if x != nil {
-		return x.PrefixLease
-	}
-	return 0
 }
 
 func (x *FetchRequest) GetParts() []uint64 {
@@ -2141,13 +1919,6 @@ func (x *FetchRequest) GetFirstBlock() uint32 {
 	return 0
 }
 
-func (x *FetchRequest) GetSessionRange() *SessionRange {
-	if x != nil {
-		return x.SessionRange
-	}
-	return nil
-}
-
 func (x *FetchRequest) GetPrefillTokensPerSecond() float64 {
 	if x != nil {
 		return x.PrefillTokensPerSecond
@@ -2192,7 +1963,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2204,7 +1975,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2217,7 +1988,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *FetchResponse) GetLeaseId() uint64 {
@@ -2305,7 +2076,7 @@ type MissRange struct {
 
 func (x *MissRange) Reset() {
 	*x = MissRange{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2317,7 +2088,7 @@ func (x *MissRange) String() string {
 func (*MissRange) ProtoMessage() {}
 
 func (x *MissRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2330,7 +2101,7 @@ func (x *MissRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MissRange.ProtoReflect.Descriptor instead.
 func (*MissRange) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MissRange) GetBlock() uint32 {
@@ -2369,7 +2140,7 @@ type AdoptRequest struct {
 
 func (x *AdoptRequest) Reset() {
 	*x = AdoptRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2381,7 +2152,7 @@ func (x *AdoptRequest) String() string {
 func (*AdoptRequest) ProtoMessage() {}
 
 func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2394,7 +2165,7 @@ func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
 func (*AdoptRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AdoptRequest) GetAttachment() []byte {
@@ -2437,7 +2208,7 @@ type AdoptResponse struct {
 
 func (x *AdoptResponse) Reset() {
 	*x = AdoptResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2449,7 +2220,7 @@ func (x *AdoptResponse) String() string {
 func (*AdoptResponse) ProtoMessage() {}
 
 func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2462,7 +2233,7 @@ func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptResponse.ProtoReflect.Descriptor instead.
 func (*AdoptResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *AdoptResponse) GetLeaseId() uint64 {
@@ -2515,7 +2286,7 @@ type ListSlotsRequest struct {
 
 func (x *ListSlotsRequest) Reset() {
 	*x = ListSlotsRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2527,7 +2298,7 @@ func (x *ListSlotsRequest) String() string {
 func (*ListSlotsRequest) ProtoMessage() {}
 
 func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2540,7 +2311,7 @@ func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsRequest.ProtoReflect.Descriptor instead.
 func (*ListSlotsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListSlotsRequest) GetAttachment() []byte {
@@ -2575,7 +2346,7 @@ type ListSlotsResponse struct {
 
 func (x *ListSlotsResponse) Reset() {
 	*x = ListSlotsResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2587,7 +2358,7 @@ func (x *ListSlotsResponse) String() string {
 func (*ListSlotsResponse) ProtoMessage() {}
 
 func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2600,7 +2371,7 @@ func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsResponse.ProtoReflect.Descriptor instead.
 func (*ListSlotsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListSlotsResponse) GetSlots() []byte {
@@ -2628,7 +2399,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2640,7 +2411,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2653,7 +2424,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ReleaseRequest) GetAttachment() []byte {
@@ -2696,7 +2467,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2708,7 +2479,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2721,7 +2492,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReleaseResponse) GetLost() []uint64 {
@@ -2746,7 +2517,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2758,7 +2529,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2771,7 +2542,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RenewRequest) GetAttachment() []byte {
@@ -2806,7 +2577,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2818,7 +2589,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2831,7 +2602,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RenewResponse) GetUnknown() []uint64 {
@@ -2877,7 +2648,7 @@ type ReserveRequest struct {
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2889,7 +2660,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2902,7 +2673,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReserveRequest) GetAttachment() []byte {
@@ -3009,7 +2780,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3021,7 +2792,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3034,7 +2805,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReserveResponse) GetReservation() []byte {
@@ -3101,7 +2872,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3113,7 +2884,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3126,7 +2897,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CommitRequest) GetAttachment() []byte {
@@ -3196,7 +2967,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3208,7 +2979,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3221,7 +2992,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CommitResponse) GetOutcomes() []byte {
@@ -3244,7 +3015,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3256,7 +3027,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3269,7 +3040,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AbortRequest) GetAttachment() []byte {
@@ -3295,7 +3066,7 @@ type AbortResponse struct {
 
 func (x *AbortResponse) Reset() {
 	*x = AbortResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3307,7 +3078,7 @@ func (x *AbortResponse) String() string {
 func (*AbortResponse) ProtoMessage() {}
 
 func (x *AbortResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3320,7 +3091,7 @@ func (x *AbortResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortResponse.ProtoReflect.Descriptor instead.
 func (*AbortResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
 }
 
 // PrefetchRequest is the request for Prefetch.
@@ -3341,8 +3112,6 @@ type PrefetchRequest struct {
 	Priority uint32 `protobuf:"varint,6,opt,name=priority,proto3" json:"priority,omitempty"`
 	// Time after which the pages are no longer wanted. 0: 30 s. At most 10 min.
 	Timeout *durationpb.Duration `protobuf:"bytes,7,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// An alternative to block_hashes and first_block.
-	SessionRange *SessionRange `protobuf:"bytes,8,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	// Chain position of the first requested block.
 	FirstBlock    uint32 `protobuf:"varint,9,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3351,7 +3120,7 @@ type PrefetchRequest struct {
 
 func (x *PrefetchRequest) Reset() {
 	*x = PrefetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3363,7 +3132,7 @@ func (x *PrefetchRequest) String() string {
 func (*PrefetchRequest) ProtoMessage() {}
 
 func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3376,7 +3145,7 @@ func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchRequest.ProtoReflect.Descriptor instead.
 func (*PrefetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *PrefetchRequest) GetAttachment() []byte {
@@ -3428,13 +3197,6 @@ func (x *PrefetchRequest) GetTimeout() *durationpb.Duration {
 	return nil
 }
 
-func (x *PrefetchRequest) GetSessionRange() *SessionRange {
-	if x != nil {
-		return x.SessionRange
-	}
-	return nil
-}
-
 func (x *PrefetchRequest) GetFirstBlock() uint32 {
 	if x != nil {
 		return x.FirstBlock
@@ -3451,15 +3213,13 @@ type PrefetchResponse struct {
 	AdmittedBlocks uint32 `protobuf:"varint,2,opt,name=admitted_blocks,json=admittedBlocks,proto3" json:"admitted_blocks,omitempty"`
 	// Blocks skipped for lack of space.
 	RefusedBlocks uint32 `protobuf:"varint,3,opt,name=refused_blocks,json=refusedBlocks,proto3" json:"refused_blocks,omitempty"`
-	// Blocks in the request, after resolving its session range.
-	RequestedBlocks uint32 `protobuf:"varint,4,opt,name=requested_blocks,json=requestedBlocks,proto3" json:"requested_blocks,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PrefetchResponse) Reset() {
 	*x = PrefetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3471,7 +3231,7 @@ func (x *PrefetchResponse) String() string {
 func (*PrefetchResponse) ProtoMessage() {}
 
 func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3484,7 +3244,7 @@ func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchResponse.ProtoReflect.Descriptor instead.
 func (*PrefetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PrefetchResponse) GetTicket() uint64 {
@@ -3508,13 +3268,6 @@ func (x *PrefetchResponse) GetRefusedBlocks() uint32 {
 	return 0
 }
 
-func (x *PrefetchResponse) GetRequestedBlocks() uint32 {
-	if x != nil {
-		return x.RequestedBlocks
-	}
-	return 0
-}
-
 // PrefetchProgress is an event of a prefetch.
 type PrefetchProgress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3533,7 +3286,7 @@ type PrefetchProgress struct {
 
 func (x *PrefetchProgress) Reset() {
 	*x = PrefetchProgress{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3545,7 +3298,7 @@ func (x *PrefetchProgress) String() string {
 func (*PrefetchProgress) ProtoMessage() {}
 
 func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3558,7 +3311,7 @@ func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchProgress.ProtoReflect.Descriptor instead.
 func (*PrefetchProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PrefetchProgress) GetTicket() uint64 {
@@ -3602,7 +3355,7 @@ type CancelRequest struct {
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3614,7 +3367,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3627,7 +3380,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CancelRequest) GetAttachment() []byte {
@@ -3653,7 +3406,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3665,7 +3418,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3678,7 +3431,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
 }
 
 // Retention is an eviction priority with an optional expiry.
@@ -3696,7 +3449,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3708,7 +3461,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3721,7 +3474,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Retention) GetPriority() uint32 {
@@ -3753,16 +3506,14 @@ type RetainRequest struct {
 	// Block hashes, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// The new retention.
-	Retention *Retention `protobuf:"bytes,3,opt,name=retention,proto3" json:"retention,omitempty"`
-	// An alternative to block_hashes.
-	SessionRange  *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
+	Retention     *Retention `protobuf:"bytes,3,opt,name=retention,proto3" json:"retention,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3774,7 +3525,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3787,7 +3538,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RetainRequest) GetNamespaceId() []byte {
@@ -3811,13 +3562,6 @@ func (x *RetainRequest) GetRetention() *Retention {
 	return nil
 }
 
-func (x *RetainRequest) GetSessionRange() *SessionRange {
-	if x != nil {
-		return x.SessionRange
-	}
-	return nil
-}
-
 // RetainResponse is the response of Retain.
 type RetainResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3829,7 +3573,7 @@ type RetainResponse struct {
 
 func (x *RetainResponse) Reset() {
 	*x = RetainResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3841,7 +3585,7 @@ func (x *RetainResponse) String() string {
 func (*RetainResponse) ProtoMessage() {}
 
 func (x *RetainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3854,7 +3598,7 @@ func (x *RetainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainResponse.ProtoReflect.Descriptor instead.
 func (*RetainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RetainResponse) GetOutcomes() []byte {
@@ -3872,16 +3616,14 @@ type DemoteRequest struct {
 	// Block hashes, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Source tier. Unspecified: RAM.
-	From Tier `protobuf:"varint,3,opt,name=from,proto3,enum=kvtier.v1.Tier" json:"from,omitempty"`
-	// An alternative to block_hashes.
-	SessionRange  *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
+	From          Tier `protobuf:"varint,3,opt,name=from,proto3,enum=kvtier.v1.Tier" json:"from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DemoteRequest) Reset() {
 	*x = DemoteRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3893,7 +3635,7 @@ func (x *DemoteRequest) String() string {
 func (*DemoteRequest) ProtoMessage() {}
 
 func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3906,7 +3648,7 @@ func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteRequest.ProtoReflect.Descriptor instead.
 func (*DemoteRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DemoteRequest) GetNamespaceId() []byte {
@@ -3930,13 +3672,6 @@ func (x *DemoteRequest) GetFrom() Tier {
 	return Tier_TIER_UNSPECIFIED
 }
 
-func (x *DemoteRequest) GetSessionRange() *SessionRange {
-	if x != nil {
-		return x.SessionRange
-	}
-	return nil
-}
-
 // DemoteResponse is the response of Demote.
 type DemoteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3948,7 +3683,7 @@ type DemoteResponse struct {
 
 func (x *DemoteResponse) Reset() {
 	*x = DemoteResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3960,7 +3695,7 @@ func (x *DemoteResponse) String() string {
 func (*DemoteResponse) ProtoMessage() {}
 
 func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3973,7 +3708,7 @@ func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteResponse.ProtoReflect.Descriptor instead.
 func (*DemoteResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DemoteResponse) GetOutcomes() []byte {
@@ -3989,16 +3724,14 @@ type DropRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block hashes, 32 bytes each.
-	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// An alternative to block_hashes.
-	SessionRange  *SessionRange `protobuf:"bytes,3,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
+	BlockHashes   []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4010,7 +3743,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4023,7 +3756,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DropRequest) GetNamespaceId() []byte {
@@ -4040,13 +3773,6 @@ func (x *DropRequest) GetBlockHashes() []byte {
 	return nil
 }
 
-func (x *DropRequest) GetSessionRange() *SessionRange {
-	if x != nil {
-		return x.SessionRange
-	}
-	return nil
-}
-
 // DropResponse is the response of Drop.
 type DropResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4058,7 +3784,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4070,7 +3796,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4083,7 +3809,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DropResponse) GetOutcomes() []byte {
@@ -4101,16 +3827,14 @@ type PinRequest struct {
 	// Block hashes, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// For how long. 0: unpin. At most 24 h.
-	Ttl *durationpb.Duration `protobuf:"bytes,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
-	// An alternative to block_hashes.
-	SessionRange  *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
+	Ttl           *durationpb.Duration `protobuf:"bytes,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PinRequest) Reset() {
 	*x = PinRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4122,7 +3846,7 @@ func (x *PinRequest) String() string {
 func (*PinRequest) ProtoMessage() {}
 
 func (x *PinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4135,7 +3859,7 @@ func (x *PinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinRequest.ProtoReflect.Descriptor instead.
 func (*PinRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *PinRequest) GetNamespaceId() []byte {
@@ -4159,13 +3883,6 @@ func (x *PinRequest) GetTtl() *durationpb.Duration {
 	return nil
 }
 
-func (x *PinRequest) GetSessionRange() *SessionRange {
-	if x != nil {
-		return x.SessionRange
-	}
-	return nil
-}
-
 // PinResponse is the response of Pin.
 type PinResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4177,7 +3894,7 @@ type PinResponse struct {
 
 func (x *PinResponse) Reset() {
 	*x = PinResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4189,7 +3906,7 @@ func (x *PinResponse) String() string {
 func (*PinResponse) ProtoMessage() {}
 
 func (x *PinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4202,7 +3919,7 @@ func (x *PinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinResponse.ProtoReflect.Descriptor instead.
 func (*PinResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PinResponse) GetOutcomes() []byte {
@@ -4225,8 +3942,6 @@ type ReadPagesRequest struct {
 	Mode FetchMode `protobuf:"varint,4,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,5,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// An alternative to block_hashes and first_block.
-	SessionRange *SessionRange `protobuf:"bytes,6,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
 	// whatever can arrive in time.
 	PrefillTokensPerSecond float64 `protobuf:"fixed64,7,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
@@ -4238,7 +3953,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4250,7 +3965,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4263,7 +3978,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -4301,13 +4016,6 @@ func (x *ReadPagesRequest) GetFirstBlock() uint32 {
 	return 0
 }
 
-func (x *ReadPagesRequest) GetSessionRange() *SessionRange {
-	if x != nil {
-		return x.SessionRange
-	}
-	return nil
-}
-
 func (x *ReadPagesRequest) GetPrefillTokensPerSecond() float64 {
 	if x != nil {
 		return x.PrefillTokensPerSecond
@@ -4338,7 +4046,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4350,7 +4058,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4363,7 +4071,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -4428,7 +4136,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4440,7 +4148,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4453,7 +4161,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -4512,7 +4220,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4524,7 +4232,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4537,7 +4245,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -4598,7 +4306,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4610,7 +4318,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4623,7 +4331,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -4690,7 +4398,7 @@ type WritePagesHeader struct {
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4702,7 +4410,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4715,7 +4423,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -4771,7 +4479,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4783,7 +4491,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4796,7 +4504,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -4825,7 +4533,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4837,7 +4545,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4850,7 +4558,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -4908,7 +4616,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4920,7 +4628,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4933,7 +4641,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -4982,7 +4690,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4994,7 +4702,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5007,7 +4715,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -5030,7 +4738,7 @@ type DropRegionRequest struct {
 
 func (x *DropRegionRequest) Reset() {
 	*x = DropRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5042,7 +4750,7 @@ func (x *DropRegionRequest) String() string {
 func (*DropRegionRequest) ProtoMessage() {}
 
 func (x *DropRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5055,7 +4763,7 @@ func (x *DropRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRegionRequest.ProtoReflect.Descriptor instead.
 func (*DropRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *DropRegionRequest) GetAttachment() []byte {
@@ -5081,7 +4789,7 @@ type DropRegionResponse struct {
 
 func (x *DropRegionResponse) Reset() {
 	*x = DropRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5093,7 +4801,7 @@ func (x *DropRegionResponse) String() string {
 func (*DropRegionResponse) ProtoMessage() {}
 
 func (x *DropRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5106,7 +4814,7 @@ func (x *DropRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRegionResponse.ProtoReflect.Descriptor instead.
 func (*DropRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
 }
 
 // FetchIntoRequest is the request for FetchInto.
@@ -5128,8 +4836,6 @@ type FetchIntoRequest struct {
 	RegionBlocks []byte `protobuf:"bytes,7,opt,name=region_blocks,json=regionBlocks,proto3" json:"region_blocks,omitempty"`
 	// Time allowed for loading pages. 0: only pages in RAM or HBM.
 	Timeout *durationpb.Duration `protobuf:"bytes,8,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// An alternative to block_hashes and first_block.
-	SessionRange *SessionRange `protobuf:"bytes,9,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	// Write the blocks only after this fence. On timeout the call fails with EXPIRED without writing.
 	// Absent: the blocks are free.
 	Wait *Fence `protobuf:"bytes,10,opt,name=wait,proto3" json:"wait,omitempty"`
@@ -5144,7 +4850,7 @@ type FetchIntoRequest struct {
 
 func (x *FetchIntoRequest) Reset() {
 	*x = FetchIntoRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5156,7 +4862,7 @@ func (x *FetchIntoRequest) String() string {
 func (*FetchIntoRequest) ProtoMessage() {}
 
 func (x *FetchIntoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5169,7 +4875,7 @@ func (x *FetchIntoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchIntoRequest.ProtoReflect.Descriptor instead.
 func (*FetchIntoRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *FetchIntoRequest) GetAttachment() []byte {
@@ -5228,13 +4934,6 @@ func (x *FetchIntoRequest) GetTimeout() *durationpb.Duration {
 	return nil
 }
 
-func (x *FetchIntoRequest) GetSessionRange() *SessionRange {
-	if x != nil {
-		return x.SessionRange
-	}
-	return nil
-}
-
 func (x *FetchIntoRequest) GetWait() *Fence {
 	if x != nil {
 		return x.Wait
@@ -5273,7 +4972,7 @@ type FetchIntoResponse struct {
 
 func (x *FetchIntoResponse) Reset() {
 	*x = FetchIntoResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5285,7 +4984,7 @@ func (x *FetchIntoResponse) String() string {
 func (*FetchIntoResponse) ProtoMessage() {}
 
 func (x *FetchIntoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5298,7 +4997,7 @@ func (x *FetchIntoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchIntoResponse.ProtoReflect.Descriptor instead.
 func (*FetchIntoResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{61}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *FetchIntoResponse) GetUsableBlocks() uint32 {
@@ -5333,7 +5032,7 @@ var File_kvtier_v1_pages_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\n" +
-	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x8e\x03\n" +
+	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\x8e\x03\n" +
 	"\rAttachRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12(\n" +
@@ -5364,7 +5063,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05Fence\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value\x123\n" +
-	"\atimeout\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\xb6\x05\n" +
+	"\atimeout\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\x81\x05\n" +
 	"\x0eAttachResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12.\n" +
@@ -5381,24 +5080,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\bprefetch\x18\n" +
 	" \x01(\v2\x1b.kvtier.v1.PrefetchProgressH\x00R\bprefetch\x121\n" +
 	"\bstopping\x18\v \x01(\v2\x13.kvtier.v1.StoppingH\x00R\bstopping\x120\n" +
-	"\x05abort\x18\f \x01(\v2\x18.kvtier.v1.AbortResponseH\x00R\x05abort\x123\n" +
-	"\asession\x18\r \x01(\v2\x17.kvtier.v1.SessionEventH\x00R\asessionB\t\n" +
-	"\amessage\"\x84\x02\n" +
-	"\fSessionEvent\x12\x18\n" +
-	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
-	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x12\n" +
-	"\x04gone\x18\x03 \x01(\bR\x04gone\x12-\n" +
-	"\x05state\x18\x04 \x01(\x0e2\x17.kvtier.v1.SessionStateR\x05state\x12\x14\n" +
-	"\x05owner\x18\x05 \x01(\fR\x05owner\x12\x14\n" +
-	"\x05epoch\x18\x06 \x01(\x04R\x05epoch\x12\x16\n" +
-	"\x06target\x18\a \x01(\fR\x06target\x12\x16\n" +
-	"\x06blocks\x18\b \x01(\x04R\x06blocks\x12#\n" +
-	"\rowner_address\x18\t \x01(\tR\fownerAddress\"b\n" +
-	"\fSessionRange\x12\x18\n" +
-	"\asession\x18\x01 \x01(\tR\asession\x12\x1d\n" +
-	"\n" +
-	"from_block\x18\x02 \x01(\x04R\tfromBlock\x12\x19\n" +
-	"\bto_block\x18\x03 \x01(\x04R\atoBlock\"\xbd\x04\n" +
+	"\x05abort\x18\f \x01(\v2\x18.kvtier.v1.AbortResponseH\x00R\x05abortB\t\n" +
+	"\amessage\"\xbd\x04\n" +
 	"\aWelcome\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5455,25 +5138,23 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12%\n" +
 	"\x0estaging_extent\x18\x02 \x01(\rR\rstagingExtent\x12#\n" +
-	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xf5\x01\n" +
+	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xb7\x01\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
-	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12<\n" +
-	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x12(\n" +
+	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12(\n" +
 	"\x04mode\x18\x05 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1c\n" +
 	"\tuncounted\x18\x06 \x01(\bR\tuncounted\"p\n" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xcf\x04\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xee\x03\n" +
 	"\fFetchRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12!\n" +
-	"\fprefix_lease\x18\x04 \x01(\x04R\vprefixLease\x12\x18\n" +
+	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
 	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\x12(\n" +
 	"\x04mode\x18\x06 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x120\n" +
 	"\vwanted_tier\x18\a \x01(\x0e2\x0f.kvtier.v1.TierR\n" +
@@ -5483,8 +5164,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tfor_group\x18\n" +
 	" \x01(\bR\bforGroup\x12\x1f\n" +
 	"\vfirst_block\x18\v \x01(\rR\n" +
-	"firstBlock\x12<\n" +
-	"\rsession_range\x18\f \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x129\n" +
+	"firstBlock\x129\n" +
 	"\x19prefill_tokens_per_second\x18\r \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
 	"\tuncounted\x18\x0e \x01(\bR\tuncounted\"\xe8\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
@@ -5499,11 +5179,11 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ttl\x18\b \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x18\n" +
 	"\x05parts\x18\t \x03(\x04B\x02\x10\x00R\x05parts\x12%\n" +
 	"\x0eremaining_rows\x18\n" +
-	" \x01(\rR\rremainingRows\"h\n" +
+	" \x01(\rR\rremainingRows\"b\n" +
 	"\tMissRange\x12\x14\n" +
 	"\x05block\x18\x01 \x01(\rR\x05block\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12)\n" +
-	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reasonJ\x04\b\x04\x10\x05\"i\n" +
+	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reason\"i\n" +
 	"\fAdoptRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5584,7 +5264,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12 \n" +
 	"\vreservation\x18\x02 \x01(\fR\vreservation\"\x0f\n" +
-	"\rAbortResponse\"\xe6\x02\n" +
+	"\rAbortResponse\"\xa8\x02\n" +
 	"\x0fPrefetchRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5594,15 +5274,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1a\n" +
 	"\bpriority\x18\x06 \x01(\rR\bpriority\x123\n" +
-	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12<\n" +
-	"\rsession_range\x18\b \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x12\x1f\n" +
+	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x1f\n" +
 	"\vfirst_block\x18\t \x01(\rR\n" +
-	"firstBlock\"\xa5\x01\n" +
+	"firstBlock\"z\n" +
 	"\x10PrefetchResponse\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\x04R\x06ticket\x12'\n" +
 	"\x0fadmitted_blocks\x18\x02 \x01(\rR\x0eadmittedBlocks\x12%\n" +
-	"\x0erefused_blocks\x18\x03 \x01(\rR\rrefusedBlocks\x12)\n" +
-	"\x10requested_blocks\x18\x04 \x01(\rR\x0frequestedBlocks\"\x7f\n" +
+	"\x0erefused_blocks\x18\x03 \x01(\rR\rrefusedBlocks\"\x7f\n" +
 	"\x10PrefetchProgress\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\x04R\x06ticket\x12\x14\n" +
 	"\x05ready\x18\x02 \x01(\fR\x05ready\x12\x12\n" +
@@ -5617,43 +5295,38 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tRetention\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\rR\bpriority\x12+\n" +
 	"\x03ttl\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12$\n" +
-	"\x0erefresh_on_hit\x18\x03 \x01(\bR\frefreshOnHit\"\xc7\x01\n" +
+	"\x0erefresh_on_hit\x18\x03 \x01(\bR\frefreshOnHit\"\x89\x01\n" +
 	"\rRetainRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x122\n" +
-	"\tretention\x18\x03 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12<\n" +
-	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\",\n" +
+	"\tretention\x18\x03 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\",\n" +
 	"\x0eRetainResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xb8\x01\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"z\n" +
 	"\rDemoteRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12#\n" +
-	"\x04from\x18\x03 \x01(\x0e2\x0f.kvtier.v1.TierR\x04from\x12<\n" +
-	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\",\n" +
+	"\x04from\x18\x03 \x01(\x0e2\x0f.kvtier.v1.TierR\x04from\",\n" +
 	"\x0eDemoteResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\x91\x01\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"S\n" +
 	"\vDropRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12<\n" +
-	"\rsession_range\x18\x03 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"*\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"*\n" +
 	"\fDropResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xbd\x01\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\x7f\n" +
 	"\n" +
 	"PinRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12+\n" +
-	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12<\n" +
-	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\")\n" +
+	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\")\n" +
 	"\vPinResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xd4\x02\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\x96\x02\n" +
 	"\x10ReadPagesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
 	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12(\n" +
 	"\x04mode\x18\x04 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1f\n" +
 	"\vfirst_block\x18\x05 \x01(\rR\n" +
-	"firstBlock\x12<\n" +
-	"\rsession_range\x18\x06 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x129\n" +
+	"firstBlock\x129\n" +
 	"\x19prefill_tokens_per_second\x18\a \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
 	"\tuncounted\x18\b \x01(\bR\tuncounted\"\x82\x01\n" +
 	"\x11ReadPagesResponse\x124\n" +
@@ -5710,7 +5383,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12\x1b\n" +
 	"\tregion_id\x18\x02 \x01(\rR\bregionId\"\x14\n" +
-	"\x12DropRegionResponse\"\xf3\x03\n" +
+	"\x12DropRegionResponse\"\xb5\x03\n" +
 	"\x10FetchIntoRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5722,8 +5395,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1b\n" +
 	"\tregion_id\x18\x06 \x01(\rR\bregionId\x12#\n" +
 	"\rregion_blocks\x18\a \x01(\fR\fregionBlocks\x123\n" +
-	"\atimeout\x18\b \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12<\n" +
-	"\rsession_range\x18\t \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x12$\n" +
+	"\atimeout\x18\b \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12$\n" +
 	"\x04wait\x18\n" +
 	" \x01(\v2\x10.kvtier.v1.FenceR\x04wait\x12(\n" +
 	"\x06signal\x18\v \x01(\v2\x10.kvtier.v1.FenceR\x06signal\x129\n" +
@@ -5803,7 +5475,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(RevocationReason)(0),             // 0: kvtier.v1.RevocationReason
 	(FetchMode)(0),                    // 1: kvtier.v1.FetchMode
@@ -5813,197 +5485,183 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*Hello)(nil),                     // 5: kvtier.v1.Hello
 	(*Fence)(nil),                     // 6: kvtier.v1.Fence
 	(*AttachResponse)(nil),            // 7: kvtier.v1.AttachResponse
-	(*SessionEvent)(nil),              // 8: kvtier.v1.SessionEvent
-	(*SessionRange)(nil),              // 9: kvtier.v1.SessionRange
-	(*Welcome)(nil),                   // 10: kvtier.v1.Welcome
-	(*Arena)(nil),                     // 11: kvtier.v1.Arena
-	(*ExtentsAdded)(nil),              // 12: kvtier.v1.ExtentsAdded
-	(*Extent)(nil),                    // 13: kvtier.v1.Extent
-	(*Revocation)(nil),                // 14: kvtier.v1.Revocation
-	(*Revoked)(nil),                   // 15: kvtier.v1.Revoked
-	(*Stopping)(nil),                  // 16: kvtier.v1.Stopping
-	(*RegisterNamespaceRequest)(nil),  // 17: kvtier.v1.RegisterNamespaceRequest
-	(*RegisterNamespaceResponse)(nil), // 18: kvtier.v1.RegisterNamespaceResponse
-	(*LookupRequest)(nil),             // 19: kvtier.v1.LookupRequest
-	(*LookupResponse)(nil),            // 20: kvtier.v1.LookupResponse
-	(*FetchRequest)(nil),              // 21: kvtier.v1.FetchRequest
-	(*FetchResponse)(nil),             // 22: kvtier.v1.FetchResponse
-	(*MissRange)(nil),                 // 23: kvtier.v1.MissRange
-	(*AdoptRequest)(nil),              // 24: kvtier.v1.AdoptRequest
-	(*AdoptResponse)(nil),             // 25: kvtier.v1.AdoptResponse
-	(*ListSlotsRequest)(nil),          // 26: kvtier.v1.ListSlotsRequest
-	(*ListSlotsResponse)(nil),         // 27: kvtier.v1.ListSlotsResponse
-	(*ReleaseRequest)(nil),            // 28: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 29: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 30: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 31: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 32: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 33: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 34: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 35: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 36: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 37: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 38: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 39: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 40: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 41: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 42: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 43: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 44: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 45: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 46: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 47: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 48: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 49: kvtier.v1.DropResponse
-	(*PinRequest)(nil),                // 50: kvtier.v1.PinRequest
-	(*PinResponse)(nil),               // 51: kvtier.v1.PinResponse
-	(*ReadPagesRequest)(nil),          // 52: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 53: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 54: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 55: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 56: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 57: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 58: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 59: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 60: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 61: kvtier.v1.RegisterRegionResponse
-	(*DropRegionRequest)(nil),         // 62: kvtier.v1.DropRegionRequest
-	(*DropRegionResponse)(nil),        // 63: kvtier.v1.DropRegionResponse
-	(*FetchIntoRequest)(nil),          // 64: kvtier.v1.FetchIntoRequest
-	(*FetchIntoResponse)(nil),         // 65: kvtier.v1.FetchIntoResponse
-	(*EngineInstance)(nil),            // 66: kvtier.v1.EngineInstance
-	(*durationpb.Duration)(nil),       // 67: google.protobuf.Duration
-	(*ErrorDetail)(nil),               // 68: kvtier.v1.ErrorDetail
-	(SessionState)(0),                 // 69: kvtier.v1.SessionState
-	(Tier)(0),                         // 70: kvtier.v1.Tier
-	(*Layout)(nil),                    // 71: kvtier.v1.Layout
-	(Reason)(0),                       // 72: kvtier.v1.Reason
+	(*Welcome)(nil),                   // 8: kvtier.v1.Welcome
+	(*Arena)(nil),                     // 9: kvtier.v1.Arena
+	(*ExtentsAdded)(nil),              // 10: kvtier.v1.ExtentsAdded
+	(*Extent)(nil),                    // 11: kvtier.v1.Extent
+	(*Revocation)(nil),                // 12: kvtier.v1.Revocation
+	(*Revoked)(nil),                   // 13: kvtier.v1.Revoked
+	(*Stopping)(nil),                  // 14: kvtier.v1.Stopping
+	(*RegisterNamespaceRequest)(nil),  // 15: kvtier.v1.RegisterNamespaceRequest
+	(*RegisterNamespaceResponse)(nil), // 16: kvtier.v1.RegisterNamespaceResponse
+	(*LookupRequest)(nil),             // 17: kvtier.v1.LookupRequest
+	(*LookupResponse)(nil),            // 18: kvtier.v1.LookupResponse
+	(*FetchRequest)(nil),              // 19: kvtier.v1.FetchRequest
+	(*FetchResponse)(nil),             // 20: kvtier.v1.FetchResponse
+	(*MissRange)(nil),                 // 21: kvtier.v1.MissRange
+	(*AdoptRequest)(nil),              // 22: kvtier.v1.AdoptRequest
+	(*AdoptResponse)(nil),             // 23: kvtier.v1.AdoptResponse
+	(*ListSlotsRequest)(nil),          // 24: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 25: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 26: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 27: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 28: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 29: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 30: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 31: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 32: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 33: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 34: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 35: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 36: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 37: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 38: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 39: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 40: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 41: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 42: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 43: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 44: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 45: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 46: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 47: kvtier.v1.DropResponse
+	(*PinRequest)(nil),                // 48: kvtier.v1.PinRequest
+	(*PinResponse)(nil),               // 49: kvtier.v1.PinResponse
+	(*ReadPagesRequest)(nil),          // 50: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 51: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 52: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 53: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 54: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 55: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 56: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 57: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 58: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 59: kvtier.v1.RegisterRegionResponse
+	(*DropRegionRequest)(nil),         // 60: kvtier.v1.DropRegionRequest
+	(*DropRegionResponse)(nil),        // 61: kvtier.v1.DropRegionResponse
+	(*FetchIntoRequest)(nil),          // 62: kvtier.v1.FetchIntoRequest
+	(*FetchIntoResponse)(nil),         // 63: kvtier.v1.FetchIntoResponse
+	(*EngineInstance)(nil),            // 64: kvtier.v1.EngineInstance
+	(*durationpb.Duration)(nil),       // 65: google.protobuf.Duration
+	(*ErrorDetail)(nil),               // 66: kvtier.v1.ErrorDetail
+	(Tier)(0),                         // 67: kvtier.v1.Tier
+	(*Layout)(nil),                    // 68: kvtier.v1.Layout
+	(Reason)(0),                       // 69: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	5,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
-	21, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
-	24, // 2: kvtier.v1.AttachRequest.adopt:type_name -> kvtier.v1.AdoptRequest
-	28, // 3: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	30, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
-	15, // 5: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	36, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	66, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	67, // 8: kvtier.v1.Fence.timeout:type_name -> google.protobuf.Duration
-	10, // 9: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	22, // 10: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	25, // 11: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
-	29, // 12: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	31, // 13: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	68, // 14: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	12, // 15: kvtier.v1.AttachResponse.extents_added:type_name -> kvtier.v1.ExtentsAdded
-	14, // 16: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	40, // 17: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	16, // 18: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	37, // 19: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	8,  // 20: kvtier.v1.AttachResponse.session:type_name -> kvtier.v1.SessionEvent
-	69, // 21: kvtier.v1.SessionEvent.state:type_name -> kvtier.v1.SessionState
-	11, // 22: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	67, // 23: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	70, // 24: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	13, // 25: kvtier.v1.ExtentsAdded.extents:type_name -> kvtier.v1.Extent
-	0,  // 26: kvtier.v1.Revocation.reason:type_name -> kvtier.v1.RevocationReason
-	67, // 27: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	71, // 28: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	9,  // 29: kvtier.v1.LookupRequest.session_range:type_name -> kvtier.v1.SessionRange
-	1,  // 30: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	1,  // 31: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	70, // 32: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	67, // 33: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	67, // 34: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	9,  // 35: kvtier.v1.FetchRequest.session_range:type_name -> kvtier.v1.SessionRange
-	23, // 36: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	67, // 37: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	72, // 38: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	6,  // 39: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
-	67, // 40: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	67, // 41: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	67, // 42: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	70, // 43: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
-	67, // 44: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	43, // 45: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	6,  // 46: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
-	6,  // 47: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
-	6,  // 48: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	70, // 49: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	67, // 50: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	9,  // 51: kvtier.v1.PrefetchRequest.session_range:type_name -> kvtier.v1.SessionRange
-	72, // 52: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	67, // 53: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	43, // 54: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	9,  // 55: kvtier.v1.RetainRequest.session_range:type_name -> kvtier.v1.SessionRange
-	70, // 56: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	9,  // 57: kvtier.v1.DemoteRequest.session_range:type_name -> kvtier.v1.SessionRange
-	9,  // 58: kvtier.v1.DropRequest.session_range:type_name -> kvtier.v1.SessionRange
-	67, // 59: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	9,  // 60: kvtier.v1.PinRequest.session_range:type_name -> kvtier.v1.SessionRange
-	1,  // 61: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	9,  // 62: kvtier.v1.ReadPagesRequest.session_range:type_name -> kvtier.v1.SessionRange
-	54, // 63: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	55, // 64: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	23, // 65: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	57, // 66: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	55, // 67: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	43, // 68: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	60, // 69: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	67, // 70: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
-	9,  // 71: kvtier.v1.FetchIntoRequest.session_range:type_name -> kvtier.v1.SessionRange
-	6,  // 72: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
-	6,  // 73: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
-	23, // 74: kvtier.v1.FetchIntoResponse.misses:type_name -> kvtier.v1.MissRange
-	4,  // 75: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	17, // 76: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	19, // 77: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	21, // 78: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
-	24, // 79: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
-	26, // 80: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	28, // 81: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
-	30, // 82: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
-	32, // 83: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	34, // 84: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	36, // 85: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	38, // 86: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	41, // 87: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	44, // 88: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	46, // 89: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	48, // 90: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	50, // 91: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	52, // 92: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	56, // 93: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	59, // 94: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	62, // 95: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
-	64, // 96: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
-	7,  // 97: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	18, // 98: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	20, // 99: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	22, // 100: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
-	25, // 101: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
-	27, // 102: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	29, // 103: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
-	31, // 104: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
-	33, // 105: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	35, // 106: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	37, // 107: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	39, // 108: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	42, // 109: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	45, // 110: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	47, // 111: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	49, // 112: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	51, // 113: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	53, // 114: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	58, // 115: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	61, // 116: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	63, // 117: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
-	65, // 118: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
-	97, // [97:119] is the sub-list for method output_type
-	75, // [75:97] is the sub-list for method input_type
-	75, // [75:75] is the sub-list for extension type_name
-	75, // [75:75] is the sub-list for extension extendee
-	0,  // [0:75] is the sub-list for field type_name
+	19, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
+	22, // 2: kvtier.v1.AttachRequest.adopt:type_name -> kvtier.v1.AdoptRequest
+	26, // 3: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	28, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	13, // 5: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
+	34, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	64, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	65, // 8: kvtier.v1.Fence.timeout:type_name -> google.protobuf.Duration
+	8,  // 9: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	20, // 10: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	23, // 11: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
+	27, // 12: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	29, // 13: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	66, // 14: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	10, // 15: kvtier.v1.AttachResponse.extents_added:type_name -> kvtier.v1.ExtentsAdded
+	12, // 16: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	38, // 17: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	14, // 18: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	35, // 19: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	9,  // 20: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	65, // 21: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	67, // 22: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	11, // 23: kvtier.v1.ExtentsAdded.extents:type_name -> kvtier.v1.Extent
+	0,  // 24: kvtier.v1.Revocation.reason:type_name -> kvtier.v1.RevocationReason
+	65, // 25: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	68, // 26: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	1,  // 27: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	1,  // 28: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	67, // 29: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	65, // 30: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	65, // 31: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	21, // 32: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	65, // 33: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	69, // 34: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	6,  // 35: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
+	65, // 36: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	65, // 37: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	65, // 38: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	67, // 39: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
+	65, // 40: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	41, // 41: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	6,  // 42: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
+	6,  // 43: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
+	6,  // 44: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	67, // 45: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	65, // 46: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	69, // 47: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	65, // 48: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	41, // 49: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	67, // 50: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	65, // 51: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	1,  // 52: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	52, // 53: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	53, // 54: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	21, // 55: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	55, // 56: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	53, // 57: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	41, // 58: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	58, // 59: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	65, // 60: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
+	6,  // 61: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
+	6,  // 62: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
+	21, // 63: kvtier.v1.FetchIntoResponse.misses:type_name -> kvtier.v1.MissRange
+	4,  // 64: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	15, // 65: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	17, // 66: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	19, // 67: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
+	22, // 68: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
+	24, // 69: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	26, // 70: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
+	28, // 71: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
+	30, // 72: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	32, // 73: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	34, // 74: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	36, // 75: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	39, // 76: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	42, // 77: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	44, // 78: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	46, // 79: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	48, // 80: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	50, // 81: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	54, // 82: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	57, // 83: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	60, // 84: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
+	62, // 85: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
+	7,  // 86: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	16, // 87: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	18, // 88: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	20, // 89: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
+	23, // 90: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
+	25, // 91: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	27, // 92: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
+	29, // 93: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
+	31, // 94: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	33, // 95: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	35, // 96: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	37, // 97: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	40, // 98: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	43, // 99: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	45, // 100: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	47, // 101: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	49, // 102: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	51, // 103: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	56, // 104: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	59, // 105: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	61, // 106: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
+	63, // 107: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
+	86, // [86:108] is the sub-list for method output_type
+	64, // [64:86] is the sub-list for method input_type
+	64, // [64:64] is the sub-list for extension type_name
+	64, // [64:64] is the sub-list for extension extendee
+	0,  // [0:64] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -6011,7 +5669,6 @@ func file_kvtier_v1_pages_proto_init() {
 	if File_kvtier_v1_pages_proto != nil {
 		return
 	}
-	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_types_proto_init()
 	file_kvtier_v1_pages_proto_msgTypes[0].OneofWrappers = []any{
 		(*AttachRequest_Hello)(nil),
@@ -6034,13 +5691,12 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Prefetch)(nil),
 		(*AttachResponse_Stopping)(nil),
 		(*AttachResponse_Abort)(nil),
-		(*AttachResponse_Session)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[49].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[47].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[52].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[50].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
@@ -6050,7 +5706,7 @@ func file_kvtier_v1_pages_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   62,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -2588,7 +2588,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x15GetLocalPurgesRequest\"|\n" +
 	"\x16GetLocalPurgesResponse\x12.\n" +
 	"\x06purges\x18\x01 \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\x122\n" +
-	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status2\xd8\x13\n" +
+	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status2\x87\x13\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -2604,8 +2604,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0fGetSessionUsage\x12!.kvtier.v1.GetSessionUsageRequest\x1a\".kvtier.v1.GetSessionUsageResponse\x12I\n" +
 	"\n" +
 	"GetSession\x12\x1c.kvtier.v1.GetSessionRequest\x1a\x1d.kvtier.v1.GetSessionResponse\x12R\n" +
-	"\rRetainSession\x12\x1f.kvtier.v1.RetainSessionRequest\x1a .kvtier.v1.RetainSessionResponse\x12O\n" +
-	"\fShareSession\x12\x1e.kvtier.v1.ShareSessionRequest\x1a\x1f.kvtier.v1.ShareSessionResponse\x12L\n" +
+	"\rRetainSession\x12\x1f.kvtier.v1.RetainSessionRequest\x1a .kvtier.v1.RetainSessionResponse\x12L\n" +
 	"\x0eStartMigration\x12 .kvtier.v1.MigrateSessionRequest\x1a\x18.kvtier.v1.MigrationPlan\x12X\n" +
 	"\x0fCancelMigration\x12!.kvtier.v1.CancelMigrationRequest\x1a\".kvtier.v1.CancelMigrationResponse\x12L\n" +
 	"\fGetMigration\x12\x1e.kvtier.v1.GetMigrationRequest\x1a\x1c.kvtier.v1.MigrationProgress\x12O\n" +
@@ -2689,28 +2688,26 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*NodePurgeStatus)(nil),            // 48: kvtier.v1.NodePurgeStatus
 	(*GetSessionRequest)(nil),          // 49: kvtier.v1.GetSessionRequest
 	(*RetainSessionRequest)(nil),       // 50: kvtier.v1.RetainSessionRequest
-	(*ShareSessionRequest)(nil),        // 51: kvtier.v1.ShareSessionRequest
-	(*MigrateSessionRequest)(nil),      // 52: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 53: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 54: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 55: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 56: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 57: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 58: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 59: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 60: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 61: kvtier.v1.RetainSessionResponse
-	(*ShareSessionResponse)(nil),       // 62: kvtier.v1.ShareSessionResponse
-	(*MigrationPlan)(nil),              // 63: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 64: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 65: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 66: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 67: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 68: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 69: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 70: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 71: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 72: kvtier.v1.ScrubPagesResponse
+	(*MigrateSessionRequest)(nil),      // 51: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 52: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 53: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 54: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 55: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 56: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 57: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 58: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 59: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 60: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 61: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 62: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 63: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 64: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 65: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 66: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 67: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 68: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 69: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 70: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	4,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
@@ -2744,55 +2741,53 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	22, // 28: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
 	49, // 29: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
 	50, // 30: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	51, // 31: kvtier.v1.PeerService.ShareSession:input_type -> kvtier.v1.ShareSessionRequest
-	52, // 32: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	53, // 33: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	24, // 34: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	25, // 35: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	27, // 36: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	29, // 37: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	54, // 38: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	30, // 39: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	55, // 40: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	56, // 41: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	57, // 42: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	39, // 43: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	58, // 44: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	59, // 45: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	31, // 46: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	33, // 47: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 48: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 49: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	6,  // 50: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	8,  // 51: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	10, // 52: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	13, // 53: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	15, // 54: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	17, // 55: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	19, // 56: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	21, // 57: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	23, // 58: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	60, // 59: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	61, // 60: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	62, // 61: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
-	63, // 62: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	64, // 63: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	46, // 64: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	26, // 65: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	28, // 66: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	65, // 67: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	66, // 68: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	67, // 69: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	68, // 70: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	69, // 71: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	70, // 72: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	40, // 73: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	71, // 74: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	72, // 75: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	32, // 76: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	34, // 77: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	48, // [48:78] is the sub-list for method output_type
-	18, // [18:48] is the sub-list for method input_type
+	51, // 31: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	52, // 32: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	24, // 33: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	25, // 34: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	27, // 35: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	29, // 36: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	53, // 37: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	30, // 38: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	54, // 39: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	55, // 40: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	56, // 41: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	39, // 42: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	57, // 43: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	58, // 44: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	31, // 45: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	33, // 46: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 47: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 48: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	6,  // 49: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	8,  // 50: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	10, // 51: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	13, // 52: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	15, // 53: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	17, // 54: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	19, // 55: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	21, // 56: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	23, // 57: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	59, // 58: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	60, // 59: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	61, // 60: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	62, // 61: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	46, // 62: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	26, // 63: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	28, // 64: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	63, // 65: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	64, // 66: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	65, // 67: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	66, // 68: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	67, // 69: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	68, // 70: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	40, // 71: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	69, // 72: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	70, // 73: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	32, // 74: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	34, // 75: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	47, // [47:76] is the sub-list for method output_type
+	18, // [18:47] is the sub-list for method input_type
 	18, // [18:18] is the sub-list for extension type_name
 	18, // [18:18] is the sub-list for extension extendee
 	0,  // [0:18] is the sub-list for field type_name

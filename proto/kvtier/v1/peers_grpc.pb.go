@@ -35,7 +35,6 @@ const (
 	PeerService_GetSessionUsage_FullMethodName     = "/kvtier.v1.PeerService/GetSessionUsage"
 	PeerService_GetSession_FullMethodName          = "/kvtier.v1.PeerService/GetSession"
 	PeerService_RetainSession_FullMethodName       = "/kvtier.v1.PeerService/RetainSession"
-	PeerService_ShareSession_FullMethodName        = "/kvtier.v1.PeerService/ShareSession"
 	PeerService_StartMigration_FullMethodName      = "/kvtier.v1.PeerService/StartMigration"
 	PeerService_CancelMigration_FullMethodName     = "/kvtier.v1.PeerService/CancelMigration"
 	PeerService_GetMigration_FullMethodName        = "/kvtier.v1.PeerService/GetMigration"
@@ -88,8 +87,6 @@ type PeerServiceClient interface {
 	GetSession(ctx context.Context, in *GetSessionRequest, opts ...grpc.CallOption) (*GetSessionResponse, error)
 	// RetainSession is forwarded to the session's owner.
 	RetainSession(ctx context.Context, in *RetainSessionRequest, opts ...grpc.CallOption) (*RetainSessionResponse, error)
-	// ShareSession is forwarded to the session's owner.
-	ShareSession(ctx context.Context, in *ShareSessionRequest, opts ...grpc.CallOption) (*ShareSessionResponse, error)
 	// StartMigration makes the owner start a migration, or only plan it in a dry run. The target is a
 	// node ID in hex.
 	StartMigration(ctx context.Context, in *MigrateSessionRequest, opts ...grpc.CallOption) (*MigrationPlan, error)
@@ -258,16 +255,6 @@ func (c *peerServiceClient) RetainSession(ctx context.Context, in *RetainSession
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RetainSessionResponse)
 	err := c.cc.Invoke(ctx, PeerService_RetainSession_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *peerServiceClient) ShareSession(ctx context.Context, in *ShareSessionRequest, opts ...grpc.CallOption) (*ShareSessionResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ShareSessionResponse)
-	err := c.cc.Invoke(ctx, PeerService_ShareSession_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -468,8 +455,6 @@ type PeerServiceServer interface {
 	GetSession(context.Context, *GetSessionRequest) (*GetSessionResponse, error)
 	// RetainSession is forwarded to the session's owner.
 	RetainSession(context.Context, *RetainSessionRequest) (*RetainSessionResponse, error)
-	// ShareSession is forwarded to the session's owner.
-	ShareSession(context.Context, *ShareSessionRequest) (*ShareSessionResponse, error)
 	// StartMigration makes the owner start a migration, or only plan it in a dry run. The target is a
 	// node ID in hex.
 	StartMigration(context.Context, *MigrateSessionRequest) (*MigrationPlan, error)
@@ -552,9 +537,6 @@ func (UnimplementedPeerServiceServer) GetSession(context.Context, *GetSessionReq
 }
 func (UnimplementedPeerServiceServer) RetainSession(context.Context, *RetainSessionRequest) (*RetainSessionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RetainSession not implemented")
-}
-func (UnimplementedPeerServiceServer) ShareSession(context.Context, *ShareSessionRequest) (*ShareSessionResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ShareSession not implemented")
 }
 func (UnimplementedPeerServiceServer) StartMigration(context.Context, *MigrateSessionRequest) (*MigrationPlan, error) {
 	return nil, status.Error(codes.Unimplemented, "method StartMigration not implemented")
@@ -855,24 +837,6 @@ func _PeerService_RetainSession_Handler(srv interface{}, ctx context.Context, de
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServiceServer).RetainSession(ctx, req.(*RetainSessionRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _PeerService_ShareSession_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ShareSessionRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PeerServiceServer).ShareSession(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PeerService_ShareSession_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServiceServer).ShareSession(ctx, req.(*ShareSessionRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1223,10 +1187,6 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RetainSession",
 			Handler:    _PeerService_RetainSession_Handler,
-		},
-		{
-			MethodName: "ShareSession",
-			Handler:    _PeerService_ShareSession_Handler,
 		},
 		{
 			MethodName: "StartMigration",

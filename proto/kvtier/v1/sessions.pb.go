@@ -116,8 +116,6 @@ type SessionInfo struct {
 	Idle *durationpb.Duration `protobuf:"bytes,15,opt,name=idle,proto3" json:"idle,omitempty"`
 	// When it was opened.
 	Opened *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=opened,proto3" json:"opened,omitempty"`
-	// Session that this one was forked from, if any.
-	Parent string `protobuf:"bytes,17,opt,name=parent,proto3" json:"parent,omitempty"`
 	// Number of migrations and takeovers.
 	Migrations uint32 `protobuf:"varint,18,opt,name=migrations,proto3" json:"migrations,omitempty"`
 	// The owner is recorded as up, or as draining.
@@ -280,13 +278,6 @@ func (x *SessionInfo) GetOpened() *timestamppb.Timestamp {
 	return nil
 }
 
-func (x *SessionInfo) GetParent() string {
-	if x != nil {
-		return x.Parent
-	}
-	return ""
-}
-
 func (x *SessionInfo) GetMigrations() uint32 {
 	if x != nil {
 		return x.Migrations
@@ -416,8 +407,6 @@ type OpenSessionRequest struct {
 	BlockHashes []byte `protobuf:"bytes,5,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// What to do if another node owns it.
 	Elsewhere Elsewhere `protobuf:"varint,6,opt,name=elsewhere,proto3,enum=kvtier.v1.Elsewhere" json:"elsewhere,omitempty"`
-	// Attachment that receives the session's events, 16 bytes. Empty: none.
-	Attachment []byte `protobuf:"bytes,7,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// The authenticated caller. The receiving node overwrites any value from the client.
 	Requester string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
 	// If this call creates the session, pin it to this node. An engine that recreates a pinned
@@ -497,13 +486,6 @@ func (x *OpenSessionRequest) GetElsewhere() Elsewhere {
 		return x.Elsewhere
 	}
 	return Elsewhere_ELSEWHERE_UNSPECIFIED
-}
-
-func (x *OpenSessionRequest) GetAttachment() []byte {
-	if x != nil {
-		return x.Attachment
-	}
-	return nil
 }
 
 func (x *OpenSessionRequest) GetRequester() string {
@@ -1133,134 +1115,6 @@ func (x *ListSessionsResponse) GetTotalSize() uint32 {
 	return 0
 }
 
-// ShareSessionRequest is the request for ShareSession.
-type ShareSessionRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session to fork.
-	Session string `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
-	// Tenant, for operators only. Other callers always use their own.
-	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// Name of the new session.
-	Fork string `protobuf:"bytes,3,opt,name=fork,proto3" json:"fork,omitempty"`
-	// Length of the shared prefix in blocks. 0: all.
-	Blocks uint64 `protobuf:"varint,4,opt,name=blocks,proto3" json:"blocks,omitempty"`
-	// The fork's retention. Absent: the parent's.
-	Retention     *Retention `protobuf:"bytes,5,opt,name=retention,proto3" json:"retention,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ShareSessionRequest) Reset() {
-	*x = ShareSessionRequest{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[11]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ShareSessionRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ShareSessionRequest) ProtoMessage() {}
-
-func (x *ShareSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[11]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ShareSessionRequest.ProtoReflect.Descriptor instead.
-func (*ShareSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{11}
-}
-
-func (x *ShareSessionRequest) GetSession() string {
-	if x != nil {
-		return x.Session
-	}
-	return ""
-}
-
-func (x *ShareSessionRequest) GetTenant() string {
-	if x != nil {
-		return x.Tenant
-	}
-	return ""
-}
-
-func (x *ShareSessionRequest) GetFork() string {
-	if x != nil {
-		return x.Fork
-	}
-	return ""
-}
-
-func (x *ShareSessionRequest) GetBlocks() uint64 {
-	if x != nil {
-		return x.Blocks
-	}
-	return 0
-}
-
-func (x *ShareSessionRequest) GetRetention() *Retention {
-	if x != nil {
-		return x.Retention
-	}
-	return nil
-}
-
-// ShareSessionResponse is the response of ShareSession.
-type ShareSessionResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The fork, which has the same owner as its parent.
-	Session       *SessionInfo `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ShareSessionResponse) Reset() {
-	*x = ShareSessionResponse{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[12]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ShareSessionResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ShareSessionResponse) ProtoMessage() {}
-
-func (x *ShareSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[12]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ShareSessionResponse.ProtoReflect.Descriptor instead.
-func (*ShareSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{12}
-}
-
-func (x *ShareSessionResponse) GetSession() *SessionInfo {
-	if x != nil {
-		return x.Session
-	}
-	return nil
-}
-
 // RetainSessionRequest is the request for RetainSession.
 type RetainSessionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1279,7 +1133,7 @@ type RetainSessionRequest struct {
 
 func (x *RetainSessionRequest) Reset() {
 	*x = RetainSessionRequest{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[13]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1291,7 +1145,7 @@ func (x *RetainSessionRequest) String() string {
 func (*RetainSessionRequest) ProtoMessage() {}
 
 func (x *RetainSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[13]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1304,7 +1158,7 @@ func (x *RetainSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainSessionRequest.ProtoReflect.Descriptor instead.
 func (*RetainSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RetainSessionRequest) GetSession() string {
@@ -1344,7 +1198,7 @@ type RetainSessionResponse struct {
 
 func (x *RetainSessionResponse) Reset() {
 	*x = RetainSessionResponse{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[14]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1356,7 +1210,7 @@ func (x *RetainSessionResponse) String() string {
 func (*RetainSessionResponse) ProtoMessage() {}
 
 func (x *RetainSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[14]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1369,7 +1223,7 @@ func (x *RetainSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainSessionResponse.ProtoReflect.Descriptor instead.
 func (*RetainSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{12}
 }
 
 // CloseSessionRequest is the request for CloseSession.
@@ -1389,7 +1243,7 @@ type CloseSessionRequest struct {
 
 func (x *CloseSessionRequest) Reset() {
 	*x = CloseSessionRequest{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[15]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1401,7 +1255,7 @@ func (x *CloseSessionRequest) String() string {
 func (*CloseSessionRequest) ProtoMessage() {}
 
 func (x *CloseSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[15]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1414,7 +1268,7 @@ func (x *CloseSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseSessionRequest.ProtoReflect.Descriptor instead.
 func (*CloseSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CloseSessionRequest) GetSession() string {
@@ -1454,7 +1308,7 @@ type CloseSessionResponse struct {
 
 func (x *CloseSessionResponse) Reset() {
 	*x = CloseSessionResponse{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[16]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1466,7 +1320,7 @@ func (x *CloseSessionResponse) String() string {
 func (*CloseSessionResponse) ProtoMessage() {}
 
 func (x *CloseSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[16]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1479,108 +1333,7 @@ func (x *CloseSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseSessionResponse.ProtoReflect.Descriptor instead.
 func (*CloseSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{16}
-}
-
-// WatchSessionsRequest is the request for WatchSessions.
-type WatchSessionsRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Names, at most 1,024. Empty: all of the tenant.
-	Sessions []string `protobuf:"bytes,1,rep,name=sessions,proto3" json:"sessions,omitempty"`
-	// Tenant. Empty: the caller's, or all tenants for an operator.
-	Tenant        string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *WatchSessionsRequest) Reset() {
-	*x = WatchSessionsRequest{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[17]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *WatchSessionsRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*WatchSessionsRequest) ProtoMessage() {}
-
-func (x *WatchSessionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[17]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use WatchSessionsRequest.ProtoReflect.Descriptor instead.
-func (*WatchSessionsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{17}
-}
-
-func (x *WatchSessionsRequest) GetSessions() []string {
-	if x != nil {
-		return x.Sessions
-	}
-	return nil
-}
-
-func (x *WatchSessionsRequest) GetTenant() string {
-	if x != nil {
-		return x.Tenant
-	}
-	return ""
-}
-
-// WatchSessionsResponse is the response of WatchSessions.
-type WatchSessionsResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The session's current state.
-	Event         *SessionEvent `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *WatchSessionsResponse) Reset() {
-	*x = WatchSessionsResponse{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[18]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *WatchSessionsResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*WatchSessionsResponse) ProtoMessage() {}
-
-func (x *WatchSessionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[18]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use WatchSessionsResponse.ProtoReflect.Descriptor instead.
-func (*WatchSessionsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{18}
-}
-
-func (x *WatchSessionsResponse) GetEvent() *SessionEvent {
-	if x != nil {
-		return x.Event
-	}
-	return nil
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{14}
 }
 
 // MigrateSessionRequest is the request for MigrateSession.
@@ -1612,7 +1365,7 @@ type MigrateSessionRequest struct {
 
 func (x *MigrateSessionRequest) Reset() {
 	*x = MigrateSessionRequest{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[19]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1624,7 +1377,7 @@ func (x *MigrateSessionRequest) String() string {
 func (*MigrateSessionRequest) ProtoMessage() {}
 
 func (x *MigrateSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[19]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1637,7 +1390,7 @@ func (x *MigrateSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrateSessionRequest.ProtoReflect.Descriptor instead.
 func (*MigrateSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *MigrateSessionRequest) GetSession() string {
@@ -1719,7 +1472,7 @@ type MigrateSessionResponse struct {
 
 func (x *MigrateSessionResponse) Reset() {
 	*x = MigrateSessionResponse{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[20]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1731,7 +1484,7 @@ func (x *MigrateSessionResponse) String() string {
 func (*MigrateSessionResponse) ProtoMessage() {}
 
 func (x *MigrateSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[20]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,7 +1497,7 @@ func (x *MigrateSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrateSessionResponse.ProtoReflect.Descriptor instead.
 func (*MigrateSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MigrateSessionResponse) GetMessage() isMigrateSessionResponse_Message {
@@ -1817,7 +1570,7 @@ type MigrationPlan struct {
 
 func (x *MigrationPlan) Reset() {
 	*x = MigrationPlan{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[21]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1829,7 +1582,7 @@ func (x *MigrationPlan) String() string {
 func (*MigrationPlan) ProtoMessage() {}
 
 func (x *MigrationPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[21]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1842,7 +1595,7 @@ func (x *MigrationPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrationPlan.ProtoReflect.Descriptor instead.
 func (*MigrationPlan) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MigrationPlan) GetSession() *SessionInfo {
@@ -1944,7 +1697,7 @@ type MigrationProgress struct {
 
 func (x *MigrationProgress) Reset() {
 	*x = MigrationProgress{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[22]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1956,7 +1709,7 @@ func (x *MigrationProgress) String() string {
 func (*MigrationProgress) ProtoMessage() {}
 
 func (x *MigrationProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[22]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1969,7 +1722,7 @@ func (x *MigrationProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrationProgress.ProtoReflect.Descriptor instead.
 func (*MigrationProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *MigrationProgress) GetState() string {
@@ -2078,7 +1831,7 @@ type CancelMigrationRequest struct {
 
 func (x *CancelMigrationRequest) Reset() {
 	*x = CancelMigrationRequest{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[23]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2090,7 +1843,7 @@ func (x *CancelMigrationRequest) String() string {
 func (*CancelMigrationRequest) ProtoMessage() {}
 
 func (x *CancelMigrationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[23]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2103,7 +1856,7 @@ func (x *CancelMigrationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelMigrationRequest.ProtoReflect.Descriptor instead.
 func (*CancelMigrationRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CancelMigrationRequest) GetSession() string {
@@ -2136,7 +1889,7 @@ type CancelMigrationResponse struct {
 
 func (x *CancelMigrationResponse) Reset() {
 	*x = CancelMigrationResponse{}
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[24]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +1901,7 @@ func (x *CancelMigrationResponse) String() string {
 func (*CancelMigrationResponse) ProtoMessage() {}
 
 func (x *CancelMigrationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_sessions_proto_msgTypes[24]
+	mi := &file_kvtier_v1_sessions_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,14 +1914,14 @@ func (x *CancelMigrationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelMigrationResponse.ProtoReflect.Descriptor instead.
 func (*CancelMigrationResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{20}
 }
 
 var File_kvtier_v1_sessions_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
-	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\xb5\x06\n" +
+	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\x9d\x06\n" +
 	"\vSessionInfo\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -2188,8 +1941,7 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\x06tokens\x18\r \x01(\x04R\x06tokens\x122\n" +
 	"\tretention\x18\x0e \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12-\n" +
 	"\x04idle\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\x04idle\x122\n" +
-	"\x06opened\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x06opened\x12\x16\n" +
-	"\x06parent\x18\x11 \x01(\tR\x06parent\x12\x1e\n" +
+	"\x06opened\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x06opened\x12\x1e\n" +
 	"\n" +
 	"migrations\x18\x12 \x01(\rR\n" +
 	"migrations\x12\x19\n" +
@@ -2203,17 +1955,14 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\tTierUsage\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
 	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xc4\x02\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xa4\x02\n" +
 	"\x12OpenSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
 	"\fnamespace_id\x18\x03 \x01(\fR\vnamespaceId\x122\n" +
 	"\tretention\x18\x04 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12!\n" +
 	"\fblock_hashes\x18\x05 \x01(\fR\vblockHashes\x122\n" +
-	"\telsewhere\x18\x06 \x01(\x0e2\x14.kvtier.v1.ElsewhereR\telsewhere\x12\x1e\n" +
-	"\n" +
-	"attachment\x18\a \x01(\fR\n" +
-	"attachment\x12\x1c\n" +
+	"\telsewhere\x18\x06 \x01(\x0e2\x14.kvtier.v1.ElsewhereR\telsewhere\x12\x1c\n" +
 	"\trequester\x18\b \x01(\tR\trequester\x12\x10\n" +
 	"\x03pin\x18\t \x01(\bR\x03pin\"\x87\x01\n" +
 	"\x13OpenSessionResponse\x120\n" +
@@ -2266,15 +2015,7 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\bsessions\x18\x01 \x03(\v2\x16.kvtier.v1.SessionInfoR\bsessions\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x1d\n" +
 	"\n" +
-	"total_size\x18\x03 \x01(\rR\ttotalSize\"\xa7\x01\n" +
-	"\x13ShareSessionRequest\x12\x18\n" +
-	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
-	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x12\n" +
-	"\x04fork\x18\x03 \x01(\tR\x04fork\x12\x16\n" +
-	"\x06blocks\x18\x04 \x01(\x04R\x06blocks\x122\n" +
-	"\tretention\x18\x05 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\"H\n" +
-	"\x14ShareSessionResponse\x120\n" +
-	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\"\x9a\x01\n" +
+	"total_size\x18\x03 \x01(\rR\ttotalSize\"\x9a\x01\n" +
 	"\x14RetainSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x122\n" +
@@ -2286,12 +2027,7 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x16\n" +
 	"\x06forced\x18\x03 \x01(\bR\x06forced\x12\x1c\n" +
 	"\trequester\x18\x04 \x01(\tR\trequester\"\x16\n" +
-	"\x14CloseSessionResponse\"J\n" +
-	"\x14WatchSessionsRequest\x12\x1a\n" +
-	"\bsessions\x18\x01 \x03(\tR\bsessions\x12\x16\n" +
-	"\x06tenant\x18\x02 \x01(\tR\x06tenant\"F\n" +
-	"\x15WatchSessionsResponse\x12-\n" +
-	"\x05event\x18\x01 \x01(\v2\x17.kvtier.v1.SessionEventR\x05event\"\xc6\x02\n" +
+	"\x14CloseSessionResponse\"\xc6\x02\n" +
 	"\x15MigrateSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x0e\n" +
@@ -2343,17 +2079,15 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\tElsewhere\x12\x19\n" +
 	"\x15ELSEWHERE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10ELSEWHERE_REFUSE\x10\x01\x12\x15\n" +
-	"\x11ELSEWHERE_MIGRATE\x10\x022\xce\x06\n" +
+	"\x11ELSEWHERE_MIGRATE\x10\x022\xa7\x05\n" +
 	"\x0fSessionsService\x12L\n" +
 	"\vOpenSession\x12\x1d.kvtier.v1.OpenSessionRequest\x1a\x1e.kvtier.v1.OpenSessionResponse\x12R\n" +
 	"\rAppendSession\x12\x1f.kvtier.v1.AppendSessionRequest\x1a .kvtier.v1.AppendSessionResponse\x12I\n" +
 	"\n" +
 	"GetSession\x12\x1c.kvtier.v1.GetSessionRequest\x1a\x1d.kvtier.v1.GetSessionResponse\x12O\n" +
-	"\fListSessions\x12\x1e.kvtier.v1.ListSessionsRequest\x1a\x1f.kvtier.v1.ListSessionsResponse\x12O\n" +
-	"\fShareSession\x12\x1e.kvtier.v1.ShareSessionRequest\x1a\x1f.kvtier.v1.ShareSessionResponse\x12R\n" +
+	"\fListSessions\x12\x1e.kvtier.v1.ListSessionsRequest\x1a\x1f.kvtier.v1.ListSessionsResponse\x12R\n" +
 	"\rRetainSession\x12\x1f.kvtier.v1.RetainSessionRequest\x1a .kvtier.v1.RetainSessionResponse\x12O\n" +
-	"\fCloseSession\x12\x1e.kvtier.v1.CloseSessionRequest\x1a\x1f.kvtier.v1.CloseSessionResponse\x12T\n" +
-	"\rWatchSessions\x12\x1f.kvtier.v1.WatchSessionsRequest\x1a .kvtier.v1.WatchSessionsResponse0\x01\x12W\n" +
+	"\fCloseSession\x12\x1e.kvtier.v1.CloseSessionRequest\x1a\x1f.kvtier.v1.CloseSessionResponse\x12W\n" +
 	"\x0eMigrateSession\x12 .kvtier.v1.MigrateSessionRequest\x1a!.kvtier.v1.MigrateSessionResponse0\x01\x12X\n" +
 	"\x0fCancelMigration\x12!.kvtier.v1.CancelMigrationRequest\x1a\".kvtier.v1.CancelMigrationResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
 
@@ -2370,7 +2104,7 @@ func file_kvtier_v1_sessions_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_sessions_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_sessions_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_kvtier_v1_sessions_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_kvtier_v1_sessions_proto_goTypes = []any{
 	(Elsewhere)(0),                  // 0: kvtier.v1.Elsewhere
 	(*SessionInfo)(nil),             // 1: kvtier.v1.SessionInfo
@@ -2384,81 +2118,69 @@ var file_kvtier_v1_sessions_proto_goTypes = []any{
 	(*BlockRange)(nil),              // 9: kvtier.v1.BlockRange
 	(*ListSessionsRequest)(nil),     // 10: kvtier.v1.ListSessionsRequest
 	(*ListSessionsResponse)(nil),    // 11: kvtier.v1.ListSessionsResponse
-	(*ShareSessionRequest)(nil),     // 12: kvtier.v1.ShareSessionRequest
-	(*ShareSessionResponse)(nil),    // 13: kvtier.v1.ShareSessionResponse
-	(*RetainSessionRequest)(nil),    // 14: kvtier.v1.RetainSessionRequest
-	(*RetainSessionResponse)(nil),   // 15: kvtier.v1.RetainSessionResponse
-	(*CloseSessionRequest)(nil),     // 16: kvtier.v1.CloseSessionRequest
-	(*CloseSessionResponse)(nil),    // 17: kvtier.v1.CloseSessionResponse
-	(*WatchSessionsRequest)(nil),    // 18: kvtier.v1.WatchSessionsRequest
-	(*WatchSessionsResponse)(nil),   // 19: kvtier.v1.WatchSessionsResponse
-	(*MigrateSessionRequest)(nil),   // 20: kvtier.v1.MigrateSessionRequest
-	(*MigrateSessionResponse)(nil),  // 21: kvtier.v1.MigrateSessionResponse
-	(*MigrationPlan)(nil),           // 22: kvtier.v1.MigrationPlan
-	(*MigrationProgress)(nil),       // 23: kvtier.v1.MigrationProgress
-	(*CancelMigrationRequest)(nil),  // 24: kvtier.v1.CancelMigrationRequest
-	(*CancelMigrationResponse)(nil), // 25: kvtier.v1.CancelMigrationResponse
-	(SessionState)(0),               // 26: kvtier.v1.SessionState
-	(*Retention)(nil),               // 27: kvtier.v1.Retention
-	(*durationpb.Duration)(nil),     // 28: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),   // 29: google.protobuf.Timestamp
-	(Tier)(0),                       // 30: kvtier.v1.Tier
-	(*SessionEvent)(nil),            // 31: kvtier.v1.SessionEvent
+	(*RetainSessionRequest)(nil),    // 12: kvtier.v1.RetainSessionRequest
+	(*RetainSessionResponse)(nil),   // 13: kvtier.v1.RetainSessionResponse
+	(*CloseSessionRequest)(nil),     // 14: kvtier.v1.CloseSessionRequest
+	(*CloseSessionResponse)(nil),    // 15: kvtier.v1.CloseSessionResponse
+	(*MigrateSessionRequest)(nil),   // 16: kvtier.v1.MigrateSessionRequest
+	(*MigrateSessionResponse)(nil),  // 17: kvtier.v1.MigrateSessionResponse
+	(*MigrationPlan)(nil),           // 18: kvtier.v1.MigrationPlan
+	(*MigrationProgress)(nil),       // 19: kvtier.v1.MigrationProgress
+	(*CancelMigrationRequest)(nil),  // 20: kvtier.v1.CancelMigrationRequest
+	(*CancelMigrationResponse)(nil), // 21: kvtier.v1.CancelMigrationResponse
+	(SessionState)(0),               // 22: kvtier.v1.SessionState
+	(*Retention)(nil),               // 23: kvtier.v1.Retention
+	(*durationpb.Duration)(nil),     // 24: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),   // 25: google.protobuf.Timestamp
+	(Tier)(0),                       // 26: kvtier.v1.Tier
 }
 var file_kvtier_v1_sessions_proto_depIdxs = []int32{
-	26, // 0: kvtier.v1.SessionInfo.state:type_name -> kvtier.v1.SessionState
-	27, // 1: kvtier.v1.SessionInfo.retention:type_name -> kvtier.v1.Retention
-	28, // 2: kvtier.v1.SessionInfo.idle:type_name -> google.protobuf.Duration
-	29, // 3: kvtier.v1.SessionInfo.opened:type_name -> google.protobuf.Timestamp
+	22, // 0: kvtier.v1.SessionInfo.state:type_name -> kvtier.v1.SessionState
+	23, // 1: kvtier.v1.SessionInfo.retention:type_name -> kvtier.v1.Retention
+	24, // 2: kvtier.v1.SessionInfo.idle:type_name -> google.protobuf.Duration
+	25, // 3: kvtier.v1.SessionInfo.opened:type_name -> google.protobuf.Timestamp
 	2,  // 4: kvtier.v1.SessionInfo.at_owner:type_name -> kvtier.v1.TierUsage
-	23, // 5: kvtier.v1.SessionInfo.migration:type_name -> kvtier.v1.MigrationProgress
-	30, // 6: kvtier.v1.TierUsage.tier:type_name -> kvtier.v1.Tier
-	27, // 7: kvtier.v1.OpenSessionRequest.retention:type_name -> kvtier.v1.Retention
+	19, // 5: kvtier.v1.SessionInfo.migration:type_name -> kvtier.v1.MigrationProgress
+	26, // 6: kvtier.v1.TierUsage.tier:type_name -> kvtier.v1.Tier
+	23, // 7: kvtier.v1.OpenSessionRequest.retention:type_name -> kvtier.v1.Retention
 	0,  // 8: kvtier.v1.OpenSessionRequest.elsewhere:type_name -> kvtier.v1.Elsewhere
 	1,  // 9: kvtier.v1.OpenSessionResponse.session:type_name -> kvtier.v1.SessionInfo
 	1,  // 10: kvtier.v1.GetSessionResponse.session:type_name -> kvtier.v1.SessionInfo
 	9,  // 11: kvtier.v1.GetSessionResponse.runs:type_name -> kvtier.v1.BlockRange
-	26, // 12: kvtier.v1.ListSessionsRequest.state:type_name -> kvtier.v1.SessionState
-	28, // 13: kvtier.v1.ListSessionsRequest.idle:type_name -> google.protobuf.Duration
+	22, // 12: kvtier.v1.ListSessionsRequest.state:type_name -> kvtier.v1.SessionState
+	24, // 13: kvtier.v1.ListSessionsRequest.idle:type_name -> google.protobuf.Duration
 	1,  // 14: kvtier.v1.ListSessionsResponse.sessions:type_name -> kvtier.v1.SessionInfo
-	27, // 15: kvtier.v1.ShareSessionRequest.retention:type_name -> kvtier.v1.Retention
-	1,  // 16: kvtier.v1.ShareSessionResponse.session:type_name -> kvtier.v1.SessionInfo
-	27, // 17: kvtier.v1.RetainSessionRequest.retention:type_name -> kvtier.v1.Retention
-	31, // 18: kvtier.v1.WatchSessionsResponse.event:type_name -> kvtier.v1.SessionEvent
-	28, // 19: kvtier.v1.MigrateSessionRequest.deadline:type_name -> google.protobuf.Duration
-	30, // 20: kvtier.v1.MigrateSessionRequest.tier:type_name -> kvtier.v1.Tier
-	22, // 21: kvtier.v1.MigrateSessionResponse.plan:type_name -> kvtier.v1.MigrationPlan
-	23, // 22: kvtier.v1.MigrateSessionResponse.progress:type_name -> kvtier.v1.MigrationProgress
-	1,  // 23: kvtier.v1.MigrationPlan.session:type_name -> kvtier.v1.SessionInfo
-	28, // 24: kvtier.v1.MigrationPlan.copy_time:type_name -> google.protobuf.Duration
-	28, // 25: kvtier.v1.MigrationPlan.recompute_time:type_name -> google.protobuf.Duration
-	28, // 26: kvtier.v1.MigrationProgress.time_remaining:type_name -> google.protobuf.Duration
-	28, // 27: kvtier.v1.MigrationProgress.pause:type_name -> google.protobuf.Duration
-	3,  // 28: kvtier.v1.SessionsService.OpenSession:input_type -> kvtier.v1.OpenSessionRequest
-	5,  // 29: kvtier.v1.SessionsService.AppendSession:input_type -> kvtier.v1.AppendSessionRequest
-	7,  // 30: kvtier.v1.SessionsService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	10, // 31: kvtier.v1.SessionsService.ListSessions:input_type -> kvtier.v1.ListSessionsRequest
-	12, // 32: kvtier.v1.SessionsService.ShareSession:input_type -> kvtier.v1.ShareSessionRequest
-	14, // 33: kvtier.v1.SessionsService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	16, // 34: kvtier.v1.SessionsService.CloseSession:input_type -> kvtier.v1.CloseSessionRequest
-	18, // 35: kvtier.v1.SessionsService.WatchSessions:input_type -> kvtier.v1.WatchSessionsRequest
-	20, // 36: kvtier.v1.SessionsService.MigrateSession:input_type -> kvtier.v1.MigrateSessionRequest
-	24, // 37: kvtier.v1.SessionsService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	4,  // 38: kvtier.v1.SessionsService.OpenSession:output_type -> kvtier.v1.OpenSessionResponse
-	6,  // 39: kvtier.v1.SessionsService.AppendSession:output_type -> kvtier.v1.AppendSessionResponse
-	8,  // 40: kvtier.v1.SessionsService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	11, // 41: kvtier.v1.SessionsService.ListSessions:output_type -> kvtier.v1.ListSessionsResponse
-	13, // 42: kvtier.v1.SessionsService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
-	15, // 43: kvtier.v1.SessionsService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	17, // 44: kvtier.v1.SessionsService.CloseSession:output_type -> kvtier.v1.CloseSessionResponse
-	19, // 45: kvtier.v1.SessionsService.WatchSessions:output_type -> kvtier.v1.WatchSessionsResponse
-	21, // 46: kvtier.v1.SessionsService.MigrateSession:output_type -> kvtier.v1.MigrateSessionResponse
-	25, // 47: kvtier.v1.SessionsService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	38, // [38:48] is the sub-list for method output_type
-	28, // [28:38] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	23, // 15: kvtier.v1.RetainSessionRequest.retention:type_name -> kvtier.v1.Retention
+	24, // 16: kvtier.v1.MigrateSessionRequest.deadline:type_name -> google.protobuf.Duration
+	26, // 17: kvtier.v1.MigrateSessionRequest.tier:type_name -> kvtier.v1.Tier
+	18, // 18: kvtier.v1.MigrateSessionResponse.plan:type_name -> kvtier.v1.MigrationPlan
+	19, // 19: kvtier.v1.MigrateSessionResponse.progress:type_name -> kvtier.v1.MigrationProgress
+	1,  // 20: kvtier.v1.MigrationPlan.session:type_name -> kvtier.v1.SessionInfo
+	24, // 21: kvtier.v1.MigrationPlan.copy_time:type_name -> google.protobuf.Duration
+	24, // 22: kvtier.v1.MigrationPlan.recompute_time:type_name -> google.protobuf.Duration
+	24, // 23: kvtier.v1.MigrationProgress.time_remaining:type_name -> google.protobuf.Duration
+	24, // 24: kvtier.v1.MigrationProgress.pause:type_name -> google.protobuf.Duration
+	3,  // 25: kvtier.v1.SessionsService.OpenSession:input_type -> kvtier.v1.OpenSessionRequest
+	5,  // 26: kvtier.v1.SessionsService.AppendSession:input_type -> kvtier.v1.AppendSessionRequest
+	7,  // 27: kvtier.v1.SessionsService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	10, // 28: kvtier.v1.SessionsService.ListSessions:input_type -> kvtier.v1.ListSessionsRequest
+	12, // 29: kvtier.v1.SessionsService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	14, // 30: kvtier.v1.SessionsService.CloseSession:input_type -> kvtier.v1.CloseSessionRequest
+	16, // 31: kvtier.v1.SessionsService.MigrateSession:input_type -> kvtier.v1.MigrateSessionRequest
+	20, // 32: kvtier.v1.SessionsService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	4,  // 33: kvtier.v1.SessionsService.OpenSession:output_type -> kvtier.v1.OpenSessionResponse
+	6,  // 34: kvtier.v1.SessionsService.AppendSession:output_type -> kvtier.v1.AppendSessionResponse
+	8,  // 35: kvtier.v1.SessionsService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	11, // 36: kvtier.v1.SessionsService.ListSessions:output_type -> kvtier.v1.ListSessionsResponse
+	13, // 37: kvtier.v1.SessionsService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	15, // 38: kvtier.v1.SessionsService.CloseSession:output_type -> kvtier.v1.CloseSessionResponse
+	17, // 39: kvtier.v1.SessionsService.MigrateSession:output_type -> kvtier.v1.MigrateSessionResponse
+	21, // 40: kvtier.v1.SessionsService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	33, // [33:41] is the sub-list for method output_type
+	25, // [25:33] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_sessions_proto_init() }
@@ -2469,7 +2191,7 @@ func file_kvtier_v1_sessions_proto_init() {
 	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_pages_proto_init()
 	file_kvtier_v1_types_proto_init()
-	file_kvtier_v1_sessions_proto_msgTypes[20].OneofWrappers = []any{
+	file_kvtier_v1_sessions_proto_msgTypes[16].OneofWrappers = []any{
 		(*MigrateSessionResponse_Plan)(nil),
 		(*MigrateSessionResponse_Progress)(nil),
 	}
@@ -2479,7 +2201,7 @@ func file_kvtier_v1_sessions_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_sessions_proto_rawDesc), len(file_kvtier_v1_sessions_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   25,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

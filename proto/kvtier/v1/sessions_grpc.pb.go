@@ -27,10 +27,8 @@ const (
 	SessionsService_AppendSession_FullMethodName   = "/kvtier.v1.SessionsService/AppendSession"
 	SessionsService_GetSession_FullMethodName      = "/kvtier.v1.SessionsService/GetSession"
 	SessionsService_ListSessions_FullMethodName    = "/kvtier.v1.SessionsService/ListSessions"
-	SessionsService_ShareSession_FullMethodName    = "/kvtier.v1.SessionsService/ShareSession"
 	SessionsService_RetainSession_FullMethodName   = "/kvtier.v1.SessionsService/RetainSession"
 	SessionsService_CloseSession_FullMethodName    = "/kvtier.v1.SessionsService/CloseSession"
-	SessionsService_WatchSessions_FullMethodName   = "/kvtier.v1.SessionsService/WatchSessions"
 	SessionsService_MigrateSession_FullMethodName  = "/kvtier.v1.SessionsService/MigrateSession"
 	SessionsService_CancelMigration_FullMethodName = "/kvtier.v1.SessionsService/CancelMigration"
 )
@@ -56,14 +54,10 @@ type SessionsServiceClient interface {
 	GetSession(ctx context.Context, in *GetSessionRequest, opts ...grpc.CallOption) (*GetSessionResponse, error)
 	// ListSessions lists sessions by tenant and name, with pagination.
 	ListSessions(ctx context.Context, in *ListSessionsRequest, opts ...grpc.CallOption) (*ListSessionsResponse, error)
-	// ShareSession forks a session. The fork shares its blocks without copying.
-	ShareSession(ctx context.Context, in *ShareSessionRequest, opts ...grpc.CallOption) (*ShareSessionResponse, error)
 	// RetainSession sets the retention of a session's blocks.
 	RetainSession(ctx context.Context, in *RetainSessionRequest, opts ...grpc.CallOption) (*RetainSessionResponse, error)
 	// CloseSession ends a session. Its blocks remain as ordinary cache entries. Idempotent.
 	CloseSession(ctx context.Context, in *CloseSessionRequest, opts ...grpc.CallOption) (*CloseSessionResponse, error)
-	// WatchSessions streams each session's current state and then its changes.
-	WatchSessions(ctx context.Context, in *WatchSessionsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchSessionsResponse], error)
 	// MigrateSession migrates a session and streams progress. The migration continues if the caller
 	// disconnects; use CancelMigration to stop it.
 	MigrateSession(ctx context.Context, in *MigrateSessionRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[MigrateSessionResponse], error)
@@ -119,16 +113,6 @@ func (c *sessionsServiceClient) ListSessions(ctx context.Context, in *ListSessio
 	return out, nil
 }
 
-func (c *sessionsServiceClient) ShareSession(ctx context.Context, in *ShareSessionRequest, opts ...grpc.CallOption) (*ShareSessionResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ShareSessionResponse)
-	err := c.cc.Invoke(ctx, SessionsService_ShareSession_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *sessionsServiceClient) RetainSession(ctx context.Context, in *RetainSessionRequest, opts ...grpc.CallOption) (*RetainSessionResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RetainSessionResponse)
@@ -149,28 +133,9 @@ func (c *sessionsServiceClient) CloseSession(ctx context.Context, in *CloseSessi
 	return out, nil
 }
 
-func (c *sessionsServiceClient) WatchSessions(ctx context.Context, in *WatchSessionsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchSessionsResponse], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &SessionsService_ServiceDesc.Streams[0], SessionsService_WatchSessions_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[WatchSessionsRequest, WatchSessionsResponse]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type SessionsService_WatchSessionsClient = grpc.ServerStreamingClient[WatchSessionsResponse]
-
 func (c *sessionsServiceClient) MigrateSession(ctx context.Context, in *MigrateSessionRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[MigrateSessionResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &SessionsService_ServiceDesc.Streams[1], SessionsService_MigrateSession_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &SessionsService_ServiceDesc.Streams[0], SessionsService_MigrateSession_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -218,14 +183,10 @@ type SessionsServiceServer interface {
 	GetSession(context.Context, *GetSessionRequest) (*GetSessionResponse, error)
 	// ListSessions lists sessions by tenant and name, with pagination.
 	ListSessions(context.Context, *ListSessionsRequest) (*ListSessionsResponse, error)
-	// ShareSession forks a session. The fork shares its blocks without copying.
-	ShareSession(context.Context, *ShareSessionRequest) (*ShareSessionResponse, error)
 	// RetainSession sets the retention of a session's blocks.
 	RetainSession(context.Context, *RetainSessionRequest) (*RetainSessionResponse, error)
 	// CloseSession ends a session. Its blocks remain as ordinary cache entries. Idempotent.
 	CloseSession(context.Context, *CloseSessionRequest) (*CloseSessionResponse, error)
-	// WatchSessions streams each session's current state and then its changes.
-	WatchSessions(*WatchSessionsRequest, grpc.ServerStreamingServer[WatchSessionsResponse]) error
 	// MigrateSession migrates a session and streams progress. The migration continues if the caller
 	// disconnects; use CancelMigration to stop it.
 	MigrateSession(*MigrateSessionRequest, grpc.ServerStreamingServer[MigrateSessionResponse]) error
@@ -253,17 +214,11 @@ func (UnimplementedSessionsServiceServer) GetSession(context.Context, *GetSessio
 func (UnimplementedSessionsServiceServer) ListSessions(context.Context, *ListSessionsRequest) (*ListSessionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListSessions not implemented")
 }
-func (UnimplementedSessionsServiceServer) ShareSession(context.Context, *ShareSessionRequest) (*ShareSessionResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ShareSession not implemented")
-}
 func (UnimplementedSessionsServiceServer) RetainSession(context.Context, *RetainSessionRequest) (*RetainSessionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RetainSession not implemented")
 }
 func (UnimplementedSessionsServiceServer) CloseSession(context.Context, *CloseSessionRequest) (*CloseSessionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CloseSession not implemented")
-}
-func (UnimplementedSessionsServiceServer) WatchSessions(*WatchSessionsRequest, grpc.ServerStreamingServer[WatchSessionsResponse]) error {
-	return status.Error(codes.Unimplemented, "method WatchSessions not implemented")
 }
 func (UnimplementedSessionsServiceServer) MigrateSession(*MigrateSessionRequest, grpc.ServerStreamingServer[MigrateSessionResponse]) error {
 	return status.Error(codes.Unimplemented, "method MigrateSession not implemented")
@@ -364,24 +319,6 @@ func _SessionsService_ListSessions_Handler(srv interface{}, ctx context.Context,
 	return interceptor(ctx, in, info, handler)
 }
 
-func _SessionsService_ShareSession_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ShareSessionRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(SessionsServiceServer).ShareSession(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: SessionsService_ShareSession_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(SessionsServiceServer).ShareSession(ctx, req.(*ShareSessionRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _SessionsService_RetainSession_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RetainSessionRequest)
 	if err := dec(in); err != nil {
@@ -417,17 +354,6 @@ func _SessionsService_CloseSession_Handler(srv interface{}, ctx context.Context,
 	}
 	return interceptor(ctx, in, info, handler)
 }
-
-func _SessionsService_WatchSessions_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(WatchSessionsRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
-	}
-	return srv.(SessionsServiceServer).WatchSessions(m, &grpc.GenericServerStream[WatchSessionsRequest, WatchSessionsResponse]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type SessionsService_WatchSessionsServer = grpc.ServerStreamingServer[WatchSessionsResponse]
 
 func _SessionsService_MigrateSession_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(MigrateSessionRequest)
@@ -482,10 +408,6 @@ var SessionsService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _SessionsService_ListSessions_Handler,
 		},
 		{
-			MethodName: "ShareSession",
-			Handler:    _SessionsService_ShareSession_Handler,
-		},
-		{
 			MethodName: "RetainSession",
 			Handler:    _SessionsService_RetainSession_Handler,
 		},
@@ -499,11 +421,6 @@ var SessionsService_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams: []grpc.StreamDesc{
-		{
-			StreamName:    "WatchSessions",
-			Handler:       _SessionsService_WatchSessions_Handler,
-			ServerStreams: true,
-		},
 		{
 			StreamName:    "MigrateSession",
 			Handler:       _SessionsService_MigrateSession_Handler,

@@ -16,7 +16,6 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/sessions"
 )
 
 // maxSlowFetches limits the fetches per stream that wait for I/O. Further ones fail with
@@ -44,8 +43,6 @@ func (p *pagesService) Attach(stream attachServer) error {
 
 	s := &attachStream{
 		stream:      stream,
-		sessions:    p.Sessions,
-		tenant:      caller.Tenant,
 		metrics:     p.metrics,
 		slowFetches: make(chan struct{}, maxSlowFetches),
 	}
@@ -114,8 +111,6 @@ func ignoreEOF(err error) error {
 //   - The gRPC handler (eventLoop) sends the notifications.
 type attachStream struct {
 	stream      attachServer
-	sessions    *sessions.Service // nil on a standalone node
-	tenant      string
 	att         *attach.Attachment
 	metrics     *callMetrics
 	slowFetches chan struct{} // semaphore for fetches that wait for I/O
@@ -290,8 +285,8 @@ func (s *attachStream) serveFetch(requestID uint64, m *kvtierv1.FetchRequest) er
 		return invalid("fetch requires a request_id")
 	}
 
-	// Fast path. A session range is excluded because resolving it may need another node.
-	if m.GetSessionRange() == nil && len(m.GetBlockHashes()) <= maxInlineBlocks*paging.HashBytes {
+	// Fast path: serve the fetch on the reader.
+	if len(m.GetBlockHashes()) <= maxInlineBlocks*paging.HashBytes {
 		if err := reader.decoder.decodeFetch(m, &reader.fetch); err != nil {
 			timer.end(err)
 			return s.sendError(requestID, err)
@@ -331,17 +326,6 @@ func (s *attachStream) serveFetch(requestID uint64, m *kvtierv1.FetchRequest) er
 	return nil
 }
 
-// resolveRange replaces a session range in m with its block hashes.
-func (s *attachStream) resolveRange(m *kvtierv1.FetchRequest) error {
-	ctx, cancel := context.WithTimeout(s.stream.Context(), streamRangeTimeout)
-	defer cancel()
-	return resolveSessionRange(ctx, s.sessions, s.tenant, m.GetSessionRange(),
-		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes, first: &m.FirstBlock, timeout: m.GetTimeout()})
-}
-
-// streamRangeTimeout limits the time to resolve a session range on the Attach stream.
-const streamRangeTimeout = 5 * time.Second
-
 // fetchSlow serves a fetch that may wait for I/O. It returns the outcome for the metrics, so a
 // failure is returned even if it was reported to the client.
 func (s *attachStream) fetchSlow(requestID uint64, m *kvtierv1.FetchRequest) error {
@@ -350,9 +334,6 @@ func (s *attachStream) fetchSlow(requestID uint64, m *kvtierv1.FetchRequest) err
 	var reply fetchReply
 	fail := func(err error) error { return cmp.Or(s.sendError(requestID, err), err) }
 
-	if err := s.resolveRange(m); err != nil {
-		return fail(err)
-	}
 	if err := dec.decodeFetch(m, &r); err != nil {
 		return fail(err)
 	}

@@ -286,7 +286,7 @@ const maxFetchTimeout = 10 * time.Minute
 
 // decodeFetch overwrites r with the contents of m.
 func (d *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) (err error) {
-	*r = attach.FetchRequest{PrefixLease: m.GetPrefixLease()}
+	*r = attach.FetchRequest{}
 	r.ForGroup, r.SkipHitStats = m.GetForGroup(), m.GetUncounted()
 	r.FirstBlock = int(m.GetFirstBlock())
 	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {

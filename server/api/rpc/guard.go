@@ -28,7 +28,6 @@ import (
 // Sizes of the pools that no setting controls.
 const (
 	maxProbeCalls = 64
-	maxWatches    = 4096
 	maxRenewals   = 4096
 
 	// spareAttachStreams leaves room for streams that are ending while their engines reattach.
@@ -94,7 +93,6 @@ func newGuard(cfg Config) *guard {
 		pools: [numPools]callLimiter{
 			callPool:    {limiter(cfg.MaxCallsInFlight), "calls in flight (max-calls-in-flight)"},
 			attachPool:  {limiter(2*cfg.MaxAttachments + spareAttachStreams), "attach streams (max-attachments)"},
-			watchPool:   {limiter(maxWatches), "session watches"},
 			renewalPool: {limiter(maxRenewals), "renewals in flight"},
 			probePool:   {limiter(maxProbeCalls), "health and reflection calls"},
 		},

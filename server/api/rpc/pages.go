@@ -111,18 +111,6 @@ func (p *pagesService) resolveChain(
 func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*kvtierv1.LookupResponse, error) {
 	caller := auth.CallerFrom(ctx)
 
-	// A prefix is always counted from the start of a chain.
-	if m.GetSessionRange().GetFromBlock() != 0 {
-		return nil, invalid("session_range starts at block %d, but a lookup must start at block 0",
-			m.GetSessionRange().GetFromBlock())
-	}
-
-	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes})
-	if err != nil {
-		return nil, err
-	}
-
 	// The decoded hashes live in the pooled decoder, so it is returned only when the call ends.
 	dec := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(dec)
@@ -154,12 +142,6 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 // Fetch loads pages and returns a lease, which keeps them pinned while the engine reads them.
 func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
 	att := callFrom(ctx).attachment
-	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes, first: &m.FirstBlock, timeout: m.GetTimeout()})
-	if err != nil {
-		return nil, err
-	}
-
 	dec := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(dec)
 
@@ -369,12 +351,6 @@ func (p *pagesService) Abort(ctx context.Context, m *kvtierv1.AbortRequest) (*kv
 // Prefetch starts loading pages in the background.
 func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest) (*kvtierv1.PrefetchResponse, error) {
 	att := callFrom(ctx).attachment
-	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes, first: &m.FirstBlock, timeout: m.GetTimeout()})
-	if err != nil {
-		return nil, err
-	}
-
 	dec := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(dec)
 
@@ -423,12 +399,6 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 	if retention == nil {
 		return nil, invalid("retention is missing")
 	}
-	err = p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes})
-	if err != nil {
-		return nil, err
-	}
-
 	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
@@ -439,12 +409,6 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 
 // Demote moves blocks to a slower tier.
 func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*kvtierv1.DemoteResponse, error) {
-	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes})
-	if err != nil {
-		return nil, err
-	}
-
 	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
@@ -455,12 +419,6 @@ func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*
 
 // Drop removes blocks from this node.
 func (p *pagesService) Drop(ctx context.Context, m *kvtierv1.DropRequest) (*kvtierv1.DropResponse, error) {
-	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes})
-	if err != nil {
-		return nil, err
-	}
-
 	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
@@ -475,12 +433,6 @@ func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtier
 	if err != nil {
 		return nil, err
 	}
-	err = p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes})
-	if err != nil {
-		return nil, err
-	}
-
 	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err

@@ -102,12 +102,6 @@ func (p *pagesService) resolveRead(
 	caller auth.Caller,
 	m *kvtierv1.ReadPagesRequest,
 ) (*tier.FetchRequest, error) {
-	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes, first: &m.FirstBlock})
-	if err != nil {
-		return nil, err
-	}
-
 	mode, err := decodeMode(m.GetMode())
 	if err != nil {
 		return nil, err

@@ -21,7 +21,6 @@ type pool uint8
 const (
 	callPool    pool = iota // max-calls-in-flight
 	attachPool              // Attach streams, including those that have not sent their hello yet
-	watchPool               // session watches
 	renewalPool             // Renew is also the liveness ping, so it must work on a busy node
 	probePool               // health and reflection
 	numPools
@@ -58,10 +57,8 @@ var rules = map[string]rule{
 	"/kvtier.v1.SessionsService/AppendSession":   {permission: auth.WriteTenant},
 	"/kvtier.v1.SessionsService/GetSession":      {permission: auth.ReadTenant},
 	"/kvtier.v1.SessionsService/ListSessions":    {permission: auth.ReadTenant},
-	"/kvtier.v1.SessionsService/ShareSession":    {permission: auth.WriteTenant},
 	"/kvtier.v1.SessionsService/RetainSession":   {permission: auth.WriteTenant},
 	"/kvtier.v1.SessionsService/CloseSession":    {permission: auth.WriteTenant},
-	"/kvtier.v1.SessionsService/WatchSessions":   {permission: auth.ReadTenant, pool: watchPool},
 	"/kvtier.v1.SessionsService/MigrateSession":  {permission: auth.ReadTenant}, // WriteTenant unless it is a dry run
 	"/kvtier.v1.SessionsService/CancelMigration": {permission: auth.WriteTenant},
 
@@ -164,14 +161,11 @@ func (g *guard) resolveAttachment(c *call, m any) error {
 		return nil
 	}
 
-	// Most calls need an active attachment. A ping, RegisterNamespace and OpenSession may omit it.
+	// Most calls need an active attachment. A ping and RegisterNamespace may omit it.
 	find := g.attachments.FindActive
 	optional := isPing(m)
-	switch m.(type) {
-	case *kvtierv1.RegisterNamespaceRequest:
+	if _, ok := m.(*kvtierv1.RegisterNamespaceRequest); ok {
 		find, optional = g.attachments.Find, true
-	case *kvtierv1.OpenSessionRequest:
-		optional = true
 	}
 	if optional && len(r.GetAttachment()) == 0 {
 		return nil
@@ -200,8 +194,6 @@ func bindSessionRequest(caller auth.Caller, m sessionRequest) error {
 	switch m := m.(type) {
 	case *kvtierv1.ListSessionsRequest:
 		allTenants = caller.Admin
-	case *kvtierv1.WatchSessionsRequest:
-		allTenants = caller.Admin && len(m.GetSessions()) == 0 // session names are scoped to one tenant
 	case *kvtierv1.MigrateSessionRequest:
 		if err := caller.Check(auth.WriteTenant); err != nil && !m.GetDryRun() {
 			return err

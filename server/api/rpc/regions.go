@@ -50,17 +50,12 @@ func (p *pagesService) FetchInto(
 	m *kvtierv1.FetchIntoRequest,
 ) (*kvtierv1.FetchIntoResponse, error) {
 	att := callFrom(ctx).attachment
-	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes, first: &m.FirstBlock, timeout: m.GetTimeout()})
-	if err != nil {
-		return nil, err
-	}
-
 	dec := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(dec)
 
 	req := attach.FetchIntoRequest{Region: m.GetRegionId()}
 	req.FirstBlock = int(m.GetFirstBlock())
+	var err error
 	if req.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
 		return nil, err
 	}

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/proto"
 
@@ -24,7 +23,7 @@ func (m *testNode) createWithPrefix(name string, prefixChain, prefixBlocks, suff
 	defer cancel()
 
 	m.write(suffixChain, prefixBlocks, n)
-	opened, err := m.sessionService.Open(ctx,
+	_, err := m.sessionService.Open(ctx,
 		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]})
 	if err != nil {
 		m.tc.T.Fatal(err)
@@ -32,32 +31,12 @@ func (m *testNode) createWithPrefix(name string, prefixChain, prefixBlocks, suff
 
 	hashes := append(chain(prefixChain, prefixBlocks), chain(suffixChain, prefixBlocks+n)[prefixBlocks:]...)
 	var packed []byte
-	existing := opened.GetSession().GetBlocks()
-	for _, hash := range hashes[existing:] {
+	for _, hash := range hashes {
 		packed = append(packed, hash[:]...)
 	}
 
 	_, err = m.sessionService.Append(ctx,
-		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", FirstBlock: existing, BlockHashes: packed})
-	if err != nil {
-		m.tc.T.Fatal(err)
-	}
-}
-
-// fork creates a session named forkName that shares the given number of leading blocks with the
-// session called name.
-func (m *testNode) fork(name, forkName string, blocks uint64) {
-	m.tc.T.Helper()
-	m.tc.Eventually(10*time.Second, "the append to be applied", func() (applied bool) {
-		m.Cluster.Directory().Read(func(s *dirstate.State) {
-			rec, _ := s.Session("t/" + name)
-			applied = rec.GetChain().GetBlocks() >= blocks
-		})
-		return applied
-	})
-
-	_, err := m.sessionService.Share(m.tc.T.Context(),
-		&kvtierv1.ShareSessionRequest{Session: name, Tenant: "t", Fork: forkName, Blocks: blocks})
+		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -81,13 +60,11 @@ func (m *testNode) sessionBytes() (sum int64) {
 func createForks(node *testNode) (blocks int64) {
 	node.createSession("a", 1, 300)
 	for i, fork := range []string{"b", "c", "d", "e"} {
-		node.fork("a", fork, 300)
 		node.createWithPrefix(fork, 1, 300, 10+i, 20)
 	}
-	node.fork("b", "f", 310) // 300 of a, and 10 of b
-	node.fork("a", "g", 100)
+	node.createWithPrefix("f", 1, 300, 10, 10) // 300 of a, and 10 of b
 	node.createWithPrefix("g", 1, 100, 20, 30)
-	node.createWithPrefix("h", 1, 200, 21, 20) // same prefix, but not a fork
+	node.createWithPrefix("h", 1, 200, 21, 20)
 	time.Sleep(5 * time.Second)
 	return 300 + 4*20 + 30 + 20
 }

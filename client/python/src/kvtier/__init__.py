@@ -44,13 +44,11 @@ from kvtier.reservation import Reservation
 from kvtier.session import (
     MigrationProgress,
     Session,
-    SessionEvent,
     SessionInfo,
     append_session,
     close_session,
     migrate,
     session_info,
-    watch,
 )
 from kvtier.types import (
     EngineInstance,
@@ -104,7 +102,6 @@ __all__ = [
     "Reservation",
     "Retention",
     "Session",
-    "SessionEvent",
     "SessionInfo",
     "StorageError",
     "Ticket",
@@ -120,5 +117,4 @@ __all__ = [
     "default_socket",
     "migrate",
     "session_info",
-    "watch",
 ]

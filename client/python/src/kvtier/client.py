@@ -421,7 +421,6 @@ class Client:
         hashes: Sequence[bytes],
         *,
         first_block: int = 0,
-        prefix: Lease | None = None,
         parts: int = 0,
         mode: Mode = Mode.PREFIX,
         target_tier: Tier = Tier.NONE,
@@ -438,7 +437,6 @@ class Client:
             ns: A registered namespace.
             hashes: Block hashes.
             first_block: Chain position of hashes[0].
-            prefix: A held lease on the blocks before first_block.
             parts: Required parts, or 0 for all.
             mode: Fetch the longest usable prefix, or each block independently.
             target_tier: RAM (the default), or HBM for a client created with device_pool.
@@ -485,7 +483,6 @@ class Client:
         request = pb.FetchRequest(
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes),
-            prefix_lease=prefix.id if prefix is not None else 0,
             parts=encode_parts(parts),
             mode=enum_value(mode),
             wanted_tier=enum_value(target_tier),

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import struct
+import threading
 import time
 from collections.abc import Iterator
 
 from kvtier._transport.connection import Connection
-from kvtier._util.condition import ObservableCondition
 from kvtier.errors import ExpiredError
 from kvtier.types import Reason, decode_reason
 from kvtier.v1 import pages_pb2 as pb
@@ -28,36 +28,36 @@ class Ticket:
         self.refused = refused
         self._conn = conn
         self._blocks = blocks
-        self.changed = ObservableCondition()
+        self._changed = threading.Condition()
         self._ready: list[int] = []
         self._seen: set[int] = set()
         self._ended: Reason | None = None
 
     def update(self, progress: pb.PrefetchProgress) -> None:
         """Apply a progress event from the node. For internal use."""
-        with self.changed:
+        with self._changed:
             count = len(progress.ready) // 4  # packed 32-bit block indexes
             for block in struct.unpack_from(f"<{count}I", progress.ready):
                 if block < self._blocks and block not in self._seen and self._ended is None:
                     self._seen.add(block)
                     self._ready.append(block)
-            self.changed.notify_all()
+            self._changed.notify_all()
         if progress.done:
             self.finish(decode_reason(progress.reason))
 
     def finish(self, reason: Reason) -> None:
         """Mark the prefetch as ended. The first reason wins. For internal use."""
-        with self.changed:
+        with self._changed:
             if self._ended is None:
                 self._ended = reason
-            self.changed.notify_all()
+            self._changed.notify_all()
         self._conn.tickets.pop(self.id, None)
 
     @property
     def ready(self) -> list[int]:
         """The indexes of the blocks that have been loaded so far."""
         self._conn.check_not_forked("the prefetch")
-        with self.changed:
+        with self._changed:
             return list(self._ready)
 
     @property
@@ -70,9 +70,9 @@ class Ticket:
         index = 0
         self._conn.check_not_forked("the prefetch")
         while True:
-            with self.changed:
+            with self._changed:
                 while index >= len(self._ready) and self._ended is None:
-                    self.changed.wait()  # bounded by the node's deadline or the end of the attachment
+                    self._changed.wait()  # bounded by the node's deadline or the end of the attachment
                 if index >= len(self._ready):
                     return
                 block = self._ready[index]
@@ -93,12 +93,12 @@ class Ticket:
         """
         self._conn.check_not_forked("the prefetch")
         deadline = None if timeout is None else time.monotonic() + timeout
-        with self.changed:
+        with self._changed:
             while self._ended is None:
                 remaining = None if deadline is None else deadline - time.monotonic()
                 if remaining is not None and remaining <= 0:
                     raise ExpiredError(f"the prefetch has not ended within {timeout} s")
-                self.changed.wait(remaining)
+                self._changed.wait(remaining)
             return self._ended
 
     def cancel(self) -> None:

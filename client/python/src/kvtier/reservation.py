@@ -423,11 +423,6 @@ class Writer:
         self._batch_size = _INITIAL_BATCH
         self._last_free_count = -1  # the last staging_free_count seen
         self._last_free_time = 0.0  # when that count was first seen
-        self._stopped = False
-
-    def stop(self) -> None:
-        """Cancel the write. Pages filled later are not committed, as their source may have changed."""
-        self._stopped = True
 
     def run(self) -> list[WriteOutcome]:
         while self._next_block < len(self._hashes):
@@ -439,9 +434,7 @@ class Writer:
         return self._outcomes
 
     def _check_deadline(self) -> float | None:
-        """Return the seconds left, or None without a deadline. Raises ExpiredError if expired or stopped."""
-        if self._stopped:
-            raise ExpiredError("write: cancelled")
+        """Return the seconds left, or None without a deadline. Raises ExpiredError if expired."""
         if self._deadline is None:
             return None
 

@@ -23,7 +23,6 @@ from google.protobuf.message import Message
 
 from kvtier._transport.connection import Connection
 from kvtier._util import fork
-from kvtier._util.condition import ObservableCondition
 from kvtier.client import Client
 from kvtier.errors import (
     ClosedError,
@@ -151,7 +150,7 @@ class Session:
         self._name = name
         self._source = source
         self._fork_count = fork.count()
-        self.changed = ObservableCondition()
+        self._changed = threading.Condition()
         self._acked_blocks = response.session.blocks  # number of blocks that a quorum has acknowledged
         self._pending: list[bytes] = []  # queued blocks, which follow the acknowledged ones
         self._error: KvtierError | None = None
@@ -171,7 +170,7 @@ class Session:
             KvtierError: Appending has stopped; see `error`.
         """
         self._check_not_forked()
-        with self.changed:
+        with self._changed:
             if self._error is not None:
                 raise copy_error(self._error)
             end = self._acked_blocks + len(self._pending)
@@ -183,7 +182,7 @@ class Session:
             if len(self._pending) + len(new_hashes) > _MAX_PENDING_BLOCKS:
                 raise NoSpaceError(f"session {self._name}: append queue is full ({len(self._pending)} blocks)")
             self._pending.extend(new_hashes)
-            self.changed.notify_all()
+            self._changed.notify_all()
 
     def _check_not_forked(self) -> None:
         if self._fork_count != fork.count():
@@ -193,20 +192,20 @@ class Session:
     def blocks(self) -> int:
         """The number of blocks acknowledged by a quorum."""
         self._check_not_forked()
-        with self.changed:
+        with self._changed:
             return self._acked_blocks
 
     @property
     def error(self) -> KvtierError | None:
         """The error that stopped appending, or None. A MovedError names the new owner."""
         self._check_not_forked()
-        with self.changed:
+        with self._changed:
             return self._error
 
     def pending_blocks(self) -> tuple[int, list[bytes]]:
         """Return the position and hashes of unacknowledged blocks, to resend them to a new owner."""
         self._check_not_forked()
-        with self.changed:
+        with self._changed:
             return self._acked_blocks, list(self._pending)
 
     def wait(self, timeout: float) -> None:
@@ -221,12 +220,12 @@ class Session:
         """
         self._check_not_forked()
         deadline = time.monotonic() + timeout
-        with self.changed:
+        with self._changed:
             while self._pending and self._error is None:
                 remaining = deadline - time.monotonic()
                 if remaining <= 0:
                     raise ExpiredError(f"session {self._name}: timed out with {len(self._pending)} blocks still queued")
-                self.changed.wait(remaining)
+                self._changed.wait(remaining)
             if self._error is not None:
                 raise copy_error(self._error)
 
@@ -243,18 +242,18 @@ class Session:
         self.close()
 
     def _stop(self, error: KvtierError) -> None:
-        with self.changed:
+        with self._changed:
             if self._error is None:
                 self._error = error
-            self.changed.notify_all()
+            self._changed.notify_all()
 
     def _append_loop(self) -> None:
         """Send queued blocks in batches until the session is closed or an error is permanent."""
         backoff = _MIN_BACKOFF
         while True:
-            with self.changed:
+            with self._changed:
                 while not self._pending and self._error is None:
-                    self.changed.wait()
+                    self._changed.wait()
                 if self._error is not None:
                     return
                 first = self._acked_blocks
@@ -271,15 +270,15 @@ class Session:
                 backoff = min(2 * backoff, _MAX_BACKOFF)
             else:
                 backoff = _MIN_BACKOFF
-                with self.changed:
+                with self._changed:
                     self._acked_blocks += len(batch)
                     del self._pending[: len(batch)]
-                    self.changed.notify_all()
+                    self._changed.notify_all()
 
     def _sleep(self, backoff: float) -> None:
         """Wait for backoff seconds, or until appending stops."""
-        with self.changed:
-            self.changed.wait_for(lambda: self._error is not None, backoff)
+        with self._changed:
+            self._changed.wait_for(lambda: self._error is not None, backoff)
 
 
 @dataclass(frozen=True)
@@ -292,19 +291,6 @@ class MigrationProgress:
     remaining_bytes: int
     pause: float  # seconds that appends were refused
     reason: str  # why the migration did not complete
-
-
-@dataclass(frozen=True)
-class SessionEvent:
-    """The current state of a session. Consecutive changes may be coalesced."""
-
-    session: str
-    gone: bool  # closed or expired
-    state: str  # "active", "migrating", "frozen" or "unknown" (from a newer node); "" if gone
-    owner: bytes  # node id
-    owner_address: str
-    epoch: int  # increases with each change of owner
-    blocks: int
 
 
 class EventStream(Iterator[T]):
@@ -397,33 +383,6 @@ def migrate(
     return EventStream(
         conn, conn.sessions.MigrateSession, "migrate session", request, decode, is_last=lambda p: p.ended
     )
-
-
-def watch(client: Client, sessions: Sequence[str] = ()) -> EventStream[SessionEvent]:
-    """Subscribe to session changes.
-
-    Args:
-        client: Client of any node in the cluster.
-        sessions: Session names. Empty means all of the tenant's sessions.
-
-    Returns:
-        The current state of each session, then each change, until the stream is closed.
-    """
-
-    def decode(message: pb.WatchSessionsResponse) -> SessionEvent:
-        event = message.event
-        state = "" if event.gone else _state_name(event.state)
-        return SessionEvent(
-            event.session, event.gone, state, event.owner, event.owner_address, event.epoch, event.blocks
-        )
-
-    request = pb.WatchSessionsRequest(sessions=sessions)
-    conn = client._connection()
-    return EventStream(conn, conn.sessions.WatchSessions, "watch sessions", request, decode, is_last=lambda _: False)
-
-
-def _state_name(state: int) -> str:
-    return {1: "active", 2: "migrating", 3: "frozen"}.get(state, "unknown")
 
 
 def append_session(

@@ -246,9 +246,6 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	if s.Migration != nil {
 		rows = append(rows, []string{"migration", formatMigrationProgress(s.Migration)})
 	}
-	if s.Parent != "" {
-		rows = append(rows, []string{"parent", s.Parent})
-	}
 
 	for _, t := range s.OwnerUsage {
 		rows = append(rows,

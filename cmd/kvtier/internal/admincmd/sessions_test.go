@@ -37,7 +37,6 @@ func exampleSessions() []client.SessionInfo {
 			TTLSeconds:   3600,
 			IdleSeconds:  1.5,
 			Opened:       opened,
-			Parent:       "chat-41",
 			Migrations:   2,
 			OwnerUsage: []client.TierUsage{
 				{Tier: "hbm", Blocks: 500, Bytes: 1 << 30},

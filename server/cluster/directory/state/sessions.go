@@ -311,8 +311,7 @@ func validChain(c *kvtierv1.SessionChain) bool {
 // openSession creates a session that node owns. rec is the existing session of that name, if any.
 func (s *State) openSession(name string, node ids.NodeID, rec *Session, c *kvtierv1.OpenSession) Result {
 	var ns paging.NamespaceID
-	if len(c.GetNamespaceId()) != len(ns) || !validRetention(c.GetRetention()) || !validChain(c.GetChain()) ||
-		len(c.GetParent()) > MaxSessionBytes {
+	if len(c.GetNamespaceId()) != len(ns) || !validRetention(c.GetRetention()) {
 		return Invalid
 	}
 
@@ -343,19 +342,6 @@ func (s *State) openSession(name string, node ids.NodeID, rec *Session, c *kvtie
 		return Full
 	}
 
-	// A fork starts with a prefix of its parent's chain. Any other session starts empty.
-	if c.GetParent() != "" {
-		parent := s.sessions.get(c.GetParent())
-		switch {
-		case parent == nil:
-			return Unknown
-		case !bytes.Equal(parent.GetNamespaceId(), ns[:]) || c.GetChain().GetBlocks() > parent.GetChain().GetBlocks():
-			return Invalid
-		}
-	} else if c.GetChain().GetBlocks() != 0 {
-		return Invalid
-	}
-
 	// Start above the epoch of any earlier session with this name, which fences off its delayed
 	// commands and stored hashes.
 	s.sessions.put(&Session{
@@ -364,9 +350,7 @@ func (s *State) openSession(name string, node ids.NodeID, rec *Session, c *kvtie
 		Owner:        slices.Clone(node[:]),
 		Epoch:        s.sessions.closedEpoch + 1,
 		State:        active,
-		Chain:        proto.CloneOf(c.GetChain()),
 		Retention:    proto.CloneOf(c.GetRetention()),
-		Parent:       c.GetParent(),
 		Pinned:       c.GetPin(),
 		UsedUnixMs:   s.nowMillis,
 		OpenedUnixMs: s.nowMillis,

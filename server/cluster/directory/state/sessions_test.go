@@ -137,7 +137,7 @@ func (f *sessionFixture) openSession(node byte) *kvtierv1.DirectoryCommand {
 		node,
 		noEpoch,
 		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
-			NamespaceId: f.ns[:], Chain: &kvtierv1.SessionChain{}, Retention: &kvtierv1.RetainSession{Priority: 10}}}},
+			NamespaceId: f.ns[:], Retention: &kvtierv1.RetainSession{Priority: 10}}}},
 	)
 }
 
@@ -340,30 +340,6 @@ func TestRecoveryFencesEarlierEpochs(t *testing.T) {
 	f.mustApply(OK, openNew)
 	if rec, _ := f.s.Session(openNew.GetSession().GetSession()); rec.GetEpoch() <= epoch {
 		t.Errorf("a new session has epoch %d, the fence is %d", rec.GetEpoch(), epoch)
-	}
-}
-
-// A fork starts at epoch 1 with a prefix of an existing parent's chain.
-func TestForkedSession(t *testing.T) {
-	f := newSessionFixture(t)
-	f.mustApply(OK, f.openSession(node1))
-	f.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 5}))
-	fork := func(blocks uint64, parent string) *kvtierv1.DirectoryCommand {
-		return sessionCommand(
-			node2,
-			noEpoch,
-			&kvtierv1.SessionCommand{Session: "fork", Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
-				NamespaceId: f.ns[:], Parent: parent, Chain: chainOf(blocks, 1)}}},
-		)
-	}
-
-	f.mustApply(Unknown, fork(3, "missing"))
-	f.mustApply(Invalid, fork(6, "s")) // longer than its parent
-	f.mustApply(Invalid, fork(3, ""))  // a chain without a parent
-	f.mustApply(OK, fork(3, "s"))
-	record, _ := f.s.Session("fork")
-	if record.GetChain().GetBlocks() != 3 || record.GetParent() != "s" || record.GetEpoch() != 1 {
-		t.Errorf("got fork %v, want 3 blocks, parent s and epoch 1", record)
 	}
 }
 

@@ -1,7 +1,6 @@
 import datetime
 
 from google.protobuf import duration_pb2 as _duration_pb2
-from kvtier.v1 import directory_pb2 as _directory_pb2
 from kvtier.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
@@ -137,7 +136,7 @@ class Fence(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., value: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class AttachResponse(_message.Message):
-    __slots__ = ("request_id", "welcome", "fetch", "adopt", "release", "renew", "error", "extents_added", "revocation", "prefetch", "stopping", "abort", "session")
+    __slots__ = ("request_id", "welcome", "fetch", "adopt", "release", "renew", "error", "extents_added", "revocation", "prefetch", "stopping", "abort")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     FETCH_FIELD_NUMBER: _ClassVar[int]
@@ -150,7 +149,6 @@ class AttachResponse(_message.Message):
     PREFETCH_FIELD_NUMBER: _ClassVar[int]
     STOPPING_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
-    SESSION_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     welcome: Welcome
     fetch: FetchResponse
@@ -163,40 +161,7 @@ class AttachResponse(_message.Message):
     prefetch: PrefetchProgress
     stopping: Stopping
     abort: AbortResponse
-    session: SessionEvent
-    def __init__(self, request_id: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., fetch: _Optional[_Union[FetchResponse, _Mapping]] = ..., adopt: _Optional[_Union[AdoptResponse, _Mapping]] = ..., release: _Optional[_Union[ReleaseResponse, _Mapping]] = ..., renew: _Optional[_Union[RenewResponse, _Mapping]] = ..., error: _Optional[_Union[_types_pb2.ErrorDetail, _Mapping]] = ..., extents_added: _Optional[_Union[ExtentsAdded, _Mapping]] = ..., revocation: _Optional[_Union[Revocation, _Mapping]] = ..., prefetch: _Optional[_Union[PrefetchProgress, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., abort: _Optional[_Union[AbortResponse, _Mapping]] = ..., session: _Optional[_Union[SessionEvent, _Mapping]] = ...) -> None: ...
-
-class SessionEvent(_message.Message):
-    __slots__ = ("session", "tenant", "gone", "state", "owner", "epoch", "target", "blocks", "owner_address")
-    SESSION_FIELD_NUMBER: _ClassVar[int]
-    TENANT_FIELD_NUMBER: _ClassVar[int]
-    GONE_FIELD_NUMBER: _ClassVar[int]
-    STATE_FIELD_NUMBER: _ClassVar[int]
-    OWNER_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
-    TARGET_FIELD_NUMBER: _ClassVar[int]
-    BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    OWNER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
-    session: str
-    tenant: str
-    gone: bool
-    state: _directory_pb2.SessionState
-    owner: bytes
-    epoch: int
-    target: bytes
-    blocks: int
-    owner_address: str
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., gone: bool = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., target: _Optional[bytes] = ..., blocks: _Optional[int] = ..., owner_address: _Optional[str] = ...) -> None: ...
-
-class SessionRange(_message.Message):
-    __slots__ = ("session", "from_block", "to_block")
-    SESSION_FIELD_NUMBER: _ClassVar[int]
-    FROM_BLOCK_FIELD_NUMBER: _ClassVar[int]
-    TO_BLOCK_FIELD_NUMBER: _ClassVar[int]
-    session: str
-    from_block: int
-    to_block: int
-    def __init__(self, session: _Optional[str] = ..., from_block: _Optional[int] = ..., to_block: _Optional[int] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., fetch: _Optional[_Union[FetchResponse, _Mapping]] = ..., adopt: _Optional[_Union[AdoptResponse, _Mapping]] = ..., release: _Optional[_Union[ReleaseResponse, _Mapping]] = ..., renew: _Optional[_Union[RenewResponse, _Mapping]] = ..., error: _Optional[_Union[_types_pb2.ErrorDetail, _Mapping]] = ..., extents_added: _Optional[_Union[ExtentsAdded, _Mapping]] = ..., revocation: _Optional[_Union[Revocation, _Mapping]] = ..., prefetch: _Optional[_Union[PrefetchProgress, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., abort: _Optional[_Union[AbortResponse, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("attachment", "protocol_version", "node", "incarnation", "fd_socket", "fd_socket_name", "tenant", "arenas", "staging_extent", "staging_bytes", "lease_ttl", "device_staging_extent", "device_staging_bytes", "fence_extent", "fence_slots")
@@ -311,20 +276,18 @@ class RegisterNamespaceResponse(_message.Message):
     def __init__(self, namespace_id: _Optional[bytes] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ...) -> None: ...
 
 class LookupRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "session_range", "mode", "uncounted")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "uncounted")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
-    SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     parts: _containers.RepeatedScalarFieldContainer[int]
-    session_range: SessionRange
     mode: FetchMode
     uncounted: bool
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., uncounted: bool = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., uncounted: bool = ...) -> None: ...
 
 class LookupResponse(_message.Message):
     __slots__ = ("usable_blocks", "usable_tokens", "tiers")
@@ -337,11 +300,10 @@ class LookupResponse(_message.Message):
     def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "prefix_lease", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "session_range", "prefill_tokens_per_second", "uncounted")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "prefill_tokens_per_second", "uncounted")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
-    PREFIX_LEASE_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     WANTED_TIER_FIELD_NUMBER: _ClassVar[int]
@@ -349,13 +311,11 @@ class FetchRequest(_message.Message):
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
     FOR_GROUP_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
-    SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
     block_hashes: bytes
-    prefix_lease: int
     parts: _containers.RepeatedScalarFieldContainer[int]
     mode: FetchMode
     wanted_tier: _types_pb2.Tier
@@ -363,10 +323,9 @@ class FetchRequest(_message.Message):
     lease_ttl: _duration_pb2.Duration
     for_group: bool
     first_block: int
-    session_range: SessionRange
     prefill_tokens_per_second: float
     uncounted: bool
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., prefix_lease: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "adopt_token", "lease_ttl", "parts", "remaining_rows")
@@ -557,7 +516,7 @@ class AbortResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class PrefetchRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "parts", "tier", "priority", "timeout", "session_range", "first_block")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "parts", "tier", "priority", "timeout", "first_block")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
@@ -565,7 +524,6 @@ class PrefetchRequest(_message.Message):
     TIER_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_FIELD_NUMBER: _ClassVar[int]
-    SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
@@ -574,21 +532,18 @@ class PrefetchRequest(_message.Message):
     tier: _types_pb2.Tier
     priority: int
     timeout: _duration_pb2.Duration
-    session_range: SessionRange
     first_block: int
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., priority: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., first_block: _Optional[int] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., priority: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., first_block: _Optional[int] = ...) -> None: ...
 
 class PrefetchResponse(_message.Message):
-    __slots__ = ("ticket", "admitted_blocks", "refused_blocks", "requested_blocks")
+    __slots__ = ("ticket", "admitted_blocks", "refused_blocks")
     TICKET_FIELD_NUMBER: _ClassVar[int]
     ADMITTED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     REFUSED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    REQUESTED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     ticket: int
     admitted_blocks: int
     refused_blocks: int
-    requested_blocks: int
-    def __init__(self, ticket: _Optional[int] = ..., admitted_blocks: _Optional[int] = ..., refused_blocks: _Optional[int] = ..., requested_blocks: _Optional[int] = ...) -> None: ...
+    def __init__(self, ticket: _Optional[int] = ..., admitted_blocks: _Optional[int] = ..., refused_blocks: _Optional[int] = ...) -> None: ...
 
 class PrefetchProgress(_message.Message):
     __slots__ = ("ticket", "ready", "done", "reason")
@@ -625,16 +580,14 @@ class Retention(_message.Message):
     def __init__(self, priority: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., refresh_on_hit: bool = ...) -> None: ...
 
 class RetainRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "retention", "session_range")
+    __slots__ = ("namespace_id", "block_hashes", "retention")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
-    SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     retention: Retention
-    session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ...) -> None: ...
 
 class RetainResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -643,15 +596,13 @@ class RetainResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class DemoteRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "session_range")
+    __slots__ = ("namespace_id", "block_hashes")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
-    SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
-    session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., **kwargs) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., **kwargs) -> None: ...
 
 class DemoteResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -660,14 +611,12 @@ class DemoteResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class DropRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "session_range")
+    __slots__ = ("namespace_id", "block_hashes")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
-    SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
-    session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ...) -> None: ...
 
 class DropResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -676,16 +625,14 @@ class DropResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class PinRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "ttl", "session_range")
+    __slots__ = ("namespace_id", "block_hashes", "ttl")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
-    SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     ttl: _duration_pb2.Duration
-    session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class PinResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -694,13 +641,12 @@ class PinResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class ReadPagesRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "session_range", "prefill_tokens_per_second", "uncounted")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "prefill_tokens_per_second", "uncounted")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
-    SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
@@ -708,10 +654,9 @@ class ReadPagesRequest(_message.Message):
     parts: _containers.RepeatedScalarFieldContainer[int]
     mode: FetchMode
     first_block: int
-    session_range: SessionRange
     prefill_tokens_per_second: float
     uncounted: bool
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ...) -> None: ...
 
 class ReadPagesResponse(_message.Message):
     __slots__ = ("header", "chunk")
@@ -828,7 +773,7 @@ class DropRegionResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class FetchIntoRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "region_id", "region_blocks", "timeout", "session_range", "wait", "signal", "prefill_tokens_per_second")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "region_id", "region_blocks", "timeout", "wait", "signal", "prefill_tokens_per_second")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
@@ -837,7 +782,6 @@ class FetchIntoRequest(_message.Message):
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_FIELD_NUMBER: _ClassVar[int]
-    SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     WAIT_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
     PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
@@ -849,11 +793,10 @@ class FetchIntoRequest(_message.Message):
     region_id: int
     region_blocks: bytes
     timeout: _duration_pb2.Duration
-    session_range: SessionRange
     wait: Fence
     signal: Fence
     prefill_tokens_per_second: float
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ...) -> None: ...
 
 class FetchIntoResponse(_message.Message):
     __slots__ = ("usable_blocks", "usable_tokens", "tiers", "misses")

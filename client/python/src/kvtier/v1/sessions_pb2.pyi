@@ -24,7 +24,7 @@ ELSEWHERE_REFUSE: Elsewhere
 ELSEWHERE_MIGRATE: Elsewhere
 
 class SessionInfo(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "parent", "migrations", "owner_up", "backup_name", "at_owner", "absent_blocks", "migration", "pinned")
+    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "migrations", "owner_up", "backup_name", "at_owner", "absent_blocks", "migration", "pinned")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -41,7 +41,6 @@ class SessionInfo(_message.Message):
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     IDLE_FIELD_NUMBER: _ClassVar[int]
     OPENED_FIELD_NUMBER: _ClassVar[int]
-    PARENT_FIELD_NUMBER: _ClassVar[int]
     MIGRATIONS_FIELD_NUMBER: _ClassVar[int]
     OWNER_UP_FIELD_NUMBER: _ClassVar[int]
     BACKUP_NAME_FIELD_NUMBER: _ClassVar[int]
@@ -65,7 +64,6 @@ class SessionInfo(_message.Message):
     retention: _pages_pb2.Retention
     idle: _duration_pb2.Duration
     opened: _timestamp_pb2.Timestamp
-    parent: str
     migrations: int
     owner_up: bool
     backup_name: str
@@ -73,7 +71,7 @@ class SessionInfo(_message.Message):
     absent_blocks: int
     migration: MigrationProgress
     pinned: bool
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., parent: _Optional[str] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ...) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ...) -> None: ...
 
 class TierUsage(_message.Message):
     __slots__ = ("tier", "blocks", "bytes")
@@ -86,14 +84,13 @@ class TierUsage(_message.Message):
     def __init__(self, tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_hashes", "elsewhere", "attachment", "requester", "pin")
+    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_hashes", "elsewhere", "requester", "pin")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     ELSEWHERE_FIELD_NUMBER: _ClassVar[int]
-    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
     PIN_FIELD_NUMBER: _ClassVar[int]
     session: str
@@ -102,10 +99,9 @@ class OpenSessionRequest(_message.Message):
     retention: _pages_pb2.Retention
     block_hashes: bytes
     elsewhere: Elsewhere
-    attachment: bytes
     requester: str
     pin: bool
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., attachment: _Optional[bytes] = ..., requester: _Optional[str] = ..., pin: bool = ...) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., requester: _Optional[str] = ..., pin: bool = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
     __slots__ = ("session", "taken_over", "lost_blocks")
@@ -209,26 +205,6 @@ class ListSessionsResponse(_message.Message):
     total_size: int
     def __init__(self, sessions: _Optional[_Iterable[_Union[SessionInfo, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., total_size: _Optional[int] = ...) -> None: ...
 
-class ShareSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "fork", "blocks", "retention")
-    SESSION_FIELD_NUMBER: _ClassVar[int]
-    TENANT_FIELD_NUMBER: _ClassVar[int]
-    FORK_FIELD_NUMBER: _ClassVar[int]
-    BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    RETENTION_FIELD_NUMBER: _ClassVar[int]
-    session: str
-    tenant: str
-    fork: str
-    blocks: int
-    retention: _pages_pb2.Retention
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., fork: _Optional[str] = ..., blocks: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ...) -> None: ...
-
-class ShareSessionResponse(_message.Message):
-    __slots__ = ("session",)
-    SESSION_FIELD_NUMBER: _ClassVar[int]
-    session: SessionInfo
-    def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ...) -> None: ...
-
 class RetainSessionRequest(_message.Message):
     __slots__ = ("session", "tenant", "retention", "requester")
     SESSION_FIELD_NUMBER: _ClassVar[int]
@@ -260,20 +236,6 @@ class CloseSessionRequest(_message.Message):
 class CloseSessionResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
-
-class WatchSessionsRequest(_message.Message):
-    __slots__ = ("sessions", "tenant")
-    SESSIONS_FIELD_NUMBER: _ClassVar[int]
-    TENANT_FIELD_NUMBER: _ClassVar[int]
-    sessions: _containers.RepeatedScalarFieldContainer[str]
-    tenant: str
-    def __init__(self, sessions: _Optional[_Iterable[str]] = ..., tenant: _Optional[str] = ...) -> None: ...
-
-class WatchSessionsResponse(_message.Message):
-    __slots__ = ("event",)
-    EVENT_FIELD_NUMBER: _ClassVar[int]
-    event: _pages_pb2.SessionEvent
-    def __init__(self, event: _Optional[_Union[_pages_pb2.SessionEvent, _Mapping]] = ...) -> None: ...
 
 class MigrateSessionRequest(_message.Message):
     __slots__ = ("session", "tenant", "to", "dry_run", "max_bytes_per_second", "deadline", "tier", "requester", "follows_request")

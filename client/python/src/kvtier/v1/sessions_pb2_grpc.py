@@ -57,11 +57,6 @@ class SessionsServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_sessions__pb2.ListSessionsRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_sessions__pb2.ListSessionsResponse.FromString,
                 _registered_method=True)
-        self.ShareSession = channel.unary_unary(
-                '/kvtier.v1.SessionsService/ShareSession',
-                request_serializer=kvtier_dot_v1_dot_sessions__pb2.ShareSessionRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_sessions__pb2.ShareSessionResponse.FromString,
-                _registered_method=True)
         self.RetainSession = channel.unary_unary(
                 '/kvtier.v1.SessionsService/RetainSession',
                 request_serializer=kvtier_dot_v1_dot_sessions__pb2.RetainSessionRequest.SerializeToString,
@@ -71,11 +66,6 @@ class SessionsServiceStub(object):
                 '/kvtier.v1.SessionsService/CloseSession',
                 request_serializer=kvtier_dot_v1_dot_sessions__pb2.CloseSessionRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_sessions__pb2.CloseSessionResponse.FromString,
-                _registered_method=True)
-        self.WatchSessions = channel.unary_stream(
-                '/kvtier.v1.SessionsService/WatchSessions',
-                request_serializer=kvtier_dot_v1_dot_sessions__pb2.WatchSessionsRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_sessions__pb2.WatchSessionsResponse.FromString,
                 _registered_method=True)
         self.MigrateSession = channel.unary_stream(
                 '/kvtier.v1.SessionsService/MigrateSession',
@@ -128,13 +118,6 @@ class SessionsServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ShareSession(self, request, context):
-        """ShareSession forks a session. The fork shares its blocks without copying.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def RetainSession(self, request, context):
         """RetainSession sets the retention of a session's blocks.
         """
@@ -144,13 +127,6 @@ class SessionsServiceServicer(object):
 
     def CloseSession(self, request, context):
         """CloseSession ends a session. Its blocks remain as ordinary cache entries. Idempotent.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def WatchSessions(self, request, context):
-        """WatchSessions streams each session's current state and then its changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -194,11 +170,6 @@ def add_SessionsServiceServicer_to_server(servicer, server):
                     request_deserializer=kvtier_dot_v1_dot_sessions__pb2.ListSessionsRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_sessions__pb2.ListSessionsResponse.SerializeToString,
             ),
-            'ShareSession': grpc.unary_unary_rpc_method_handler(
-                    servicer.ShareSession,
-                    request_deserializer=kvtier_dot_v1_dot_sessions__pb2.ShareSessionRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_sessions__pb2.ShareSessionResponse.SerializeToString,
-            ),
             'RetainSession': grpc.unary_unary_rpc_method_handler(
                     servicer.RetainSession,
                     request_deserializer=kvtier_dot_v1_dot_sessions__pb2.RetainSessionRequest.FromString,
@@ -208,11 +179,6 @@ def add_SessionsServiceServicer_to_server(servicer, server):
                     servicer.CloseSession,
                     request_deserializer=kvtier_dot_v1_dot_sessions__pb2.CloseSessionRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_sessions__pb2.CloseSessionResponse.SerializeToString,
-            ),
-            'WatchSessions': grpc.unary_stream_rpc_method_handler(
-                    servicer.WatchSessions,
-                    request_deserializer=kvtier_dot_v1_dot_sessions__pb2.WatchSessionsRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_sessions__pb2.WatchSessionsResponse.SerializeToString,
             ),
             'MigrateSession': grpc.unary_stream_rpc_method_handler(
                     servicer.MigrateSession,
@@ -347,33 +313,6 @@ class SessionsService(object):
             _registered_method=True)
 
     @staticmethod
-    def ShareSession(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvtier.v1.SessionsService/ShareSession',
-            kvtier_dot_v1_dot_sessions__pb2.ShareSessionRequest.SerializeToString,
-            kvtier_dot_v1_dot_sessions__pb2.ShareSessionResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def RetainSession(request,
             target,
             options=(),
@@ -417,33 +356,6 @@ class SessionsService(object):
             '/kvtier.v1.SessionsService/CloseSession',
             kvtier_dot_v1_dot_sessions__pb2.CloseSessionRequest.SerializeToString,
             kvtier_dot_v1_dot_sessions__pb2.CloseSessionResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def WatchSessions(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/kvtier.v1.SessionsService/WatchSessions',
-            kvtier_dot_v1_dot_sessions__pb2.WatchSessionsRequest.SerializeToString,
-            kvtier_dot_v1_dot_sessions__pb2.WatchSessionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -86,7 +86,6 @@ function sessionDetails({ session: s, runs }) {
     ["Opened", s.opened ? time(s.opened) : NONE],
     ["Idle", idleTime(s)],
     ["Migrations and takeovers", count(s.migrations)],
-    ["Forked from", s.parent ? name(s.parent) : NONE],
     ["On the owner", placement(s)],
     s.targetName && ["Migration", migrationMeter(s)],
   ];
