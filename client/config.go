@@ -12,10 +12,7 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/grpc/mem"
-
 	"github.com/kvtier/kvtier/client/internal/conn"
-	"github.com/kvtier/kvtier/client/internal/pagestream"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/wire"
 )
@@ -94,8 +91,6 @@ type Config struct {
 
 	// Logger receives connection state changes. Nothing is logged if it is nil.
 	Logger *slog.Logger
-
-	framePool mem.BufferPool // for received frames; replaced in tests
 }
 
 const (
@@ -117,9 +112,6 @@ func (c Config) withDefaults() Config {
 	c.DialTimeout = cmp.Or(c.DialTimeout, defaultDialTimeout)
 	c.MaxLeaseDuration = cmp.Or(c.MaxLeaseDuration, defaultMaxLeaseDuration)
 
-	if c.framePool == nil {
-		c.framePool = pagestream.NewFramePool()
-	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -136,7 +128,6 @@ func (c *Config) endpoint() conn.Endpoint {
 		TLS:     c.TLS,
 		Token:   c.Token,
 		Dialer:  c.Dial,
-		Buffers: c.framePool,
 	}
 }
 

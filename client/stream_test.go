@@ -395,25 +395,12 @@ func TestRemoteTokenRequiresTLS(t *testing.T) {
 	}
 }
 
-// poisoningPool overwrites returned buffers, to expose use after free.
-type poisoningPool struct{}
-
-func (poisoningPool) Get(length int) *[]byte {
-	b := make([]byte, length)
-	return &b
-}
-
-func (poisoningPool) Put(b *[]byte) {
-	for i := range *b {
-		(*b)[i] = 0xdb
-	}
-}
-
-func TestStreamsDoNotUseFreedFrames(t *testing.T) {
+// Concurrent streams, which share connections and page buffers, all deliver the right bytes.
+func TestConcurrentStreams(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, func(cfg *config.Config) { cfg.Listen = "127.0.0.1:0" })
-	c := openClient(t, client.WithFramePool(remoteDaemonConfig(n), poisoningPool{}))
+	c := openClient(t, remoteDaemonConfig(n))
 	ns := registerNamespace(t, c)
 	const chains, length = 8, 10
 	for i := range chains {

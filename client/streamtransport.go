@@ -176,7 +176,7 @@ func (t *streamTransport) readPages(ctx context.Context, r *FetchRequest, receiv
 	transfer, streamCtx := t.StartTransfer(ctx, t.client.cfg.CallTimeout)
 	defer transfer.Close()
 
-	stream, err := pc.pages.ReadPages(streamCtx, req, pagestream.CallOption)
+	stream, err := pc.pages.ReadPages(streamCtx, req)
 	if err != nil {
 		return transfer.Err(ctx, err)
 	}

@@ -8,12 +8,10 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/kvtier/kvtier/client/internal/conn"
-	"github.com/kvtier/kvtier/client/internal/pagestream"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // This file implements writing for streamTransport. A reservation is a set of private buffers, with
@@ -190,7 +188,7 @@ func (t *streamTransport) writeRun(
 	defer transfer.Close()
 
 	transfer.MarkActive()
-	stream, err := pc.pages.WritePages(streamCtx, pagestream.CallOption)
+	stream, err := pc.pages.WritePages(streamCtx)
 	if err != nil {
 		return nil, transfer.Err(ctx, err)
 	}
@@ -220,7 +218,7 @@ func (t *streamTransport) writeRun(
 // sendRow sends the pages of a row. block is its index within the call.
 func (t *streamTransport) sendRow(
 	transfer *conn.Transfer,
-	stream grpc.ClientStream,
+	stream kvtierv1.PagesService_WritePagesClient,
 	res *Reservation,
 	row, block int,
 ) error {
@@ -229,8 +227,19 @@ func (t *streamTransport) sendRow(
 		if page == nil {
 			continue
 		}
-		if err := pagestream.SendPage(transfer, stream, block, part, page); err != nil {
-			return err
+
+		// The data is copied, because gRPC may use a message after Send has returned.
+		sum := paging.Checksum(page)
+		for offset := 0; offset < len(page); offset += wire.MaxChunkBytes {
+			chunk := &kvtierv1.PageChunk{
+				Block: uint32(block), Part: uint32(part), Offset: uint64(offset), PageBytes: uint64(len(page)),
+				Checksum: sum, Data: slices.Clone(page[offset:min(offset+wire.MaxChunkBytes, len(page))]),
+			}
+			err := stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Chunk{Chunk: chunk}})
+			if err != nil {
+				return err
+			}
+			transfer.Sent()
 		}
 		t.client.counts.streamedBytes.Add(int64(len(page)))
 	}

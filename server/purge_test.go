@@ -45,10 +45,10 @@ func (n testNode) connectTwoModelEngine(t *testing.T) twoModelEngine {
 }
 
 // writeDurably stores new blocks and waits until they are on disk.
-func (e twoModelEngine) writeDurably(t *testing.T, ns paging.NamespaceID, hashes []paging.BlockHash) {
+func writeDurably(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
 	fill := func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil }
-	out, err := e.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
+	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
 		client.CommitOptions{Durable: true}, fill)
 	if err != nil || slices.ContainsFunc(out, func(o client.Outcome) bool { return o != client.OutcomeCommitted }) {
 		t.Fatalf("write: %v, %v", out, err)
@@ -92,8 +92,8 @@ func TestPurgeOnAStandaloneNode(t *testing.T) {
 
 	// A dropped block is in no index, but its bytes are still on the disk.
 	stored, dropped, kept, later := blockHashes(0, 4), blockHashes(10, 1), blockHashes(20, 4), blockHashes(30, 4)
-	engine.writeDurably(t, engine.purged, slices.Concat(stored, dropped))
-	engine.writeDurably(t, engine.kept, kept)
+	writeDurably(t, engine.Client, engine.purged, slices.Concat(stored, dropped))
+	writeDurably(t, engine.Client, engine.kept, kept)
 	if _, err := engine.Drop(t.Context(), engine.purged, dropped); err != nil || !node.segmentsContain(t, dropped) {
 		t.Fatalf("Drop = %v; want success, with the bytes still on disk", err)
 	}
@@ -111,7 +111,7 @@ func TestPurgeOnAStandaloneNode(t *testing.T) {
 	}
 
 	// Blocks that are written after the purge are valid, even in the purged namespace.
-	engine.writeDurably(t, engine.purged, later)
+	writeDurably(t, engine.Client, engine.purged, later)
 	if err := errors.Join(engine.Close(), node.Stop()); err != nil {
 		t.Fatal(err)
 	}
@@ -145,7 +145,7 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 
 	// Nodes b and c hold blocks of the purged model, and each model has one session.
 	hashes := blockHashes(0, 4)
-	third.writeDurably(t, third.purged, hashes)
+	writeDurably(t, third.Client, third.purged, hashes)
 	testutil.Eventually(t, "a peer has copied the blocks",
 		func() bool { return fetchPrefix(t, second.Client, second.purged, hashes, onePart) == 4 })
 	for name, ns := range map[string]paging.NamespaceID{"purged": first.purged, "kept": first.kept} {
@@ -192,7 +192,7 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 		}
 	}
 
-	third.writeDurably(t, third.purged, hashes)
+	writeDurably(t, third.Client, third.purged, hashes)
 	testutil.Eventually(t, "a peer finds the blocks that were written after the purge",
 		func() bool { return fetchPrefix(t, first.Client, first.purged, hashes, onePart) == 4 })
 

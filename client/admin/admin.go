@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/mem"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/internal/conn"
@@ -39,7 +38,6 @@ func Open(cfg client.Config) (*Client, error) {
 		TLS:     cfg.TLS,
 		Token:   cfg.Token,
 		Dialer:  cfg.Dial,
-		Buffers: mem.DefaultBufferPool(),
 	}
 
 	if err := endpoint.Validate(); err != nil {

@@ -272,8 +272,9 @@ func (c *Client) RestoreSnapshot(ctx context.Context, r io.Reader) (nodes uint32
 		return 0, 0, fmt.Errorf("restore snapshot: %w", kvstatus.Err(err))
 	}
 
-	buf := make([]byte, snapshotChunkBytes)
 	for {
+		buf := make([]byte, snapshotChunkBytes) // not reused: gRPC may use a message after Send has returned
+
 		// A Reader may return data together with an error, so send the data first.
 		n, err := r.Read(buf)
 		if n > 0 && stream.Send(&kvtierv1.RestoreSnapshotRequest{Data: buf[:n]}) != nil {

@@ -1,5 +1,5 @@
-// Package wire holds the protocol details that nodes and clients share: request limits, keepalive
-// settings and the encoding of page chunks.
+// Package wire holds the protocol details that nodes and clients share: request limits and
+// keepalive settings.
 package wire
 
 import (

@@ -10,8 +10,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/experimental"
-	"google.golang.org/grpc/mem"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/wire"
@@ -33,7 +31,6 @@ type Endpoint struct {
 	TLS     *tls.Config
 	Token   string
 	Dialer  func(ctx context.Context, network, address string) (net.Conn, error)
-	Buffers mem.BufferPool // for received frames
 }
 
 // Validate reports all problems with the endpoint. Each error matches paging.ErrInvalid.
@@ -86,8 +83,7 @@ func (e Endpoint) Dial() (*grpc.ClientConn, error) {
 	} else {
 		opts = append(opts,
 			grpc.WithInitialWindowSize(streamWindowBytes), grpc.WithInitialConnWindowSize(streamWindowBytes),
-			grpc.WithReadBufferSize(streamBufferBytes), grpc.WithWriteBufferSize(streamBufferBytes),
-			experimental.WithBufferPool(e.Buffers))
+			grpc.WithReadBufferSize(streamBufferBytes), grpc.WithWriteBufferSize(streamBufferBytes))
 		if e.TLS != nil {
 			creds = credentials.NewTLS(e.TLS.Clone())
 		}

@@ -1,4 +1,4 @@
-// Package pagestream sends and receives page contents over gRPC streams, for remote clients.
+// Package pagestream receives page contents from gRPC streams, for remote clients.
 package pagestream
 
 import (
@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-
-	"google.golang.org/grpc"
 
 	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
@@ -50,24 +48,39 @@ type Receiver struct {
 	page        []byte
 	received    uint64 // bytes of page received so far
 	sum         paging.Hasher
-
-	decodeErr error
 }
 
-// Receive reads a ReadPages stream, opened with CallOption, to its end.
-func (in *Receiver) Receive(ctx context.Context, transfer *conn.Transfer, stream grpc.ClientStream) error {
+// Receive reads a ReadPages stream to its end.
+func (in *Receiver) Receive(
+	ctx context.Context,
+	transfer *conn.Transfer,
+	stream kvtierv1.PagesService_ReadPagesClient,
+) error {
 	for {
-		err := stream.RecvMsg(in) // the codec calls decode
+		m, err := stream.Recv()
 		switch {
-		case in.decodeErr != nil:
-			return in.decodeErr
 		case errors.Is(err, io.EOF):
 			return in.finish()
 		case err != nil:
 			return transfer.Err(ctx, err)
 		}
+
+		if err := in.handle(m); err != nil {
+			return err
+		}
 		transfer.Received()
 	}
+}
+
+// handle processes one message. It ignores kinds of message that it does not know.
+func (in *Receiver) handle(m *kvtierv1.ReadPagesResponse) error {
+	switch {
+	case m.GetHeader() != nil:
+		return in.handleHeader(m.GetHeader())
+	case m.GetChunk() != nil:
+		return in.handleChunk(m.GetChunk())
+	}
+	return nil
 }
 
 // handleHeader validates the stream's first message against the request and allocates Pages.
@@ -94,23 +107,22 @@ func (in *Receiver) handleHeader(h *kvtierv1.ReadPagesHeader) error {
 	return nil
 }
 
-// handleChunk copies a chunk's data from r into its page. Chunks must arrive in order, one page at a
-// time.
-func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
-	block, part := c.Block, c.Part
+// handleChunk copies a chunk's data into its page. Chunks must arrive in order, one page at a time.
+func (in *Receiver) handleChunk(c *kvtierv1.PageChunk) error {
+	block, part, size := int(c.GetBlock()), int(c.GetPart()), uint64(len(c.GetData()))
 	if block >= in.Rows || part >= len(in.Layout.Parts) || !in.Parts.Has(part) {
 		return fmt.Errorf("unrequested chunk for block %d part %d: %w", block, part, paging.ErrInvalid)
 	}
 
 	// The first chunk of a page allocates its buffer.
-	if c.Offset == 0 {
+	if c.GetOffset() == 0 {
 		want := in.Layout.Parts[part].PageBytes
 		index := block*in.Parts.Len() + in.Parts.Column(part)
 		duplicate := in.Pages[index].Data != nil
 		inLayout := in.Layout.PagesAt(in.FirstBlock+block, in.Parts).Has(part)
-		if c.PageBytes != want || duplicate || !inLayout {
+		if c.GetPageBytes() != want || duplicate || !inLayout {
 			return fmt.Errorf("unexpected or duplicate page of %d bytes for block %d part %d: %w",
-				c.PageBytes, block, part, paging.ErrInvalid)
+				c.GetPageBytes(), block, part, paging.ErrInvalid)
 		}
 
 		in.block = block
@@ -123,27 +135,24 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 
 	// The chunk must continue the current page exactly where the last one ended, and stay inside
 	// it.
-	inOrder := in.page != nil && block == in.block && part == in.part && c.Offset == in.received
-	sizeOK := c.Bytes > 0 && c.Bytes <= wire.MaxChunkBytes && c.Bytes <= uint64(len(in.page))-in.received
+	inOrder := in.page != nil && block == in.block && part == in.part && c.GetOffset() == in.received
+	sizeOK := size > 0 && size <= wire.MaxChunkBytes && size <= uint64(len(in.page))-in.received
 	if !inOrder || !sizeOK {
 		return fmt.Errorf("chunk of %d bytes at offset %d of block %d part %d is out of order: %w",
-			c.Bytes, c.Offset, block, part, paging.ErrInvalid)
+			size, c.GetOffset(), block, part, paging.ErrInvalid)
 	}
 
-	dst := in.page[in.received : in.received+c.Bytes]
-	if _, err := io.ReadFull(r, dst); err != nil {
-		return errMalformed
-	}
+	copy(in.page[in.received:], c.GetData())
 
 	// Checksum each chunk as it arrives, which avoids a second pass over the page.
-	_, _ = in.sum.Write(dst) // never fails
-	in.received += c.Bytes
+	_, _ = in.sum.Write(c.GetData()) // never fails
+	in.received += size
 	if in.received < uint64(len(in.page)) {
 		return nil
 	}
 
 	// The page is complete. Keep it only if its checksum matches.
-	if sum := in.sum.Sum64(); sum == c.Checksum {
+	if sum := in.sum.Sum64(); sum == c.GetChecksum() {
 		in.Pages[in.index] = Page{Data: in.page, Checksum: sum}
 		in.ReceivedPages++
 		in.ReceivedBytes += int64(in.received)

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -32,7 +33,8 @@ type snapshotWriter struct {
 // Write implements io.Writer.
 func (p snapshotWriter) Write(b []byte) (n int, err error) {
 	for n < len(b) {
-		chunk := b[n:min(len(b), n+snapshotChunkBytes)]
+		// gRPC may use a message after Send has returned, but the caller may then reuse b.
+		chunk := bytes.Clone(b[n:min(len(b), n+snapshotChunkBytes)])
 		if err := p.stream.Send(&kvtierv1.SaveSnapshotResponse{Data: chunk}); err != nil {
 			return n, err
 		}

@@ -3,7 +3,6 @@ package rpc
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -12,37 +11,48 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// blockWriter stores the pages of a WritePages stream, one block at a time. When the first page of
-// a block arrives, it commits the previous block and reserves space for the new one. A block's
-// pages, one per part, are buffered on the heap, verified and then committed together. It is not
-// safe for concurrent use.
+const (
+	// writeBatchBytes limits the blocks that a WritePages stream stores together, unless one block is
+	// larger. A durable write waits for the disk once per batch.
+	writeBatchBytes = 16 << 20
+	// writeBatchMemory is what all streams together may buffer beyond one block each. A stream that
+	// finds it used up stores smaller batches.
+	writeBatchMemory = 64 << 20
+)
+
+// blockWriter stores the pages of a WritePages stream. It buffers and verifies a batch of blocks on
+// the heap, and then stores them with one Reserve and one Commit, as a local engine does. Nothing is
+// reserved while it waits for the client. It is not safe for concurrent use.
 type blockWriter struct {
 	chain
-	hier          *tier.Hierarchy
-	counters      *streamCounters
-	firstBlock    int // chain position of hashes[0]
-	options       tier.CommitOptions
-	deadline      time.Time
-	outcomes      []byte   // a paging.Outcome per block
-	buffers       [][]byte // one buffer per part, allocated on first use
-	releaseBudget func()
+	hier       *tier.Hierarchy
+	counters   *streamCounters
+	firstBlock int // chain position of hashes[0]
+	options    tier.CommitOptions
+	outcomes   []byte // a paging.Outcome per block
 
-	// The block being received.
-	block       int               // -1 before the first page
-	reservation *tier.Reservation // nil if the block is not being stored
-	reserved    paging.PartSet    // parts that the node does not have yet
-	verified    paging.PartSet    // parts that arrived and passed their checksum
-	corrupt     bool              // a page failed its checksum
+	// The first block of a batch is charged to the tenant's staging budget for the whole call, so
+	// that the stream can always continue. The others are charged to batchMemory.
+	tenant         string
+	blockBytes     int64
+	releaseStaging func()
+	batchMemory    *auth.FairLimiter
 
-	// The page being received.
-	part int
-	page []byte
+	batch []receivedBlock // in ascending order; the last one is being received
+	part  int             // of the page being received
+}
+
+// receivedBlock is a block of the current batch.
+type receivedBlock struct {
+	index    int            // in the stream's header
+	pages    [][]byte       // one per part of the write; nil until the page begins
+	verified paging.PartSet // parts that arrived and passed their checksum
+	corrupt  bool           // a page failed its checksum
 }
 
 // newBlockWriter validates the stream's header and charges one block of buffers to the caller's
 // tenant. The caller must call close.
 func (p *pagesService) newBlockWriter(
-	ctx context.Context,
 	caller auth.Caller,
 	h *kvtierv1.WritePagesHeader,
 ) (_ *blockWriter, err error) {
@@ -50,8 +60,10 @@ func (p *pagesService) newBlockWriter(
 		return nil, invalid("the first message of WritePages must be the header")
 	}
 
-	w := &blockWriter{hier: p.Hierarchy, counters: &p.counters, firstBlock: int(h.GetFirstBlock()), block: -1}
-	w.deadline, _ = ctx.Deadline()
+	w := &blockWriter{
+		hier: p.Hierarchy, counters: &p.counters, firstBlock: int(h.GetFirstBlock()),
+		tenant: caller.Tenant, batchMemory: p.batchMemory,
+	}
 	w.options.Durable = h.GetDurable()
 	if w.options.Retention, err = decodeRetention(h.GetRetention()); err != nil {
 		return nil, err
@@ -65,28 +77,35 @@ func (p *pagesService) newBlockWriter(
 	}
 
 	w.outcomes = make([]byte, len(w.hashes))
-	w.buffers = make([][]byte, len(w.layout.Parts))
 
-	// The buffers live on the Go heap but count against the RAM budget.
-	var blockBytes int64
+	// A block counts as at least one unit, which also bounds the number of blocks in a batch.
 	for _, part := range w.parts.All() {
-		blockBytes += int64(w.layout.Parts[part].PageBytes)
+		w.blockBytes += int64(w.layout.Parts[part].PageBytes)
 	}
+	w.blockBytes = max(w.blockBytes, paging.UnitBytes)
 
-	if w.releaseBudget, err = p.Attachments.ChargeStaging(caller.Tenant, blockBytes); err != nil {
+	if w.releaseStaging, err = p.Attachments.ChargeStaging(caller.Tenant, w.blockBytes); err != nil {
 		return nil, fmt.Errorf("allocate receive buffer: %w", err)
 	}
 	return w, nil
 }
 
-// beginPage returns the buffer for the next page, valid until the next call, or nil if the page is
-// not needed. Blocks must arrive in ascending order, their parts in any order.
+// currentBlock returns the block that is being received. The batch must not be empty.
+func (w *blockWriter) currentBlock() *receivedBlock { return &w.batch[len(w.batch)-1] }
+
+// beginPage returns the buffer for the next page, or nil if that page has already arrived. Blocks
+// must arrive in ascending order, their parts in any order.
 func (w *blockWriter) beginPage(ctx context.Context, block, part int, bytes uint64) ([]byte, error) {
+	previous := -1
+	if len(w.batch) > 0 {
+		previous = w.currentBlock().index
+	}
+
 	switch {
-	case block < w.block || block >= len(w.outcomes):
+	case block < previous || block >= len(w.outcomes):
 		return nil, fmt.Errorf(
 			"got block %d after block %d of %d; blocks must be in range and in ascending order: %w",
-			block, w.block, len(w.outcomes), paging.ErrInvalid)
+			block, previous, len(w.outcomes), paging.ErrInvalid)
 	case part >= len(w.layout.Parts) || !w.layout.PagesAt(w.firstBlock+block, w.parts).Has(part):
 		return nil, fmt.Errorf("block %d has no page of part %d in this write: %w", block, part, paging.ErrInvalid)
 	case bytes != w.layout.Parts[part].PageBytes:
@@ -94,107 +113,101 @@ func (w *blockWriter) beginPage(ctx context.Context, block, part int, bytes uint
 			bytes, w.layout.Parts[part].Name, w.layout.Parts[part].PageBytes, paging.ErrInvalid)
 	}
 
-	// The first page of a new block ends the previous one, whose buffers are then reused.
-	if block != w.block {
-		if err := w.commitBlock(ctx); err != nil {
-			return nil, err
-		}
-		if err := w.reserveBlock(ctx, block); err != nil {
+	if block != previous {
+		if err := w.beginBlock(ctx, block); err != nil {
 			return nil, err
 		}
 	}
 
-	// Skip a page that the reservation does not need, or that has already arrived.
-	w.part = part
-	w.page = nil
-	if w.reserved.Has(part) && !w.verified.Has(part) {
-		if w.buffers[part] == nil {
-			w.buffers[part] = make([]byte, bytes)
-		}
-		w.page = w.buffers[part]
+	current, column := w.currentBlock(), w.parts.Column(part)
+	if current.verified.Has(part) {
+		return nil, nil
 	}
-	return w.page, nil
+	if current.pages[column] == nil {
+		current.pages[column] = make([]byte, bytes)
+	}
+	w.part = part
+	return current.pages[column], nil
+}
+
+// beginBlock adds a block to the batch. If it does not fit, the batch is stored first.
+func (w *blockWriter) beginBlock(ctx context.Context, block int) error {
+	if len(w.batch) > 0 {
+		// Blocks that the client skipped count too, because the reservation covers them.
+		fits := int64(block-w.batch[0].index+1)*w.blockBytes <= writeBatchBytes
+		if !fits || w.batchMemory.TryAcquire(w.tenant, w.blockBytes) != nil {
+			if err := w.storeBatch(ctx); err != nil {
+				return err
+			}
+		}
+	}
+	w.batch = append(w.batch, receivedBlock{index: block, pages: make([][]byte, w.parts.Len())})
+	return nil
 }
 
 // finishPage verifies the current page against the sender's checksum.
 func (w *blockWriter) finishPage(sum uint64) {
-	w.counters.writtenPageBytes.Add(uint64(len(w.page)))
-	if paging.Checksum(w.page) != sum {
-		w.corrupt = true
+	current := w.currentBlock()
+	page := current.pages[w.parts.Column(w.part)]
+	w.counters.writtenPageBytes.Add(uint64(len(page)))
+	if paging.Checksum(page) != sum {
+		current.corrupt = true
 		w.counters.corruptUploads.Add(1)
 		return
 	}
-	w.verified = w.verified.With(w.part)
+	current.verified = current.verified.With(w.part)
 }
 
-// reserveBlock reserves space for the next block.
-func (w *blockWriter) reserveBlock(ctx context.Context, block int) error {
-	w.block = block
+// storeBatch stores the complete and intact blocks of the batch, unless the stream was cancelled.
+// It empties the batch in any case.
+func (w *blockWriter) storeBatch(ctx context.Context) error {
+	batch := w.batch
+	w.batch = nil
+	if len(batch) > 1 {
+		defer w.batchMemory.Release(w.tenant, int64(len(batch)-1)*w.blockBytes)
+	}
+	if len(batch) == 0 || ctx.Err() != nil {
+		return ctx.Err()
+	}
+
+	first, end := batch[0].index, batch[len(batch)-1].index+1
+	deadline, _ := ctx.Deadline()
 	reservation, outcomes, _, err := w.hier.Reserve(ctx, tier.ReserveRequest{
-		Namespace: w.namespace, Hashes: w.hashes[block : block+1], FirstBlock: w.firstBlock + block,
-		Parts: w.parts, Deadline: w.deadline, Durable: w.options.Durable,
+		Namespace: w.namespace, Hashes: w.hashes[first:end], FirstBlock: w.firstBlock + first,
+		Parts: w.parts, Deadline: deadline, Durable: w.options.Durable,
 	})
 	if err != nil {
 		return err
 	}
 
-	w.outcomes[block] = byte(outcomes[0])
-	if reservation != nil {
-		w.reservation, w.reserved = reservation, reservation.Parts(0)
-	}
-	return nil
-}
-
-// commitBlock commits the current block if it is complete and intact, and aborts it otherwise.
-func (w *blockWriter) commitBlock(ctx context.Context) error {
-	// Take the block's state, and reset it for the next one.
-	reservation := w.reservation
-	block := w.block
-	complete := w.verified == w.reserved && !w.corrupt
-	corrupt := w.corrupt
-	w.reservation = nil
-	w.reserved = paging.PartSet{}
-	w.verified = paging.PartSet{}
-	w.corrupt = false
-
-	// A block is stored whole or not at all. A bad block fails only its own outcome, not the stream.
-	switch {
-	case reservation == nil:
-		return nil
-	case corrupt:
-		reservation.Abort()
-		w.outcomes[block] = byte(paging.OutcomeCorrupt)
-		return nil
-	case !complete:
-		reservation.Abort()
-		w.outcomes[block] = byte(paging.OutcomeNotReached)
-		return nil
-	}
-
-	// Commit takes one source buffer per part, in the order of the parts.
-	src := make([][]byte, 0, w.parts.Len())
-	for _, part := range w.parts.All() {
-		src = append(src, w.buffers[part])
-	}
-
-	got, err := reservation.Commit(ctx, []tier.CommitRow{{Row: 0, Src: src}}, w.options)
-	reservation.Abort() // does not affect a committed row
-	if err != nil {
-		return err
-	}
-	w.outcomes[block] = byte(got[0])
-	return nil
-}
-
-// close commits the last block, unless the stream was cancelled, and returns an outcome per block.
-// It also refunds the charge for the buffers.
-func (w *blockWriter) close(ctx context.Context) ([]byte, error) {
-	defer w.releaseBudget()
-	if err := ctx.Err(); err != nil {
-		if w.reservation != nil {
-			w.reservation.Abort()
+	// A block is stored whole or not at all. A bad block fails only its own outcome, not the stream,
+	// and an incomplete one keeps OutcomeNotReached.
+	var rows []tier.CommitRow
+	for _, block := range batch {
+		switch row := block.index - first; {
+		case outcomes[row] != paging.OutcomeGranted:
+			w.outcomes[block.index] = byte(outcomes[row])
+		case block.corrupt:
+			w.outcomes[block.index] = byte(paging.OutcomeCorrupt)
+		case block.verified.Contains(reservation.Parts(row)):
+			rows = append(rows, tier.CommitRow{Row: row, Src: block.pages})
 		}
-		return nil, err
 	}
-	return w.outcomes, w.commitBlock(ctx)
+	if reservation == nil {
+		return nil
+	}
+	defer reservation.Abort() // does not affect committed rows
+
+	committed, err := reservation.Commit(ctx, rows, w.options)
+	for i, outcome := range committed {
+		w.outcomes[first+rows[i].Row] = byte(outcome)
+	}
+	return err
+}
+
+// close stores the last batch and returns an outcome per block. It also refunds the charge for the
+// buffers.
+func (w *blockWriter) close(ctx context.Context) ([]byte, error) {
+	defer w.releaseStaging()
+	return w.outcomes, w.storeBatch(ctx)
 }

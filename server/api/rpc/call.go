@@ -43,8 +43,7 @@ type call struct {
 	caller auth.Caller
 
 	// Owned by the handler.
-	clientStreaming   bool // the client sends a stream of messages
-	request           request
+	clientStreaming   bool               // the client sends a stream of messages
 	attachment        *attach.Attachment // the attachment that the request names, if any
 	firstMessageTimer *time.Timer        // aborts the call if no request arrives in time
 

@@ -47,7 +47,6 @@ var errRevoked = fmt.Errorf("the credentials of this call were revoked or change
 type connection struct {
 	net.Conn    // carries plaintext; TLS, if any, is below it
 	socket      *admission.Conn
-	netConn     *trackedConn // wraps this connection for gRPC
 	guard       *guard
 	creds       auth.Credentials // from the handshake
 	identityErr error            // set if the certificate's identity was rejected
@@ -90,7 +89,6 @@ func newConnection(
 		closed:      make(chan struct{}),
 		calls:       map[uint32]*call{},
 	}
-	conn.netConn = newTrackedConn(conn, socket)
 	g.addConn(conn)
 
 	conn.mu.Lock()
@@ -254,7 +252,7 @@ func (c *connection) waitUntil(done func() bool) error {
 		case <-c.closed:
 			return net.ErrClosed
 		case <-timeout:
-			c.netConn.abort()
+			c.abort()
 			return fmt.Errorf("the client has not read its responses for %v: %w", refusalTimeout, paging.ErrExpired)
 		}
 	}
@@ -287,6 +285,10 @@ func (c *connection) Close() error {
 	c.endAllCalls()
 	return c.Conn.Close()
 }
+
+// abort unblocks pending reads and writes. It bypasses the TLS close alert, which would block on a
+// peer that is not reading.
+func (c *connection) abort() { _ = c.socket.Close() }
 
 // endCall records that a stream has ended on the wire.
 func (c *connection) endCall(stream uint32) {
@@ -354,7 +356,7 @@ func (c *connection) reauthenticate() int {
 	if c.hasOnlyRevokedCreds() {
 		time.AfterFunc(revokedCloseDelay, func() {
 			if c.hasOnlyRevokedCreds() { // the client may have switched to a new token
-				c.netConn.abort()
+				c.abort()
 			}
 		})
 	}

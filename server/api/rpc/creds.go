@@ -87,7 +87,7 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 		conn = t.checkPreface(conn)
 	}
 	info.conn = newConnection(t.guard, socket, conn, creds, identityErr)
-	return info.conn.netConn, info, nil
+	return info.conn, info, nil
 }
 
 // setUserTimeout sets TCP_USER_TIMEOUT, so that the kernel closes a connection whose data is never

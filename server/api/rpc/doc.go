@@ -21,6 +21,5 @@
 // # Buffer ownership
 //
 // Decoded slices are borrowed until the callee returns. Responses are serialized before Send
-// returns and can then be reused. The exception is page data, which gRPC reads in place later: see
-// chunkTracker.
+// returns and can then be reused.
 package rpc

@@ -15,9 +15,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/api/locate"
 	"github.com/kvtier/kvtier/server/attach"
@@ -257,11 +259,8 @@ func (s *guardedStream) RecvMsg(m any) error {
 
 // SendMsg implements grpc.ServerStream. See call.queueResponse for its errors.
 func (s *guardedStream) SendMsg(m any) error {
-	// A chunkMessage is exempt: it points into pinned pages, and its stream has a deadline.
-	if response, ok := m.(proto.Message); ok {
-		if err := s.call.queueResponse(response); err != nil {
-			return err
-		}
+	if err := s.call.queueResponse(m.(proto.Message)); err != nil {
+		return err
 	}
 	return s.ServerStream.SendMsg(m)
 }
@@ -280,13 +279,19 @@ func (g *guard) run(ctx context.Context, c *call, handler func() error) (err err
 
 // receive reads a request into m, and checks its IDs with scopeToTenant.
 func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m any) error {
-	c.request = request{message: m}
-	if err := recv(&c.request); err != nil {
+	// Receive the request undecoded, as the unknown fields of an empty message, so that its size is
+	// known before it is decoded.
+	var undecoded emptypb.Empty
+	if err := recv(&undecoded); err != nil {
 		return err
 	}
-	c.recordReceived(c.request.wireBytes)
-	if c.request.err != nil {
-		return c.request.err
+	encoded := undecoded.ProtoReflect().GetUnknown()
+	c.recordReceived(len(encoded))
+	if len(encoded) > maxMetadataRequestBytes && !mayBeLarge(m) {
+		return invalid("the request has %d bytes, at most %d", len(encoded), maxMetadataRequestBytes)
+	}
+	if err := proto.Unmarshal(encoded, m.(proto.Message)); err != nil {
+		return invalid("malformed request: %v", err)
 	}
 
 	// Do not start work for a request whose deadline passed while it was arriving.
@@ -300,6 +305,21 @@ func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m an
 		g.denials.Record(c.caller, c.conn.socket.Source(), c.method, c.rule.permission, err)
 	}
 	return err
+}
+
+// maxMetadataRequestBytes limits requests that carry no block hashes or data. Their repeated fields
+// can take thirty times as much memory once decoded.
+const maxMetadataRequestBytes = 2 << 20
+
+// mayBeLarge reports whether a request type carries block hashes or data, and so is exempt from
+// maxMetadataRequestBytes.
+func mayBeLarge(m any) bool {
+	switch m.(type) {
+	case chainRequest, *kvtierv1.AppendSessionRequest, *kvtierv1.CommitRequest,
+		*kvtierv1.AttachRequest, *kvtierv1.WritePagesRequest, *kvtierv1.RestoreSnapshotRequest:
+		return true
+	}
+	return false
 }
 
 // contextError is like ctx.Err, but returns paging.ErrExpired for a missed deadline.

@@ -27,10 +27,17 @@ type pagesService struct {
 	streams  sync.WaitGroup // readers of Attach streams
 	decoders sync.Pool      // of *decoder
 	counters streamCounters
+
+	batchMemory *auth.FairLimiter // see writeBatchMemory
 }
 
 func newPagesService(cfg Config, metrics *callMetrics) *pagesService {
-	return &pagesService{Config: cfg, metrics: metrics, decoders: sync.Pool{New: func() any { return new(decoder) }}}
+	return &pagesService{
+		Config:      cfg,
+		metrics:     metrics,
+		decoders:    sync.Pool{New: func() any { return new(decoder) }},
+		batchMemory: cfg.Accounts.NewLimiter(writeBatchMemory),
+	}
 }
 
 // RegisterNamespace registers a namespace for the caller's tenant.

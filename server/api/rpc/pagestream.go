@@ -1,15 +1,14 @@
 package rpc
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
-	"slices"
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc"
-
+	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/attach"
@@ -19,6 +18,16 @@ import (
 
 // This file implements ReadPages and WritePages, which carry page data over gRPC for clients that
 // cannot use shared memory. Each page is split into chunks of at most wire.MaxChunkBytes.
+
+// Sizes of the chunks that ReadPages sends. A large chunk is charged to the tenant's request-memory
+// budget until it is written, and a small one needs no budget. Sizes in between are avoided, because
+// gRPC's buffer for such a message can be many times larger than the charge.
+const (
+	chunkFieldsBytes   = 128 // room for the rest of the message
+	smallChunkBytes    = unchargedRequestBytes - chunkFieldsBytes
+	largeChunkBytes    = wire.MaxChunkBytes - chunkFieldsBytes
+	minLargeChunkBytes = wire.MaxChunkBytes / 4
+)
 
 // streamCounters counts the page traffic of clients that do not use shared memory.
 type streamCounters struct {
@@ -42,8 +51,8 @@ func (p *pagesService) admitPageStream(ctx context.Context) (auth.Caller, error)
 	return caller, p.Attachments.CheckServing()
 }
 
-// ReadPages streams pages directly from the RAM tier. They stay pinned for as long as gRPC can read
-// them. A client that stops reading in the middle of a page loses its connection after the deadline.
+// ReadPages fetches pages and sends copies of them. They stay pinned until the last one is queued,
+// or at most until the call's deadline.
 func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.PagesService_ReadPagesServer) error {
 	ctx := stream.Context()
 	caller, err := p.admitPageStream(ctx)
@@ -88,10 +97,8 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 		return err
 	}
 
-	// SendMsg only queues the data, so wait for gRPC even after an error.
-	start, tracker := time.Now(), newChunkTracker()
-	err = p.sendPages(stream, pages, tracker)
-	tracker.wait(ctx, connFromContext(ctx).netConn)
+	start := time.Now()
+	err = p.sendPages(stream, pages)
 	p.Hierarchy.CountReadWait(req.Namespace, tier.StageNetwork, time.Since(start))
 	return err
 }
@@ -127,35 +134,41 @@ func (p *pagesService) resolveRead(
 	}, nil
 }
 
-// sendPages queues the chunks of every pinned page, without copying them. Each row of pages is a
-// block, and each column a part.
-func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPages, tracker *chunkTracker) error {
+// sendPages sends every pinned page. Each row of pages is a block, and each column a part.
+func (p *pagesService) sendPages(stream kvtierv1.PagesService_ReadPagesServer, pages *tier.PinnedPages) error {
+	mayUseBudget := true
 	for row := range pages.Tiers {
 		for column, part := range pages.Parts.All() {
-			page := pages.Page(row, column)
+			page := pages.Page(row, column) // nil if the block has no page of this part
+			for offset := 0; offset < len(page); {
+				size := smallChunkBytes
+				if mayUseBudget && len(page)-offset >= minLargeChunkBytes {
+					size = largeChunkBytes
+				}
 
-			// A block need not have a page of every part.
-			if page == nil {
-				continue
-			}
-
-			p.counters.readPageBytes.Add(uint64(len(page)))
-			chunk := wire.Chunk{
-				Block:     row,
-				Part:      part,
-				PageBytes: uint64(len(page)),
-				Checksum:  pages.Slots[row*pages.Columns+column].Checksum,
-			}
-
-			// Each chunk points into the pinned page. The tracker records when gRPC has finished
-			// with it.
-			for data := range slices.Chunk(page, wire.MaxChunkBytes) {
-				chunk.Bytes = uint64(len(data))
-				if err := stream.SendMsg(&chunkMessage{Chunk: chunk, data: data, tracker: tracker}); err != nil {
+				// The data is copied, because gRPC may use a message after Send has returned, when
+				// the slot may hold another page.
+				chunk := &kvtierv1.PageChunk{
+					Block:     uint32(row),
+					Part:      uint32(part),
+					Offset:    uint64(offset),
+					Data:      bytes.Clone(page[offset:min(offset+size, len(page))]),
+					PageBytes: uint64(len(page)),
+					Checksum:  pages.Slots[row*pages.Columns+column].Checksum,
+				}
+				err := stream.Send(
+					&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Chunk{Chunk: chunk}},
+				)
+				switch {
+				case err == nil:
+					offset += len(chunk.GetData())
+				case size == largeChunkBytes && errors.Is(err, paging.ErrUnavailable):
+					mayUseBudget = false // the tenant's budget is used up; continue in small chunks
+				default:
 					return err
 				}
-				chunk.Offset += chunk.Bytes
 			}
+			p.counters.readPageBytes.Add(uint64(len(page)))
 		}
 	}
 	return nil
@@ -175,12 +188,12 @@ func (p *pagesService) WritePages(stream kvtierv1.PagesService_WritePagesServer)
 		return ignoreEOF(err)
 	}
 
-	w, err := p.newBlockWriter(ctx, caller, first.GetHeader())
+	w, err := p.newBlockWriter(caller, first.GetHeader())
 	if err != nil {
 		return err
 	}
 
-	// Close the writer even after a receive error, because that releases its reservation and budget.
+	// Close the writer even after a receive error, because that releases its budget.
 	receiveErr := receivePages(ctx, w, stream)
 	outcomes, closeErr := w.close(ctx)
 	if err := errors.Join(receiveErr, closeErr); err != nil {

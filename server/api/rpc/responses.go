@@ -57,8 +57,7 @@ func (c *call) queueResponse(m proto.Message) error {
 	return nil
 }
 
-// recordSentLocked records that n bytes of the call's responses have left gRPC's queue. Page data
-// is not part of the backlog, so n may exceed it.
+// recordSentLocked records that n bytes of the call's responses have left gRPC's queue.
 func (c *call) recordSentLocked(n int64) {
 	b := &c.backlog
 	b.unsent = max(0, b.unsent-n)
@@ -107,7 +106,7 @@ func (c *connection) closeIfStalled() {
 
 	if stalled != nil {
 		c.guard.reportStalled(stalled)
-		c.netConn.abort()
+		c.abort()
 	}
 }
 

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/health"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection"
@@ -115,7 +114,6 @@ func New(cfg Config) *Server {
 		grpc.InitialConnWindowSize(connWindowBytes),
 		grpc.NumStreamWorkers(streamWorkers),
 		grpc.WaitForHandlers(true),
-		grpc.ForceServerCodecV2(pageCodec{encoding.GetCodecV2("proto")}),
 		grpc.InTapHandle(callGuard.admit),
 	}
 
