@@ -15,7 +15,7 @@ import (
 
 // Flow priorities. Prefetches use 0 to MaxPriority.
 const (
-	migrationPriority = MaxPriority + 1
+	migrationPriority = MaxPriority + 1 // also reads for peers
 	demandPriority    = MaxPriority + 2 // a caller is waiting
 )
 
@@ -25,6 +25,7 @@ type flow struct {
 	ctx      context.Context // bounds reads from peers
 	priority int
 	clock    *waitClock   // nil unless an engine is waiting
+	peer     string       // the node that the pages are read for, if it is not this one
 	queues   []*flowQueue // one per lane that the flow has used
 
 	transfers    []*transfer // those that the flow waits for; may include finished ones
@@ -66,6 +67,7 @@ type flowQueue struct {
 	running      int // batches
 	runningPages int
 	runningBytes int64
+	peerBytes    int64 // this queue's part of lane.peerBytes
 }
 
 // queueOn returns the flow's queue on a lane.
@@ -125,6 +127,43 @@ type lane struct {
 	runningBytes   int64
 	startedBatches int
 	meter          rateMeter
+
+	// The buffers of reads for peers, from the start of a read until its page has been sent.
+	peerBytes       int64
+	peerBytesByPeer map[string]int64
+}
+
+// A lane starts no read for a peer while that peer, or all peers together, hold this much in its
+// buffers. So neither a hung disk nor a peer that stops receiving takes the memory of the others.
+const (
+	maxBytesPerPeer = 4 << 20
+	maxPeerBytes    = 4 * maxBytesPerPeer
+)
+
+// addPeerBytes records that a queue's peer holds n more bytes of buffers. n may be negative.
+func (q *flowQueue) addPeerBytes(n int64) {
+	l, peer := q.lane, q.flow.peer
+	if l.peerBytesByPeer == nil {
+		l.peerBytesByPeer = map[string]int64{}
+	}
+
+	q.peerBytes += n
+	l.peerBytes += n
+	l.peerBytesByPeer[peer] += n
+	if l.peerBytesByPeer[peer] == 0 {
+		delete(l.peerBytesByPeer, peer)
+	}
+}
+
+// waitsForBuffers reports whether the queue reads for a peer that may take no more buffers now.
+func (q *flowQueue) waitsForBuffers() bool {
+	l, peer := q.lane, q.flow.peer
+	return peer != "" && (l.peerBytes >= maxPeerBytes || l.peerBytesByPeer[peer] >= maxBytesPerPeer)
+}
+
+// hasBacklog reports whether transfers are waiting for the resource itself.
+func (l *lane) hasBacklog() bool {
+	return l.queuedPages > 0 && slices.ContainsFunc(l.waiting, func(q *flowQueue) bool { return !q.waitsForBuffers() })
 }
 
 // Every fairnessInterval-th batch ignores priorities, so that a busy lane does not starve
@@ -181,6 +220,9 @@ func (l *lane) nextBatch() *transferBatch {
 		q.running++
 		q.runningPages += len(batch.transfers)
 		q.runningBytes += batch.bytes
+		if q.flow.peer != "" {
+			q.addPeerBytes(batch.bytes)
+		}
 		return batch
 	}
 }
@@ -196,8 +238,8 @@ func (l *lane) nextQueue() int {
 	for i, q := range l.waiting {
 		atLimit := q.runningPages >= l.flowPages || q.runningBytes+q.transfers.front().bytes > l.flowBytes
 		switch {
-		// Skip a flow that has reached its limit on running work.
-		case q.running >= 2 && atLimit:
+		// Skip a flow that has reached its limit on running work or on buffers.
+		case q.running >= 2 && atLimit, q.waitsForBuffers():
 		case q.flow.priority == demandPriority || (l.startedBatches+1)%fairnessInterval == 0:
 			return i
 		case l.running-l.hung >= l.depth-l.depth/4: // keep some depth free for waiting callers

@@ -35,7 +35,7 @@ func (cache *testCache) readAsPeer(hashes []paging.BlockHash) (pages int) {
 			b, _, needsLoad, reason := reader.Page(i, part)
 			if needsLoad {
 				b = make([]byte, p.PageBytes)
-				if _, err := reader.Load(cache.t.Context(), i, part, b); err != nil {
+				if _, err := loadPage(cache.t.Context(), reader, i, part, b); err != nil {
 					continue // the model test injects disk faults
 				}
 			} else if reason != paging.ReasonNone {

@@ -1,7 +1,6 @@
 package tier
 
 import (
-	"context"
 	"fmt"
 	"slices"
 
@@ -18,6 +17,14 @@ type PeerReader struct {
 	ns   *namespace
 	flow flow // queues this reader's disk and HBM reads in the scheduler
 	rows []peerRow
+
+	loaded fifo[*transfer] // loads whose buffers the caller holds, oldest first; guarded by the indexLock
+}
+
+// PeerPage identifies a page of a PeerReader.
+type PeerPage struct {
+	Block int // index in the blocks of OpenPeerReader
+	Part  int
 }
 
 // peerRow is the state of one requested block.
@@ -49,7 +56,7 @@ func (h *Hierarchy) OpenPeerReader(id paging.NamespaceID, blocks []paging.BlockP
 	}
 
 	catalog := h.catalog
-	reader := &PeerReader{h: h, ns: ns, flow: flow{priority: demandPriority}, rows: make([]peerRow, len(blocks))}
+	reader := &PeerReader{h: h, ns: ns, flow: flow{priority: migrationPriority}, rows: make([]peerRow, len(blocks))}
 	ns.lastUsed = nowSeconds()
 	h.metrics.PinnedSets++
 	for i, want := range blocks {
@@ -108,25 +115,63 @@ func (r *PeerReader) Page(i, part int) (bytes []byte, sum uint64, needsLoad bool
 	return nil, 0, false, paging.ReasonNotFound
 }
 
-// Load reads a page from disk or HBM into dst, which must be aligned to paging.UnitBytes. It fails
-// like Durable.Load, including with a paging.PendingIOError. A bad copy is dropped.
-func (r *PeerReader) Load(ctx context.Context, i, part int, dst []byte) (sum uint64, err error) {
+// Load starts reading pages from disk or HBM for a peer, whose name must not be empty, and returns
+// without waiting. The reads are batched like those of a local fetch, but yield to it. A bad copy is
+// dropped. All calls on one reader must name the same peer.
+//
+// done is called once for each pages[i], but not after Close. It runs under the Hierarchy's lock, so
+// it must neither block nor call the Hierarchy. data is valid until Release or Close.
+func (r *PeerReader) Load(peer string, pages []PeerPage, done func(i int, data []byte, sum uint64, err error)) {
 	h := r.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	var from *level
-	row := &r.rows[i]
-	if row.stored.Has(part) {
-		from = h.catalog.sourceLevel(row.block, part)
+	r.flow.peer = peer
+	for i, page := range pages {
+		h.mu.maybeYield(2 * lookupCost)
+		row := &r.rows[page.Block]
+		t := &transfer{block: row.block, part: page.Part}
+		if row.stored.Has(page.Part) {
+			t.from = h.catalog.sourceLevel(row.block, page.Part)
+		}
+		if t.from == nil {
+			done(i, nil, 0, fmt.Errorf("part %d of block %d: %w", page.Part, page.Block, paging.ErrNotFound))
+			continue
+		}
+
+		t.buffer = &bufferRead{done: func(sum uint64, err error) {
+			if err != nil {
+				r.flow.queueOn(t.lane).addPeerBytes(-t.bytes)
+				done(i, nil, 0, err)
+				return
+			}
+			r.loaded.push(t)
+			done(i, *t.buffer.data, sum, nil)
+		}}
+		h.scheduler.submitLocked(waiter{flow: &r.flow}, t)
 	}
-	if from == nil {
-		return 0, fmt.Errorf("part %d of block %d: %w", part, i, paging.ErrNotFound)
-	}
-	return h.scheduler.readLocked(ctx, &r.flow, from, row.block, part, dst)
+	h.scheduler.dispatchLocked(&r.flow)
 }
 
-// Close unpins the pages. It is idempotent.
+// Release returns the buffers of the n oldest pages that Load has delivered. Loading pauses while the
+// peer holds too many.
+func (r *PeerReader) Release(n int) {
+	r.h.mu.Lock()
+	defer r.h.mu.Unlock()
+	r.releaseLocked(n)
+	r.h.scheduler.dispatchLocked(&r.flow)
+}
+
+func (r *PeerReader) releaseLocked(n int) {
+	for range n {
+		t := r.loaded.pop()
+		r.flow.queueOn(t.lane).addPeerBytes(-t.bytes)
+		r.h.scheduler.buffers.put(t.buffer.data)
+		t.buffer.data = nil
+	}
+}
+
+// Close cancels the loads that have not started, and unpins the pages. It is idempotent.
 func (r *PeerReader) Close() {
 	h := r.h
 	h.mu.Lock()
@@ -137,6 +182,15 @@ func (r *PeerReader) Close() {
 		return
 	}
 	r.rows = nil
+
+	// Reads that are still running stop counting against the peer, so that a few bad sectors do not
+	// cut it off from the disk. The lane's depth bounds them.
+	h.scheduler.withdrawLocked(&r.flow, 0)
+	r.releaseLocked(r.loaded.len())
+	for _, q := range r.flow.queues {
+		q.addPeerBytes(-q.peerBytes)
+	}
+	h.scheduler.dispatchLocked(&r.flow)
 
 	for i := range rows {
 		for _, l := range rows[i].pinned {

@@ -68,12 +68,34 @@ func (peer *fakePeer) copyPage(ctx context.Context, ns paging.NamespaceID, p tie
 	b, sum, needsLoad, reason := reader.Page(0, p.Part)
 	switch {
 	case needsLoad:
-		return reader.Load(ctx, 0, p.Part, p.Dst)
+		return loadPage(ctx, reader, 0, p.Part, p.Dst)
 	case reason != paging.ReasonNone:
 		return 0, paging.ErrNotFound
 	}
 	copy(p.Dst, b)
 	return sum, nil
+}
+
+// loadPage loads one page of a reader into dst and returns its checksum.
+func loadPage(ctx context.Context, reader *tier.PeerReader, block, part int, dst []byte) (uint64, error) {
+	var page []byte
+	var checksum uint64
+	result := make(chan error, 1)
+	reader.Load("peer", []tier.PeerPage{{Block: block, Part: part}}, func(_ int, data []byte, sum uint64, err error) {
+		page, checksum = data, sum
+		result <- err
+	})
+
+	select {
+	case err := <-result:
+		if err == nil {
+			copy(dst, page)
+			reader.Release(1)
+		}
+		return checksum, err
+	case <-ctx.Done():
+		return 0, ctx.Err()
+	}
 }
 
 // runWithPeer runs a test in fake time with two nodes, each configured as in runWithDisk. On a
@@ -498,7 +520,7 @@ func TestPeerReader(t *testing.T) {
 		}
 
 		dst := make([]byte, pageBytes)
-		sum, err = reader.Load(t.Context(), 1, 0, dst)
+		sum, err = loadPage(t.Context(), reader, 1, 0, dst)
 		if err != nil || paging.Checksum(dst) != sum || string(dst) != string(cache.expectedPage(hashes[1], 0)) {
 			t.Errorf("Load returned an error or wrong bytes; error: %v", err)
 		}
@@ -547,7 +569,7 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 
 		dst := make([]byte, pageBytes)
 		for i, hash := range hashes {
-			_, err := reader.Load(t.Context(), i, 0, dst)
+			_, err := loadPage(t.Context(), reader, i, 0, dst)
 			if err != nil || string(dst) != string(cache.expectedPage(hash, 0)) {
 				t.Errorf("Load of block %d returned an error or wrong bytes; error: %v", i, err)
 			}
@@ -595,7 +617,7 @@ func TestServingPeersEvictsNothing(t *testing.T) {
 
 		dst := make([]byte, pageBytes)
 		for i := range hashes {
-			if _, err := reader.Load(t.Context(), i, 0, dst); err != nil {
+			if _, err := loadPage(t.Context(), reader, i, 0, dst); err != nil {
 				t.Errorf("block %d: %v", i, err)
 			}
 		}

@@ -6,13 +6,15 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
 )
 
 // scheduler runs every transfer that reads a stored page: disk to RAM, peer to RAM, RAM to HBM, HBM
-// to RAM, and disk or HBM to a caller's buffer.
+// to RAM, and disk or HBM to a buffer outside the cache.
 //
 // A transfer moves one page. Callers that need the same page share one transfer, which is cancelled
 // if they all withdraw before it starts. A running transfer always completes, and its page is
@@ -21,7 +23,7 @@ import (
 // Each disk, each direction of each device, and the network has its own queue, called a lane, so a
 // slow or hung resource does not delay the others. The transfers of one request form a flow. A lane
 // serves flows in turn, one batch at a time. Its queues are bounded because each transfer owns a
-// destination slot or buffer.
+// destination slot, or belongs to a request that a peer's budget has admitted.
 type scheduler struct {
 	mu        *indexLock
 	lifecycle *lifecycle
@@ -36,6 +38,7 @@ type scheduler struct {
 
 	arriving   map[copyKey][]*transfer // unfinished transfers by destination
 	background *flow                   // for transfers that no caller waits for
+	buffers    bufferPools
 }
 
 // copyKey identifies the copy of a block in a level.
@@ -71,13 +74,36 @@ const (
 	transferDone
 )
 
-// bufferRead is the destination and result of a transfer that bypasses the cache.
+// bufferRead is the destination of a transfer that bypasses the cache.
 type bufferRead struct {
-	dst      []byte
-	sum      uint64
-	err      error
-	ended    chan struct{} // closed once sum and err are set
-	released chan struct{} // closed once the driver no longer writes to dst
+	// data is allocated when the transfer starts, so that the queue of a hung disk holds no memory.
+	// After a failure it is left to the garbage collector, because the driver may still write to it.
+	data *[]byte
+	// done is called with the lock held when the transfer ends, unless its flow has withdrawn.
+	done func(sum uint64, err error)
+}
+
+// bufferPools recycles the buffers of bufferReads. It maps a capacity to a *sync.Pool.
+type bufferPools struct{ byCapacity sync.Map }
+
+// get returns a buffer of n bytes that is aligned for direct I/O. Its contents are undefined.
+func (p *bufferPools) get(n int) *[]byte {
+	capacity := (n + paging.UnitBytes - 1) / paging.UnitBytes * paging.UnitBytes
+	if b, ok := p.poolFor(capacity).Get().(*[]byte); ok {
+		*b = (*b)[:n]
+		return b
+	}
+	return new(shm.AlignedBytes(n))
+}
+
+func (p *bufferPools) put(b *[]byte) { p.poolFor(cap(*b)).Put(b) }
+
+func (p *bufferPools) poolFor(capacity int) *sync.Pool {
+	pool, ok := p.byCapacity.Load(capacity)
+	if !ok {
+		pool, _ = p.byCapacity.LoadOrStore(capacity, new(sync.Pool))
+	}
+	return pool.(*sync.Pool)
 }
 
 // transferBatch holds the transfers that one driver call carries out.
@@ -234,39 +260,32 @@ func (s *scheduler) cancelLocked(t *transfer) {
 	}
 }
 
-// readLocked reads a page from a disk or device into dst without caching it, and returns its
-// checksum. It releases the lock while waiting, and fails like Durable.Load.
-func (s *scheduler) readLocked(
-	ctx context.Context,
-	f *flow,
-	from *level,
-	b *block,
-	part int,
-	dst []byte,
-) (sum uint64, err error) {
+// checkLocked reads a page from a disk or device without caching it, which verifies its checksum. It
+// releases the lock while waiting.
+func (s *scheduler) checkLocked(ctx context.Context, f *flow, from *level, b *block, part int) (err error) {
 	if s.lifecycle.closed {
-		return 0, paging.ErrClosed
+		return paging.ErrClosed
 	}
 
-	read := &bufferRead{dst: dst, ended: make(chan struct{}), released: make(chan struct{})}
-	t := &transfer{block: b, part: part, from: from, buffer: read}
+	ended := make(chan struct{})
+	t := &transfer{block: b, part: part, from: from, buffer: &bufferRead{done: func(_ uint64, readErr error) {
+		err = readErr
+		close(ended)
+	}}}
 	s.submitLocked(waiter{flow: f}, t)
 	s.dispatchLocked(f)
 	for t.state != transferDone && ctx.Err() == nil {
-		s.mu.wait(ctx, read.ended, hangTimeout)
-	}
-	if t.state == transferDone {
-		return read.sum, read.err
+		s.mu.wait(ctx, ended, hangTimeout)
 	}
 
-	// The context ended first. A running read still writes to dst, so the error tells the caller
-	// when the buffer may be reused.
-	err = fmt.Errorf("read page: %w: %w", context.Cause(ctx), paging.ErrExpired)
-	if t.state == transferRunning {
-		return 0, paging.WithPendingIO(err, read.released)
+	if t.state != transferDone {
+		s.withdrawLocked(f, 0)
+		return fmt.Errorf("read page: %w: %w", context.Cause(ctx), paging.ErrExpired)
 	}
-	s.cancelLocked(t)
-	return 0, err
+	if err == nil {
+		s.buffers.put(t.buffer.data)
+	}
+	return err
 }
 
 // dispatchLocked starts as many batches as the lanes of a flow allow.
@@ -298,7 +317,7 @@ func (s *scheduler) hostBytes(t *transfer) []byte {
 	ram := s.catalog.ram
 	switch {
 	case t.buffer != nil:
-		return t.buffer.dst
+		return *t.buffer.data
 	case t.to == ram:
 		return ram.arena.Bytes(t.slot, uint32(t.bytes))
 	}
@@ -373,7 +392,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 		if hung {
 			l.hung--
 		} else if errors.Join(errs...) == nil {
-			l.meter.record(start, time.Now(), batch.bytes, l.queuedPages > 0)
+			l.meter.record(start, time.Now(), batch.bytes, l.hasBacklog())
 		}
 		for i, t := range batch.transfers {
 			s.finishLocked(t, batch.queue.flow, pages[i].Checksum, errs[i])
@@ -395,6 +414,9 @@ func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable
 	refs := make([]Ref, len(pages))
 	errs := make([]error, len(pages))
 	for i, t := range transfers {
+		if t.buffer != nil {
+			t.buffer.data = s.buffers.get(int(t.bytes))
+		}
 		host[i] = s.hostBytes(t)
 		refs[i] = t.source
 	}
@@ -472,11 +494,10 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	for _, w := range t.waiters {
 		s.notifyLocked(w, t, reason, runner)
 	}
-	t.waiters = nil
-	if t.buffer != nil {
-		t.buffer.sum, t.buffer.err = sum, err
-		close(t.buffer.ended)
+	if t.buffer != nil && len(t.waiters) > 0 {
+		t.buffer.done(sum, err)
 	}
+	t.waiters = nil
 
 	// After a timeout the driver may still be using the memory. In that case the slot and pins are
 	// released only when its I/O ends.
@@ -486,9 +507,7 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 // releaseLocked frees the slot and pins of a transfer that no driver uses any more.
 func (s *scheduler) releaseLocked(t *transfer) {
 	c := s.catalog
-	if t.buffer != nil {
-		close(t.buffer.released)
-	} else {
+	if t.to != nil {
 		c.freeReserved(t.to, c.index.namespaceOf(t.block), t.part, t.slot)
 		c.unpin(t.to, t.block)
 	}
@@ -583,8 +602,7 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 	case t.from == catalog.disk && errors.Is(err, paging.ErrUnavailable): // the disk may recover
 		catalog.disks.diskOf(t.source).unreadable = true
 		return reason
-	case errors.Is(err, paging.ErrNoSpace),
-		errors.Is(err, paging.ErrInvalid) && t.buffer != nil: // the page is intact
+	case errors.Is(err, paging.ErrNoSpace): // the page is intact
 		return reason
 	case runner.keepCorrupt:
 		return reason

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/shm"
 )
 
 // This file implements scrubbing: reading stored pages and comparing them with their checksums, to
@@ -104,10 +103,9 @@ func (h *Hierarchy) VerifyPage(ctx context.Context, id paging.PageID) {
 // verdictOK is the PageInfo.Verdict of an intact page.
 const verdictOK = "ok"
 
-// verifier holds the settings and the read buffer of a series of page checks.
+// verifier holds the settings of a series of page checks.
 type verifier struct {
 	repair bool
-	buffer []byte
 }
 
 // verifyLocked checks the copy of a page in l, and sets page.Verdict and page.Dropped. The caller has
@@ -121,16 +119,12 @@ func (h *Hierarchy) verifyLocked(ctx context.Context, v *verifier, l *level, b *
 
 	// Pages on a disk or device are read into a private buffer, so that the check does not fill the
 	// cache. The read itself verifies the checksum.
-	if int64(len(v.buffer)) < page.Bytes {
-		v.buffer = shm.AlignedBytes(int(page.Bytes))
-	}
 	ref := l.ref(b, page.Part)
 	f := &flow{priority: migrationPriority, keepCorrupt: !v.repair}
-	_, err := h.scheduler.readLocked(ctx, f, l, b, page.Part, v.buffer[:page.Bytes])
+	err := h.scheduler.checkLocked(ctx, f, l, b, page.Part)
 	if err == nil {
 		return
 	}
-	v.buffer = nil // an abandoned read may still write to it
 
 	// A read also fails if the page was removed, and its slot reused, while the read was queued.
 	page.Dropped = f.discardedPages > 0

@@ -166,12 +166,6 @@ func (s *fetchSink) Slot(i int) ([]byte, error) { return s.pages[i].Dst, nil }
 
 // Done implements transport.Sink.
 func (s *fetchSink) Done(i int, r transport.Result) {
-	// The transport merged this request with another fetch of the page, so it did not fill our
-	// buffer. This is rare, because the Hierarchy deduplicates loads itself.
-	if r.Err == nil && r.Coalesced {
-		r.Err = &transport.PageError{Reason: paging.ReasonInFlight, From: r.From}
-	}
-
 	// Skip a holder for a while if it turned out not to have the page.
 	var pageErr *transport.PageError
 	if errors.As(r.Err, &pageErr) &&

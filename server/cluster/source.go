@@ -16,7 +16,7 @@ import (
 type pageSource Node
 
 // Open implements transport.Source.
-func (s *pageSource) Open(_ context.Context, _ ids.NodeID, r *transport.PageRequest) (transport.Pages, error) {
+func (s *pageSource) Open(_ context.Context, from ids.NodeID, r *transport.PageRequest) (transport.Pages, error) {
 	n := (*Node)(s)
 	h := n.tier.Load()
 	if h == nil {
@@ -36,7 +36,7 @@ func (s *pageSource) Open(_ context.Context, _ ids.NodeID, r *transport.PageRequ
 			paging.ErrUnknownNamespace)
 	}
 
-	p := &servedPages{request: r, reader: reader}
+	p := &servedPages{peer: from, request: r, reader: reader}
 	n.checkStaleClaims(r, p)
 	return p, nil
 }
@@ -102,6 +102,7 @@ func (n *Node) verifyLoop() {
 
 // servedPages gives the transport the pages of one peer request. It implements transport.Pages.
 type servedPages struct {
+	peer    ids.NodeID
 	request *transport.PageRequest
 	reader  *tier.PeerReader
 }
@@ -117,13 +118,18 @@ func (p *servedPages) Page(i int) transport.Content {
 }
 
 // Load implements transport.Pages.
-func (p *servedPages) Load(ctx context.Context, i int, dst []byte) (uint64, error) {
-	block, part, length := p.request.At(i)
-	if len(dst) != int(length) {
-		return 0, fmt.Errorf("the buffer has %d bytes, but the page has %d: %w", len(dst), length, paging.ErrInvalid)
+func (p *servedPages) Load(indexes []int, done func(i int, data []byte, sum uint64, err error)) {
+	pages := make([]tier.PeerPage, len(indexes))
+	for k, i := range indexes {
+		pages[k].Block, pages[k].Part, _ = p.request.At(i)
 	}
-	return p.reader.Load(ctx, block, part, dst)
+	p.reader.Load(p.peer.String(), pages, func(k int, data []byte, sum uint64, err error) {
+		done(indexes[k], data, sum, err)
+	})
 }
+
+// Release implements transport.Pages.
+func (p *servedPages) Release(n int) { p.reader.Release(n) }
 
 // Close implements transport.Pages.
 func (p *servedPages) Close() { p.reader.Close() }

@@ -48,8 +48,9 @@ func (p *arenaPages) Page(i int) Content {
 	n := blockNumber(p.request.Blocks[row].Hash)
 	return Content{Bytes: p.source.mem[n*p.source.pageBytes:][:length], Checksum: p.source.checksums[n]}
 }
-func (p *arenaPages) Load(context.Context, int, []byte) (uint64, error) { return 0, paging.ErrIO }
-func (p *arenaPages) Close()                                            {}
+func (p *arenaPages) Load([]int, func(int, []byte, uint64, error)) {}
+func (p *arenaPages) Release(int)                                  {}
+func (p *arenaPages) Close()                                       {}
 
 // blockNumber is the inverse of hashOf.
 func blockNumber(n paging.BlockHash) int {

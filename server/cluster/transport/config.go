@@ -20,7 +20,6 @@ type Config struct {
 	PeerBytes  int64 // bytes in flight from one peer; default 64 MiB, or 16 MiB per connection if more
 	TotalBytes int64 // bytes in flight from all peers; default 4 times the default PeerBytes
 	ServeBytes int64 // bytes pinned for peers; same default as TotalBytes
-	LoadBytes  int64 // buffers for serving pages from disk; default 32 MiB, at least one page
 	// BulkConns is the number of bulk connections, which carry page data, per peer.
 	BulkConns int
 
@@ -38,7 +37,6 @@ type Config struct {
 
 // Fixed limits.
 const (
-	loadWorkers       = 4               // concurrent disk reads; enough to keep a drive busy
 	maxOpenRequests   = 64              // open requests per bulk connection
 	maxServeTime      = 2 * time.Minute // per request
 	maxPeers          = 256
@@ -57,7 +55,7 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Source == nil {
 		problems = append(problems, errors.New("config field Source is nil"))
 	}
-	if c.PeerBytes < 0 || c.TotalBytes < 0 || c.ServeBytes < 0 || c.LoadBytes < 0 || c.BulkConns < 0 ||
+	if c.PeerBytes < 0 || c.TotalBytes < 0 || c.ServeBytes < 0 || c.BulkConns < 0 ||
 		c.IOTimeout < 0 || c.StallTimeout < 0 || c.IdleTimeout < 0 {
 		problems = append(problems, errors.New("a limit or timeout is negative"))
 	}
@@ -74,7 +72,6 @@ func (c Config) withDefaults() (Config, error) {
 	c.TotalBytes = cmp.Or(c.TotalBytes, 4*defaultPeerBytes)
 	c.ServeBytes = cmp.Or(c.ServeBytes, 4*defaultPeerBytes)
 
-	c.LoadBytes = cmp.Or(c.LoadBytes, 32<<20)
 	c.IOTimeout = cmp.Or(c.IOTimeout, 5*time.Second)
 	c.StallTimeout = cmp.Or(c.StallTimeout, config.DefaultPeerTimeout)
 	c.IdleTimeout = cmp.Or(c.IdleTimeout, time.Minute)

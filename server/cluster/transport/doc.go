@@ -28,14 +28,14 @@
 // # Backpressure
 //
 // A fetching node has at most PeerBytes in flight per peer and TotalBytes overall. A source pins at
-// most ServeBytes. It reads pages on disk into LoadBytes of buffers outside the arena, so that
-// serving a cold page never evicts a hot one.
+// most ServeBytes. It hands all of a request's pages on disk to the Source at once, which reads them
+// in batches and bounds their buffers.
 //
 // All I/O has a deadline. A source that stays silent for StallTimeout while it has open requests is
 // marked unhealthy and skipped until a probe reaches it.
 //
 // # Goroutines
 //
-// There is one prober, a fixed pool of disk loaders, a reader and a writer per connection, and one
-// worker per Fetch and source. No goroutine is started per page. Close waits for all of them.
+// There is one prober, a reader and a writer per connection, and one worker per Fetch and source. No
+// goroutine is started per page. Close waits for all of them.
 package transport

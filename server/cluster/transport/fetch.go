@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -51,8 +50,7 @@ func (r *FetchRequest) validate() error {
 // every page.
 //
 // Each page is requested from the source expected to deliver it soonest, with failover to the
-// others. A page that a concurrent Fetch is already reading is not requested twice. Outstanding
-// pages fail as soon as ctx ends, or after two minutes.
+// others. Outstanding pages fail as soon as ctx ends, or after two minutes.
 //
 // Fetch itself fails only with paging.ErrInvalid or paging.ErrClosed, before using the sink.
 func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
@@ -70,11 +68,11 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, maxServeTime)
 	defer cancel()
 
-	// Starting a page only queues it. The workers and the connections' readers do the rest.
+	// Assigning a page only queues it. The workers and the connections' readers do the rest.
 	call := newCall(ctx, t, r)
 	t.metrics.fetches.Add(1)
 	for i := range r.Pages {
-		call.startPage(i)
+		call.assignSource(i)
 	}
 
 	select {
@@ -94,13 +92,11 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 
 // fetchCall is the state of one Fetch. Each page goes through these steps:
 //
-//  1. startPage checks whether a concurrent call is already fetching the page. The first call is the
-//     page's leader; later calls are followers and wait for its result (see flightGroup).
-//  2. assignSource puts the page in the queue of the best source that has not been tried.
-//  3. That queue's worker (runQueue) gets a slot from the sink, groups pages into a pageBatch,
+//  1. assignSource puts the page in the queue of the best source that has not been tried.
+//  2. That queue's worker (runQueue) gets a slot from the sink, groups pages into a pageBatch,
 //     waits for the in-flight budgets and sends the batch.
-//  4. The connection's reader calls finishPage when the page has arrived, or failOver, which goes
-//     back to step 2.
+//  3. The connection's reader calls finishPage when the page has arrived, or failOver, which goes
+//     back to step 1.
 //
 // Pages are identified by their index in FetchRequest.Pages.
 type fetchCall struct {
@@ -126,7 +122,6 @@ type callPage struct {
 	tried       uint64        // bit k is set if WantedPage.Holders[k] has been tried
 	reason      paging.Reason // why the latest source failed
 	from        ids.NodeID    // the source that failed last
-	isLeader    bool          // this call fetches the page on behalf of concurrent calls
 	finished    bool          // the result is decided
 	slotPending bool          // Sink.Slot is running
 	deferred    *Result       // a result to deliver once Sink.Slot returns
@@ -152,61 +147,6 @@ func newCall(ctx context.Context, t *Transport, r *FetchRequest) *fetchCall {
 func (c *fetchCall) pageID(i int) paging.PageID {
 	w := &c.req.Pages[i]
 	return paging.PageID{BlockID: paging.BlockID{Namespace: c.req.Namespace, Hash: w.Hash}, Part: w.Part}
-}
-
-// flightKey returns the key under which concurrent fetches of page i are deduplicated.
-func (c *fetchCall) flightKey(i int) flightKey { return flightKey{c.pageID(i), c.req.Pages[i].Bytes} }
-
-// startPage fetches page i, or joins a concurrent call that is fetching it.
-func (c *fetchCall) startPage(i int) {
-	c.mu.Lock()
-	p := &c.mu.pages[i]
-
-	// A finished page must not become the leader: its followers would never be notified.
-	if p.finished {
-		c.mu.Unlock()
-		return
-	}
-
-	p.isLeader = c.t.flights.leadOrFollow(c.flightKey(i), c, i)
-	isLeader := p.isLeader
-	c.mu.Unlock()
-
-	if !isLeader {
-		c.t.metrics.pagesCoalesced.Add(1)
-		return
-	}
-	c.assignSource(i)
-}
-
-// onLeaderDone receives the result of the concurrent call that page i was waiting for. holders lists
-// that call's candidate sources.
-func (c *fetchCall) onLeaderDone(i int, holders []ids.NodeID, r Result) {
-	reason := reasonOf(r.Err)
-	if reason == paging.ReasonNone {
-		r.Coalesced = true
-		c.finishPage(i, r)
-		return
-	}
-
-	c.mu.Lock()
-
-	// Once the page is finished, c.req may belong to the caller again and must not be read.
-	finished := c.mu.pages[i].finished || c.mu.abortReason != paging.ReasonNone
-
-	// Try again if the failure was specific to the other call, or if this call has other sources.
-	callSpecific := reason == paging.ReasonCancelled || reason == paging.ReasonTimeout ||
-		reason == paging.ReasonNoSpace || reason == paging.ReasonOverQuota
-	retry := !finished && (callSpecific || !slices.Equal(holders, c.req.Pages[i].Holders))
-	c.mu.Unlock()
-
-	switch {
-	case finished:
-	case retry:
-		c.startPage(i)
-	default:
-		c.finishPage(i, r)
-	}
 }
 
 // failOver records that a source did not deliver page i and tries the next one.
@@ -351,20 +291,15 @@ func (c *fetchCall) finishPage(i int, r Result) {
 		return
 	}
 
-	isLeader := p.isLeader
 	c.mu.Unlock()
-	c.deliverResult(i, r, isLeader)
+	c.deliverResult(i, r)
 }
 
-// deliverResult passes a page's result to the sink and to calls that joined it.
-func (c *fetchCall) deliverResult(i int, r Result, isLeader bool) {
+// deliverResult passes a page's result to the sink.
+func (c *fetchCall) deliverResult(i int, r Result) {
 	c.t.metrics.recordOutcome(reasonOf(r.Err))
-
-	// Deliver to the sink first, so that it has the page before the followers are notified.
 	c.req.Sink.Done(i, r)
-	if isLeader {
-		c.t.flights.finish(c.flightKey(i), c.req.Pages[i].Holders, r)
-	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.mu.undelivered--
@@ -482,7 +417,7 @@ func (c *fetchCall) requestSlot(i int, w *WantedPage) []byte {
 	c.mu.Lock()
 	p := &c.mu.pages[i]
 	p.slotPending = false
-	deferred, isLeader := p.deferred, p.isLeader
+	deferred := p.deferred
 	if deferred == nil && err == nil {
 		p.slot = slot
 		c.mu.Unlock()
@@ -491,7 +426,7 @@ func (c *fetchCall) requestSlot(i int, w *WantedPage) []byte {
 	c.mu.Unlock()
 
 	if deferred != nil {
-		c.deliverResult(i, *deferred, isLeader)
+		c.deliverResult(i, *deferred)
 	} else {
 		c.finishPage(i, Result{Err: &PageError{Reason: reasonOf(err)}})
 	}

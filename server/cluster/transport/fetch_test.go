@@ -7,7 +7,6 @@ import (
 	"math/rand/v2"
 	"sync"
 	"testing"
-	"testing/synctest"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
@@ -56,7 +55,6 @@ func TestConcurrentFetches(t *testing.T) {
 			cfg.PeerBytes = 512 << 10
 			cfg.TotalBytes = 768 << 10
 			cfg.ServeBytes = 512 << 10
-			cfg.LoadBytes = 256 << 10
 			cfg.BulkConns = 2
 		}
 
@@ -252,114 +250,32 @@ func TestFetchSpreadsOverSources(t *testing.T) {
 	}
 }
 
-// Of several concurrent fetches of one page, one (the leader) transfers it and the others (the
-// followers) wait for it.
-func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
-	c := newCluster(t, newFaultyNetwork())
-	a := c.add(1, nil)
-	local := c.add(2, nil)
-	a.src.put(hashOf(block0), part0, 300000, inRAM)
-
-	// Hold the request at the source until all other calls have joined it.
-	const calls = 5
-	unblock := make(chan struct{})
-	a.src.beforeOpen = func() error { <-unblock; return nil }
-	sinks := make([]*testSink, calls)
-	var wg sync.WaitGroup
-	for i := range sinks {
-		sinks[i] = newSink(t, wantedPage(block0, part0, 300000, a))
-		wg.Go(func() { mustFetch(t, local, sinks[i]) })
-	}
-
-	testutil.Eventually(t, "the followers to join", func() bool { return local.Metrics().PagesCoalesced == calls-1 })
-	close(unblock)
-	wg.Wait()
-
-	// Only the leader receives the page into a slot.
-	var leaders int
-	for _, sink := range sinks {
-		sink.checkPage(0)
-		if r := sink.result(0); !r.Coalesced {
-			leaders++
-		} else if sink.slots[0] != nil {
-			t.Error("a follower requested a slot")
-		}
-	}
-
-	// The source counts a page after its write returns, which may be after the page has arrived.
-	testutil.Eventually(t, "the source to count the page", func() bool { return a.Metrics().PagesSent > 0 })
-	if sent := a.Metrics().PagesSent; leaders != 1 || sent != 1 {
-		t.Errorf("got %d leaders and %d transfers of the page, want 1 of each", leaders, sent)
-	}
-
-	if len(local.flights.followers) != 0 {
-		t.Errorf("%d pages are still registered as in flight, want 0", len(local.flights.followers))
-	}
-}
-
-// If the leading fetch is cancelled, a follower takes over. If the page itself fails, every
-// follower fails.
-func TestFollowerTakesOver(t *testing.T) {
+// Concurrent fetches of one page each receive it into their own slot, or each get the disk's error.
+func TestConcurrentFetchesOfOnePage(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	a := c.add(1, nil)
 	local := c.add(2, nil)
 	a.src.put(hashOf(block0), part0, 300000, onDisk)
-	unblock := make(chan struct{})
-	a.src.beforeLoad = func(ctx context.Context, _ *storedPage) error {
-		select {
-		case <-unblock:
-			return nil
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-	}
+	page := wantedPage(block0, part0, 300000, a)
 
-	// Cancel the leading fetch while three requests for the same page are waiting for it.
-	first := newSink(t, wantedPage(block0, part0, 300000, a))
-	second := newSink(t, wantedPage(block0, part0, 300000, a))
-	third := newSink(t, wantedPage(block0, part0, 300000, a), wantedPage(block0, part0, 300000, a))
-	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
-	wg.Go(func() { _ = local.Fetch(ctx, first.req) })
-	testutil.Eventually(t, "the leader's request", func() bool { return a.src.opened.Load() == 1 })
-	wg.Go(func() { mustFetch(t, local, second) })
-	wg.Go(func() { mustFetch(t, local, third) })
-	testutil.Eventually(t, "the followers to join", func() bool { return local.Metrics().PagesCoalesced == 3 })
-	cancel()
-	testutil.Eventually(t, "a follower to take over", func() bool { return a.src.opened.Load() == 2 })
-	close(unblock)
-	wg.Wait()
-	if r := first.result(0); !errors.Is(r.Err, context.Canceled) {
-		t.Errorf("cancelled leader: got %v, want context.Canceled", r.Err)
+	for range 5 {
+		wg.Go(func() {
+			sink := newSink(t, page, page)
+			mustFetch(t, local, sink)
+			sink.checkAllPages()
+		})
 	}
+	wg.Wait()
 
-	second.checkAllPages()
-	third.checkAllPages()
-
-	// A disk error fails both the leader and its follower.
 	a.src.beforeLoad = func(context.Context, *storedPage) error { return paging.ErrIO }
-	fourth := newSink(t, wantedPage(block0, part0, 300000, a), wantedPage(block0, part0, 300000, a))
-	mustFetch(t, local, fourth)
+	sink := newSink(t, page, page)
+	mustFetch(t, local, sink)
 	for i := range 2 {
-		if r := fourth.result(i); !errors.Is(r.Err, paging.ErrIO) {
+		if r := sink.result(i); !errors.Is(r.Err, paging.ErrIO) {
 			t.Errorf("page %d: %v, want %v", i, r.Err, paging.ErrIO)
 		}
 	}
-}
-
-// A finished call must not become the leader of a page.
-func TestFinishedCallDoesNotLead(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		_, a, _, local := startThreeNodes(t, nil)
-		page := wantedPage(block0, part0, 4096, a)
-		a.src.put(hashOf(block0), part0, 4096, inRAM)
-		aborted := newCall(t.Context(), local.Transport, newSink(t, page).req)
-		aborted.abort(paging.ReasonCancelled)
-		aborted.startPage(0)
-		sink := newSink(t, page)
-		mustFetch(t, local, sink)
-		sink.checkAllPages()
-	})
 }
 
 // Close fails running and later calls.

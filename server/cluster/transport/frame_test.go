@@ -379,7 +379,6 @@ func FuzzStreams(f *testing.F) {
 			pageSpec{block: 1, part: 0, bytes: 64},
 		), download: downloader}
 		for i := range sink.req.Pages {
-			call.mu.pages[i].isLeader = local.flights.leadOrFollow(call.flightKey(i), call, i)
 			slot, _ := sink.Slot(i)
 			batch.pages = append(batch.pages, batchPage{index: i, slot: slot})
 		}

@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"bytes"
 	"context"
 	"crypto/x509"
 	"encoding/binary"
@@ -351,7 +352,7 @@ func (s *fakeSource) checkNoPins(t *testing.T) {
 	}
 }
 
-func (s *fakeSource) Open(_ context.Context, _ ids.NodeID, r *PageRequest) (Pages, error) {
+func (s *fakeSource) Open(ctx context.Context, _ ids.NodeID, r *PageRequest) (Pages, error) {
 	s.mu.Lock()
 	beforeOpen := s.beforeOpen
 	s.mu.Unlock()
@@ -367,7 +368,7 @@ func (s *fakeSource) Open(_ context.Context, _ ids.NodeID, r *PageRequest) (Page
 
 	s.pins.Add(1)
 	s.opened.Add(1)
-	return &fakePages{source: s, request: r}, nil
+	return &fakePages{ctx: ctx, source: s, request: r}, nil
 }
 
 func (s *fakeSource) ReportCorruption(_ ids.NodeID, p paging.PageID) {
@@ -381,6 +382,11 @@ func (s *fakeSource) ReportCorruption(_ ids.NodeID, p paging.PageID) {
 type fakePages struct {
 	source  *fakeSource
 	request *PageRequest
+	ctx     context.Context
+
+	mu     sync.Mutex
+	closed bool
+	loaded [][]byte // delivered and not yet released
 }
 
 func (p *fakePages) Page(i int) Content {
@@ -397,23 +403,52 @@ func (p *fakePages) Page(i int) Content {
 	return Content{Bytes: page.bytes, Checksum: page.sum}
 }
 
-func (p *fakePages) Load(ctx context.Context, i int, dst []byte) (uint64, error) {
-	block, part, _ := p.request.At(i)
-	page := p.source.get(p.request.Blocks[block].Hash, part)
+// Load reads the pages one after another, in the background.
+func (p *fakePages) Load(indexes []int, done func(i int, data []byte, sum uint64, err error)) {
 	p.source.mu.Lock()
 	beforeLoad := p.source.beforeLoad
 	p.source.mu.Unlock()
 
-	if beforeLoad != nil {
-		if err := beforeLoad(ctx, page); err != nil {
-			return 0, err
+	go func() {
+		for _, i := range indexes {
+			block, part, _ := p.request.At(i)
+			page := p.source.get(p.request.Blocks[block].Hash, part)
+			var err error
+			if beforeLoad != nil {
+				err = beforeLoad(p.ctx, page)
+			}
+
+			p.mu.Lock()
+			switch {
+			case p.closed:
+			case err != nil:
+				done(i, nil, 0, err)
+			default:
+				data := bytes.Clone(page.bytes)
+				p.loaded = append(p.loaded, data)
+				done(i, data, page.sum, nil)
+			}
+			p.mu.Unlock()
 		}
-	}
-	copy(dst, page.bytes)
-	return page.sum, nil
+	}()
 }
 
-func (p *fakePages) Close() { p.source.pins.Add(-1) }
+// Release overwrites the buffers, to expose their use afterwards.
+func (p *fakePages) Release(n int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, data := range p.loaded[:n] {
+		clear(data)
+	}
+	p.loaded = p.loaded[n:]
+}
+
+func (p *fakePages) Close() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.closed = true
+	p.source.pins.Add(-1)
+}
 
 // testSink is a Sink that records results and checks the Sink contract.
 type testSink struct {
@@ -481,9 +516,6 @@ func (sink *testSink) checkPage(i int) {
 	if r.Err != nil {
 		sink.t.Errorf("page %d: %v", i, r.Err)
 		return
-	}
-	if r.Coalesced {
-		return // a concurrent fetch received the bytes into its own slot
 	}
 
 	if sink.hasWrongBytes(i) {

@@ -95,7 +95,7 @@ func TestInFlightIsBounded(t *testing.T) {
 		}
 	}
 
-	a.src.put(hashOf(block0), 9, 1<<20, inRAM) // larger than both limits
+	a.src.put(hashOf(block0), 9, 1<<20, inRAM) // larger than the limit
 	sink := newSink(t, append(pages, wantedPage(block0, 9, 1<<20, a))...)
 
 	// Sample the bytes in flight whenever a page finishes.
@@ -129,24 +129,19 @@ func storeMax(a *atomic.Int64, n int64) {
 	}
 }
 
-// A source under heavy load stays within its pin and buffer limits.
+// A source under heavy load stays within its pin limit.
 func TestServingIsBounded(t *testing.T) {
 	nodes := newCluster(t, newFaultyNetwork())
-	const pageBytes, serveBytes, loadBytes = 64 << 10, 200 << 10, 256 << 10
+	const pageBytes, serveBytes = 64 << 10, 200 << 10
 	source := nodes.add(1, func(_ *peer.MuxConfig, cfg *Config) {
 		cfg.ServeBytes = serveBytes
-		cfg.LoadBytes = loadBytes
 	})
 
 	// Sample the source's usage during every disk read.
-	var peakPinned, peakBuffered, loading, peakLoading atomic.Int64
+	var peakPinned atomic.Int64
 	source.src.beforeLoad = func(context.Context, *storedPage) error {
-		storeMax(&peakLoading, loading.Add(1))
 		runtime.Gosched()
-		stats := source.Metrics()
-		storeMax(&peakPinned, stats.PinnedBytes)
-		storeMax(&peakBuffered, stats.BufferedBytes)
-		loading.Add(-1)
+		storeMax(&peakPinned, source.Metrics().PinnedBytes)
 		return nil
 	}
 
@@ -169,9 +164,8 @@ func TestServingIsBounded(t *testing.T) {
 	}
 
 	wg.Wait()
-	if peakPinned.Load() > serveBytes || peakBuffered.Load() > loadBytes || peakLoading.Load() > loadWorkers {
-		t.Errorf("%d bytes pinned, %d buffered, %d loads at a time; want at most %d, %d and %d",
-			peakPinned.Load(), peakBuffered.Load(), peakLoading.Load(), serveBytes, loadBytes, loadWorkers)
+	if peakPinned.Load() > serveBytes {
+		t.Errorf("%d bytes pinned, want at most %d", peakPinned.Load(), serveBytes)
 	}
 
 	// An oversized page is still served.
@@ -212,10 +206,6 @@ func TestServingInOrder(t *testing.T) {
 				defer mu.Unlock()
 				order = append(order, call.name)
 			}
-			if call.sink == lastSink { // identical concurrent requests would be deduplicated
-				source.src.put(hashOf(block2), part0, smallBytes, onDisk)
-				lastSink.req.Pages[0].Hash = hashOf(block2)
-			}
 			calls.Go(func() { mustFetch(t, call.from, call.sink) })
 			synctest.Wait()
 		}
@@ -236,39 +226,6 @@ func TestServingInOrder(t *testing.T) {
 
 		for _, sink := range []*testSink{first, large, lastSink} {
 			sink.checkAllPages()
-		}
-	})
-}
-
-// A peer that stops reading holds only its share of the load buffers.
-func TestStalledPeerHoldsOnlyItsBufferShare(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const pageBytes, loadBytes = 64 << 10, 512 << 10
-		_, a, b, local := startThreeNodes(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.LoadBytes = loadBytes })
-		var requested []pageSpec
-		var pages []WantedPage
-		for i := range 20 {
-			a.src.put(hashOf(i), part0, pageBytes, onDisk)
-			requested = append(requested, pageSpec{block: i, part: 0, bytes: pageBytes})
-			pages = append(pages, wantedPage(i, part0, pageBytes, a))
-		}
-
-		// Node b requests all pages and never reads the response.
-		slow := dialRawBulk(t, b, a)
-		sendRequest(t, slow, 1, requestOf(requested...))
-		synctest.Wait()
-		if got := a.Metrics(); got.BufferedBytes > loadBytes/4 || got.PagesLoaded != loadBytes/4/pageBytes {
-			t.Errorf("loaded %d pages and buffered %d bytes for a stalled peer, want a quarter of LoadBytes",
-				got.PagesLoaded, got.BufferedBytes)
-		}
-
-		// Another node is served from the remaining buffers.
-		start := time.Now()
-		sink := newSink(t, pages...)
-		mustFetch(t, local, sink)
-		sink.checkAllPages()
-		if took := time.Since(start); took != 0 {
-			t.Errorf("another node waited %v, want no wait", took)
 		}
 	})
 }

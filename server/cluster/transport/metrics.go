@@ -12,7 +12,6 @@ type counters struct {
 	pagesReceived   atomic.Int64
 	bytesReceived   atomic.Int64
 	pagesCorrupt    atomic.Int64
-	pagesCoalesced  atomic.Int64
 	sourceFailovers atomic.Int64
 	outcomes        [256]atomic.Int64 // pages by Reason
 	peerFailures    atomic.Int64
@@ -64,7 +63,6 @@ type Metrics struct {
 	PagesReceived   int64            // pages that passed their checksum
 	BytesReceived   int64            // size of the verified pages
 	PagesCorrupt    int64            // discarded after a checksum mismatch
-	PagesCoalesced  int64            // deduplicated with a concurrent Fetch
 	SourceFailovers int64            // times a source failed to deliver a page
 	PagesFailed     map[string]int64 // pages that no source delivered, by reason
 	InFlightBytes   int64            // requested and not yet received
@@ -81,7 +79,6 @@ type Metrics struct {
 	CorruptionReports int64 // sent pages that failed their checksum at the receiver
 	BacklogBytes      int64 // page bytes of open requests
 	PinnedBytes       int64 // page bytes of admitted requests
-	BufferedBytes     int64 // size of the disk load buffers
 
 	// Connections in both directions.
 	ProtocolViolations int64 // closed after a protocol error
@@ -97,7 +94,6 @@ func (t *Transport) Metrics() Metrics {
 		PagesReceived:      counters.pagesReceived.Load(),
 		BytesReceived:      counters.bytesReceived.Load(),
 		PagesCorrupt:       counters.pagesCorrupt.Load(),
-		PagesCoalesced:     counters.pagesCoalesced.Load(),
 		SourceFailovers:    counters.sourceFailovers.Load(),
 		PagesFailed:        map[string]int64{},
 		InFlightBytes:      t.inflight.inUse(),
@@ -111,7 +107,6 @@ func (t *Transport) Metrics() Metrics {
 		CorruptionReports:  counters.corruptionReports.Load(),
 		BacklogBytes:       counters.backlog.Load(),
 		PinnedBytes:        t.serveBudget.inUse(),
-		BufferedBytes:      t.loader.heldBytes(),
 		ProtocolViolations: counters.protocolViolations.Load(),
 		Timeouts:           counters.timeouts.Load(),
 		TruncatedFrames:    counters.truncatedFrames.Load(),

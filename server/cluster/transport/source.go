@@ -21,11 +21,14 @@ type Source interface {
 type Pages interface {
 	// Page locates page i. It must not block, and must return the same result until Close.
 	Page(i int) Content
-	// Load reads a Stored page into dst, which is aligned to paging.UnitBytes, and returns its
-	// checksum. It must return when ctx ends. Afterwards dst is no longer used, unless the error
-	// carries paging.PendingIO.
-	Load(ctx context.Context, i int, dst []byte) (sum uint64, err error)
-	// Close unpins the pages. It is called exactly once, after all other calls.
+	// Load starts reading the Stored pages with the given indexes, and must not block. It is called at
+	// most once. It calls done, which does not block, once per page and in any order, but never
+	// concurrently or after Close has returned.
+	Load(indexes []int, done func(i int, data []byte, sum uint64, err error))
+	// Release returns the data of the n oldest pages that Load has delivered without an error. Load
+	// may wait for this before it reads more.
+	Release(n int)
+	// Close ends the loads and unpins the pages. It is called exactly once, after all other calls.
 	Close()
 }
 
@@ -57,7 +60,4 @@ type Result struct {
 	Checksum uint64
 	// From is the node that sent the page.
 	From ids.NodeID
-	// Coalesced means that a concurrent Fetch received the page into its own slot. This call's sink
-	// has no copy.
-	Coalesced bool
 }

@@ -15,7 +15,7 @@ import (
 )
 
 // Transport fetches pages from peers and serves local pages to them. It owns the state that all
-// connections share: the byte budgets, the disk loader and one remote per peer. The package comment
+// connections share: the byte budgets and one remote per peer. The package comment
 // describes the protocol. It is safe for concurrent use.
 type Transport struct {
 	cfg         Config
@@ -25,9 +25,7 @@ type Transport struct {
 	running     sync.WaitGroup // calls, connections, the prober
 	inflight    *budget        // bytes requested from all peers and not yet received
 	serveBudget *budget        // bytes pinned for peers
-	loader      *loader
-	flights     *flightGroup
-	probes      chan struct{} // one permit per running probe
+	probes      chan struct{}  // one permit per running probe
 	metrics     counters
 
 	mu struct {
@@ -47,7 +45,6 @@ func Open(cfg Config) (*Transport, error) {
 
 	t := &Transport{
 		cfg: cfg, log: cfg.Logger, inflight: newBudget(cfg.TotalBytes), serveBudget: newBudget(cfg.ServeBytes),
-		loader: newLoader(cfg.LoadBytes), flights: newFlightGroup(),
 		probes: make(chan struct{}, maxProbes),
 	}
 
@@ -60,8 +57,8 @@ func Open(cfg Config) (*Transport, error) {
 	return t, nil
 }
 
-// Close fails outstanding pages with paging.ErrClosed and waits for all goroutines, including
-// running Pages.Load calls. Close the Source afterwards. It is idempotent.
+// Close fails outstanding pages with paging.ErrClosed and waits for all goroutines. Close the
+// Source afterwards. It is idempotent.
 func (t *Transport) Close() error {
 	t.mu.Lock()
 	isFirstClose := !t.mu.closed
@@ -76,12 +73,10 @@ func (t *Transport) Close() error {
 		return nil
 	}
 
-	// Stop accepting connections, and close the loader last, because uploads return their buffers
-	// to it.
 	t.cfg.Mux.Handle(peer.Control, nil)
 	t.cfg.Mux.Handle(peer.Bulk, nil)
 	t.running.Wait()
-	return t.loader.close()
+	return nil
 }
 
 // self returns the local node's ID.

@@ -22,7 +22,7 @@ import (
 //
 //  1. Queued: it waits for room in Transport.serving, the budget of pinned bytes.
 //  2. Active: it is admitted and its pages are pinned. Pages in RAM are sent in place, and the
-//     others once the loader has read them. An end frame completes the request.
+//     others once the Source has loaded them. An end frame completes the request.
 //  3. Awaiting acknowledgement: if pages were sent with vmsplice, the kernel still references
 //     them, so they stay pinned until the peer confirms that it has read them.
 type upload struct {
@@ -33,12 +33,6 @@ type upload struct {
 	cancel context.CancelFunc
 	wake   chan struct{}    // capacity 1: there may be something to write
 	cork   *peer.CorkedConn // nil without TLS
-
-	// Guarded by loader.mu.
-	loads struct {
-		queue []loadItem
-		bytes int64 // size of this connection's buffers
-	}
 
 	mu struct {
 		sync.Mutex
@@ -61,8 +55,7 @@ type servedRequest struct {
 	cancel context.CancelFunc
 	pages  Pages // nil if Source.Open failed
 
-	refs      atomic.Int32 // one for the writer and one per load
-	cancelled atomic.Bool  // by the peer
+	cancelled atomic.Bool // by the peer
 
 	// Guarded by upload.mu.
 	loaded []loadedPage       // read from disk and not yet written
@@ -74,6 +67,7 @@ type servedRequest struct {
 	unsentInRAM  []uint16      // indexes of the unsent pages that are in RAM
 	missing      []byte        // unsent frameMissing payload
 	pendingLoads int           // outstanding loads
+	loadsInBatch int           // loaded pages whose last fragment is in the current batch
 	current      outgoingPage
 	sending      bool            // current is set
 	spliced      bool            // the kernel references this request's pages
@@ -86,7 +80,13 @@ type outgoingPage struct {
 	bytes  []byte
 	offset uint32
 	sum    uint64
-	buf    []byte // load buffer to release afterwards; nil for pages in the arena
+	loaded bool // bytes is a buffer of Pages.Load, not a slot of the arena
+}
+
+// loadedPage is the result of a load.
+type loadedPage struct {
+	outgoingPage
+	err error
 }
 
 // serveBulk serves an incoming bulk connection until it ends.
@@ -156,7 +156,6 @@ func (u *upload) readRequests() error {
 // error.
 func (u *upload) enqueue(id uint64, req *PageRequest) error {
 	s := &servedRequest{id: id, req: req}
-	s.refs.Store(1)
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
@@ -197,28 +196,27 @@ func (u *upload) handleCancel(id uint64) {
 	}
 }
 
-// onLoaded queues a loaded page for the writer and drops the load's reference.
-func (u *upload) onLoaded(s *servedRequest, p loadedPage) {
-	u.mu.Lock()
-	s.loaded = append(s.loaded, p)
-	u.mu.Unlock()
-	wake(u.wake)
-	u.unref(s)
+// startLoads asks the Source for the pages of a request that are not in RAM. Their results are queued
+// for the writer.
+func (u *upload) startLoads(s *servedRequest, indexes []int) {
+	s.pendingLoads = len(indexes)
+	s.pages.Load(indexes, func(i int, data []byte, sum uint64, err error) {
+		u.t.metrics.recordLoad(int64(len(data)), err)
+		u.mu.Lock()
+		s.loaded = append(
+			s.loaded,
+			loadedPage{outgoingPage{index: uint32(i), bytes: data, sum: sum, loaded: true}, err},
+		)
+		u.mu.Unlock()
+		wake(u.wake)
+	})
+
+	// The request must end on time even if the disk never responds.
+	context.AfterFunc(s.ctx, func() { wake(u.wake) })
 }
 
-// unref drops a reference to a request. The last one unpins its pages.
-func (u *upload) unref(s *servedRequest) {
-	if s.refs.Add(-1) > 0 {
-		return
-	}
-
-	for _, p := range s.loaded { // no lock needed: this was the last reference
-		if p.buf != nil {
-			u.t.loader.release(u, p.buf)
-		}
-	}
-
-	s.loaded = nil
+// unpin ends the loads of a request and releases its pages.
+func (u *upload) unpin(s *servedRequest) {
 	if s.pages != nil {
 		s.pages.Close()
 		u.t.serveBudget.release(u.t.serveBudget.capToLimit(s.req.bytes))
@@ -319,7 +317,7 @@ func (u *upload) admitRequests() (waiting bool) {
 func (u *upload) pinPages(s *servedRequest) {
 	pages, err := u.t.cfg.Source.Open(s.ctx, u.conn.Node, s.req)
 
-	// With s.pages unset, unref will not return the request's share of the budget, so do it here.
+	// With s.pages unset, unpin will not return the request's share of the budget, so do it here.
 	if err != nil {
 		u.t.serveBudget.release(u.t.serveBudget.capToLimit(s.req.bytes))
 		s.endReason = reasonOf(err)
@@ -327,14 +325,14 @@ func (u *upload) pinPages(s *servedRequest) {
 	}
 
 	s.pages = pages
-	var items []loadItem
+	var toLoad []int
 	for i := range s.req.Len() {
 		_, _, length := s.req.At(i)
 		switch c := pages.Page(i); {
 		case c.Reason != paging.ReasonNone:
 			s.missing = appendMissing(s.missing, missingPage{uint32(i), c.Reason})
 		case c.Stored:
-			items = append(items, loadItem{request: s, index: i})
+			toLoad = append(toLoad, i)
 		case len(c.Bytes) != int(length):
 			s.missing = appendMissing(s.missing, missingPage{uint32(i), ReasonMismatch})
 		default:
@@ -343,13 +341,8 @@ func (u *upload) pinPages(s *servedRequest) {
 	}
 
 	u.t.metrics.pagesMissing.Add(int64(len(s.missing) / 8))
-
-	// Each load takes a reference, so that the pages stay pinned until it ends even if the request
-	// is cancelled.
-	if len(items) > 0 {
-		s.pendingLoads = len(items)
-		s.refs.Add(int32(len(items)))
-		u.t.loader.enqueue(u, items)
+	if len(toLoad) > 0 {
+		u.startLoads(s, toLoad)
 	}
 }
 
@@ -401,7 +394,7 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 		s.missing = nil
 	case s.sending:
 		u.batch.addPageFragment(s)
-	case s.pendingLoads > 0: // wait for the loader
+	case s.pendingLoads > 0: // wait for the Source
 		return false, false
 	default:
 		u.addEndFrame(s)
@@ -436,6 +429,7 @@ func (u *upload) selectNextPage(s *servedRequest) {
 	loaded := len(s.loaded) > 0
 	if loaded {
 		p = s.loaded[0]
+		s.loaded[0] = loadedPage{}
 		s.loaded = s.loaded[1:]
 	}
 	u.mu.Unlock()
@@ -444,15 +438,11 @@ func (u *upload) selectNextPage(s *servedRequest) {
 	case loaded && p.err != nil:
 		// A failed load turns into a missing page, and the rest of the request continues.
 		s.pendingLoads--
-		s.missing = appendMissing(s.missing, missingPage{uint32(p.index), reasonOf(p.err)})
+		s.missing = appendMissing(s.missing, missingPage{p.index, reasonOf(p.err)})
 		u.t.metrics.pagesMissing.Add(1)
-		if p.buf != nil {
-			u.t.loader.release(u, p.buf)
-		}
 	case loaded:
 		s.pendingLoads--
-		_, _, length := s.req.At(p.index)
-		s.current = outgoingPage{index: uint32(p.index), bytes: p.buf[:length], sum: p.sum, buf: p.buf}
+		s.current = p.outgoingPage
 		s.sending = true
 	case len(s.unsentInRAM) > 0:
 		i := int(s.unsentInRAM[0])
@@ -483,8 +473,9 @@ func (u *upload) flush() error {
 
 // releaseBatch releases the batch's buffers and finished requests, whether or not it was written.
 func (u *upload) releaseBatch() {
-	for _, buf := range u.batch.bufs {
-		u.t.loader.release(u, buf)
+	for _, s := range u.batch.withLoads {
+		s.pages.Release(s.loadsInBatch)
+		s.loadsInBatch = 0
 	}
 	for _, s := range u.batch.done {
 		u.releaseRequest(s)
@@ -492,17 +483,9 @@ func (u *upload) releaseBatch() {
 	u.batch.reset()
 }
 
-// releaseRequest drops the writer's reference to a request.
+// releaseRequest ends a request that the writer has finished with.
 func (u *upload) releaseRequest(s *servedRequest) {
 	s.cancel()
-
-	// Wake the loader, so that it discards this request's queued loads and drops their references.
-	if s.pendingLoads > 0 {
-		u.t.loader.wakeWorkers()
-	}
-	if s.sending && s.current.buf != nil {
-		u.t.loader.release(u, s.current.buf)
-	}
 	if s.waiter != nil { // it was never admitted
 		u.t.serveBudget.cancelWaiter(s.waiter)
 	}
@@ -511,7 +494,7 @@ func (u *upload) releaseRequest(s *servedRequest) {
 	s.sending = false
 	s.waiter = nil
 	if s.awaitAck == nil {
-		u.unref(s)
+		u.unpin(s)
 		return
 	}
 
@@ -524,7 +507,7 @@ func (u *upload) releaseRequest(s *servedRequest) {
 			u.t.metrics.recordClose(err)
 			closeQuietly(u.conn)
 		}
-		u.unref(s)
+		u.unpin(s)
 	})
 }
 
@@ -564,7 +547,7 @@ type writeBatch struct {
 	anySpliced bool
 	pages      int // pages whose last fragment is in this batch
 	pageBytes  int64
-	bufs       [][]byte         // to be released once written
+	withLoads  []*servedRequest // requests that have loaded pages to release once written
 	done       []*servedRequest // requests that end with this batch
 }
 
@@ -610,7 +593,7 @@ func (b *writeBatch) addPageFragment(s *servedRequest) {
 	})
 
 	// Load buffers are reused right after the write, so only arena pages can be spliced.
-	if b.splicer != nil && page.buf == nil && len(piece) >= minSpliceBytes {
+	if b.splicer != nil && !page.loaded && len(piece) >= minSpliceBytes {
 		b.spliced[len(b.out)] = true
 		b.anySpliced = true
 		s.spliced = true
@@ -624,8 +607,11 @@ func (b *writeBatch) addPageFragment(s *servedRequest) {
 	page.offset += uint32(len(piece))
 	if int(page.offset) == len(page.bytes) {
 		b.pages++
-		if page.buf != nil {
-			b.bufs = append(b.bufs, page.buf)
+		if page.loaded {
+			if s.loadsInBatch == 0 {
+				b.withLoads = append(b.withLoads, s)
+			}
+			s.loadsInBatch++
 		}
 		s.current = outgoingPage{}
 		s.sending = false
@@ -649,14 +635,14 @@ func (b *writeBatch) writeTo(w io.Writer, cork *peer.CorkedConn) error {
 // reset empties the batch and drops its references to page data.
 func (b *writeBatch) reset() {
 	clear(b.vec[:])
-	clear(b.bufs)
+	clear(b.withLoads)
 	clear(b.done)
 	clear(b.spliced[:])
 	b.out = nil
 	b.frames = 0
 	b.pages = 0
 	b.pageBytes = 0
-	b.bufs = b.bufs[:0]
+	b.withLoads = b.withLoads[:0]
 	b.done = b.done[:0]
 	b.anySpliced = false
 }
