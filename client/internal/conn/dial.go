@@ -79,10 +79,10 @@ func (e Endpoint) Dial() (*grpc.ClientConn, error) {
 		address = e.Socket
 		target = "passthrough:///kvtier"
 		opts = append(opts,
-			grpc.WithInitialWindowSize(localWindowBytes), grpc.WithInitialConnWindowSize(localWindowBytes))
+			grpc.WithStaticStreamWindowSize(localWindowBytes), grpc.WithStaticConnWindowSize(localWindowBytes))
 	} else {
 		opts = append(opts,
-			grpc.WithInitialWindowSize(streamWindowBytes), grpc.WithInitialConnWindowSize(streamWindowBytes),
+			grpc.WithStaticStreamWindowSize(streamWindowBytes), grpc.WithStaticConnWindowSize(streamWindowBytes),
 			grpc.WithReadBufferSize(streamBufferBytes), grpc.WithWriteBufferSize(streamBufferBytes))
 		if e.TLS != nil {
 			creds = credentials.NewTLS(e.TLS.Clone())

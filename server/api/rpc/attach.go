@@ -122,25 +122,12 @@ type attachStream struct {
 	reader  readerState
 }
 
-// readerState is owned by the reader goroutine. Its messages are reused to keep the hit path free
-// of allocations.
+// readerState is owned by the reader goroutine, which reuses it for each request. Responses are not
+// reused, because gRPC may use a message after it was sent.
 type readerState struct {
-	decoder       decoder
-	request       *kvtierv1.AttachRequest
-	fetch         attach.FetchRequest
-	replyLeaseIDs []uint64 // the lost leases of a Release, or the unknown ones of a Renew
-
-	fetchReply   fetchReply
-	releaseReply struct {
-		response kvtierv1.AttachResponse
-		message  kvtierv1.AttachResponse_Release
-		release  kvtierv1.ReleaseResponse
-	}
-	renewReply struct {
-		response kvtierv1.AttachResponse
-		message  kvtierv1.AttachResponse_Renew
-		renew    kvtierv1.RenewResponse
-	}
+	decoder decoder
+	request *kvtierv1.AttachRequest
+	fetch   attach.FetchRequest
 }
 
 // fetchReply is a FetchResponse allocated together with its envelope.
@@ -293,13 +280,14 @@ func (s *attachStream) serveFetch(requestID uint64, m *kvtierv1.FetchRequest) er
 		}
 
 		// TryFetch reports false if the fetch needs I/O. It then takes the slow path below.
-		done, err := s.att.TryFetch(&reader.fetch, &reader.fetchReply.fetch)
+		reply := new(fetchReply)
+		done, err := s.att.TryFetch(&reader.fetch, &reply.fetch)
 		switch {
 		case err != nil:
 			timer.end(err)
 			return s.sendError(requestID, err)
 		case done:
-			err := s.sendLease(reader.fetchReply.envelope(requestID))
+			err := s.sendLease(reply.envelope(requestID))
 			timer.end(err)
 			return err
 		}
@@ -390,14 +378,14 @@ func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest
 	}
 
 	// A release with a fence takes effect later, so its response lists no lost leases.
-	s.reader.replyLeaseIDs = s.reader.replyLeaseIDs[:0]
+	var lost []uint64
 	if m.GetWait() != nil {
 		if err := releaseAfter(s.att, m, tokens); err != nil {
 			timer.end(err)
 			return s.sendError(requestID, err)
 		}
 	} else {
-		s.reader.replyLeaseIDs = s.att.Release(m.GetLeaseIds(), tokens, s.reader.replyLeaseIDs)
+		lost = s.att.Release(m.GetLeaseIds(), tokens, nil)
 	}
 
 	if requestID == 0 {
@@ -405,13 +393,9 @@ func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest
 		return nil
 	}
 
-	// Reuse the reader's reply message, so that a release allocates nothing.
-	reply := &s.reader.releaseReply
-	reply.release.Lost = s.reader.replyLeaseIDs
-	reply.message.Release = &reply.release
-	reply.response.RequestId = requestID
-	reply.response.Message = &reply.message
-	err = s.send(&reply.response)
+	err = s.send(&kvtierv1.AttachResponse{
+		RequestId: requestID, Message: &kvtierv1.AttachResponse_Release{Release: &kvtierv1.ReleaseResponse{Lost: lost}},
+	})
 	timer.end(err)
 	return err
 }
@@ -440,18 +424,15 @@ func (s *attachStream) serveRenew(requestID uint64, m *kvtierv1.RenewRequest) er
 		return s.sendError(requestID, err)
 	}
 
-	s.reader.replyLeaseIDs = s.att.Renew(m.GetLeaseIds(), ttl, s.reader.replyLeaseIDs[:0])
+	unknown := s.att.Renew(m.GetLeaseIds(), ttl, nil)
 	if requestID == 0 {
 		timer.end(nil)
 		return nil
 	}
 
-	reply := &s.reader.renewReply
-	reply.renew.Unknown = s.reader.replyLeaseIDs
-	reply.message.Renew = &reply.renew
-	reply.response.RequestId = requestID
-	reply.response.Message = &reply.message
-	err = s.send(&reply.response)
+	err = s.send(&kvtierv1.AttachResponse{
+		RequestId: requestID, Message: &kvtierv1.AttachResponse_Renew{Renew: &kvtierv1.RenewResponse{Unknown: unknown}},
+	})
 	timer.end(err)
 	return err
 }

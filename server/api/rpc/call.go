@@ -5,12 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/encoding"
-	"google.golang.org/grpc/status"
-
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 )
@@ -59,13 +54,6 @@ type call struct {
 	backlog         backlog      // response bytes that gRPC has not written yet
 }
 
-// serverStream is the part of gRPC's transport stream that its public interface omits. Writing the
-// status is the only way to end a call with an error of our choice while its handler is receiving.
-type serverStream interface {
-	WriteStatus(*status.Status) error
-	RecvCompress() string
-}
-
 // callKey is the context key of the *call.
 type callKey struct{}
 
@@ -75,13 +63,13 @@ func callFrom(ctx context.Context) *call { return ctx.Value(callKey{}).(*call) }
 // start prepares for running the handler, or returns the reason why it must not run. If start
 // succeeds, the caller must call finish.
 func (c *call) start(ctx context.Context) error {
-	stream := grpc.ServerTransportStreamFromContext(ctx).(serverStream)
+	stream := serverStreamOf(ctx)
 
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 
 	// A compressed request could expand to a thousand times what it was charged for.
-	if name := stream.RecvCompress(); name != "" && name != encoding.Identity {
+	if isCompressed(stream) {
 		c.refuseLocked(fmt.Errorf("compressed requests are not supported: %w", paging.ErrIncompatible))
 	}
 	switch {
@@ -119,7 +107,7 @@ func (c *call) abort(err error) {
 	c.conn.mu.Unlock()
 
 	if stream != nil {
-		_ = stream.WriteStatus(status.Convert(kvstatus.Status(err))) // fails only if the call has ended
+		endStream(stream, err)
 	}
 }
 

@@ -2,13 +2,10 @@ package rpc
 
 import (
 	"bufio"
-	"errors"
 	"fmt"
 	"net"
 	"sync"
 	"time"
-
-	"golang.org/x/net/http2"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
@@ -38,8 +35,7 @@ var errRevoked = fmt.Errorf("the credentials of this call were revoked or change
 //
 // gRPC's own flow control cannot do this: it works per stream, and it enlarges a stream's window to
 // whatever length a message declares. The connection therefore watches the HTTP/2 frame headers in
-// both directions. gRPC reads from it without a buffer, one frame at a time, so a frame's payload
-// is not consumed until its header has been accounted for. Delaying a header applies backpressure.
+// both directions; see grpcinternals.go.
 //
 // A connection is anonymous, and subject to the limits of package admission, until a caller
 // authenticates on it. A call that fails authorization or exceeds a limit is refused: it stays in
@@ -116,8 +112,8 @@ func (c *connection) promoteLocked(caller auth.Caller, creds auth.Credentials) e
 	return nil
 }
 
-// openCall registers the call whose headers were read last, and returns its refusal, if any.
-func (c *connection) openCall(call *call) error {
+// openCall registers the call on an HTTP/2 stream, and returns its refusal, if any.
+func (c *connection) openCall(stream uint32, call *call) error {
 	// Authenticating under the lock ensures that reauthenticate misses no call.
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -131,7 +127,7 @@ func (c *connection) openCall(call *call) error {
 	if err != nil {
 		call.refuseLocked(err)
 	}
-	c.calls[c.lastStream] = call
+	c.calls[stream] = call
 	return err
 }
 
@@ -154,130 +150,6 @@ func (c *connection) admitLocked(call *call) error {
 	err := c.guard.acquire(c.guard.pools[call.rule.pool], call.caller.Tenant)
 	call.hasPermit = err == nil
 	return err
-}
-
-// Read implements io.Reader. It may block after a frame header, until the frame is accounted for.
-func (c *connection) Read(b []byte) (n int, err error) {
-	// Only an authenticated connection gets a read buffer, so that anonymous ones use little memory.
-	if c.buffer == nil && !c.socket.IsAnonymous() {
-		c.buffer = bufio.NewReaderSize(c.Conn, readBufferBytes)
-	}
-	if c.buffer != nil {
-		n, err = c.buffer.Read(b)
-	} else {
-		n, err = c.Conn.Read(b)
-	}
-
-	if err := c.in.scan(b[:n], c.beforeReceiving); err != nil {
-		return 0, err
-	}
-	return n, err
-}
-
-// beforeReceiving blocks until gRPC may process a frame. An error closes the connection.
-func (c *connection) beforeReceiving(h http2.FrameHeader) error {
-	select {
-	case <-c.closed: // gRPC would keep reading after a failed write
-		return net.ErrClosed
-	default:
-	}
-
-	switch h.Type {
-	case http2.FrameHeaders:
-		c.lastStream = h.StreamID
-
-		// Stop reading new calls while too many refusals are unsent, so that a client that does not
-		// read cannot pile them up.
-		return c.waitUntil(func() bool { return c.refusedCalls < maxRefusedCalls })
-	case http2.FrameData:
-		return c.admitDataFrame(h.StreamID, int64(h.Length))
-	case http2.FrameRSTStream:
-		c.endCall(h.StreamID)
-	default:
-	}
-	return nil
-}
-
-// admitDataFrame charges a DATA frame of n bytes to a stream's call. If the frame does not fit in
-// the tenant's budget within budgetWait, the call is aborted, after which gRPC discards the frame.
-func (c *connection) admitDataFrame(stream uint32, n int64) error {
-	c.mu.Lock()
-	call := c.calls[stream]
-	refused := call != nil && call.refusal != nil
-	c.mu.Unlock()
-	if call == nil {
-		return nil
-	}
-
-	if !refused {
-		// The budget frees up as the tenant's other calls consume their requests.
-		err := call.chargeFrame(n)
-		for waited := time.Duration(0); errors.Is(err, paging.ErrUnavailable) && waited < budgetWait; {
-			time.Sleep(budgetPollInterval)
-			waited += budgetPollInterval
-			err = call.chargeFrame(n)
-		}
-		if err == nil {
-			return nil
-		}
-		if errors.Is(err, paging.ErrUnavailable) {
-			err = c.guard.refuseOverLimit("request bytes in flight (request-memory)", err)
-		}
-		call.abort(err)
-	}
-
-	// Hold back the frame until the refusal has been written. gRPC then discards the payload.
-	return c.waitUntil(func() bool { return call.streamEnded })
-}
-
-// waitUntil blocks the reader until done returns true. done runs under c.mu, and is checked again
-// whenever a call ends. If that takes longer than refusalTimeout, the client is not reading its
-// responses, and waitUntil closes the connection.
-func (c *connection) waitUntil(done func() bool) error {
-	var timeout <-chan time.Time
-	for {
-		c.mu.Lock()
-		ok := done()
-		c.mu.Unlock()
-		if ok {
-			return nil
-		}
-
-		// Start the timer only now, so that the common case of no wait allocates nothing.
-		if timeout == nil {
-			timeout = time.After(refusalTimeout)
-		}
-		select {
-		case <-c.callEnded:
-		case <-c.closed:
-			return net.ErrClosed
-		case <-timeout:
-			c.abort()
-			return fmt.Errorf("the client has not read its responses for %v: %w", refusalTimeout, paging.ErrExpired)
-		}
-	}
-}
-
-// Write implements io.Writer. It refunds response bytes and ends calls as their frames are written.
-func (c *connection) Write(b []byte) (int, error) {
-	// Update the accounting before writing, so that a client that has received its response can
-	// start another call without exceeding its limit.
-	_ = c.out.scan(b, func(h http2.FrameHeader) error {
-		isStatus := h.Type == http2.FrameHeaders && h.Flags.Has(http2.FlagHeadersEndStream)
-		switch {
-		case h.Type == http2.FrameData:
-			c.recordSent(h.StreamID, int64(h.Length))
-		case h.Type == http2.FrameRSTStream || isStatus:
-			c.endCall(h.StreamID)
-		}
-		return nil
-	})
-
-	n, err := c.Conn.Write(b)
-	if err != nil {
-		c.endAllCalls()
-	}
-	return n, err
 }
 
 // Close implements net.Conn.

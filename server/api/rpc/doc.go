@@ -10,7 +10,7 @@
 // Every call is authorized and limited by the guard (guard.go) before its handler runs. policy.go
 // defines who may call each method, and checks that the IDs in a request belong to the caller's
 // tenant; a new method needs one line there. connection.go charges buffered requests to their
-// tenants.
+// tenants, with the help of grpcinternals.go, the only file that depends on how grpc-go works inside.
 //
 // # The Attach stream
 //
@@ -20,6 +20,6 @@
 //
 // # Buffer ownership
 //
-// Decoded slices are borrowed until the callee returns. Responses are serialized before Send
-// returns and can then be reused.
+// Decoded slices are borrowed until the callee returns. A response is never modified after Send,
+// because gRPC may still use it.
 package rpc

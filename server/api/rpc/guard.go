@@ -13,14 +13,12 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/api/locate"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
@@ -103,27 +101,6 @@ func newGuard(cfg Config) *guard {
 		conns:        map[*connection]struct{}{},
 		stallLogs:    loglimit.Limiter{Interval: time.Minute},
 	}
-}
-
-// admit runs on a connection's reader when a call's headers have arrived.
-//
-// It leaves a refusal for the call's handler to report. If it returned the error, gRPC would never
-// cancel the call's context, and each refused call with a long deadline would leak a timer.
-func (g *guard) admit(ctx context.Context, info *tap.Info) (context.Context, error) {
-	conn := connFromContext(ctx)
-	c := &call{conn: conn, method: info.FullMethodName, rule: rules[info.FullMethodName], creds: conn.creds}
-	if values := info.Header[wire.AuthorizationKey]; len(values) > 0 {
-		c.creds.Authorization = values[0]
-	}
-
-	if err := conn.openCall(c); errors.Is(err, paging.ErrDenied) {
-		g.denials.Record(c.caller, conn.socket.Source(), c.method, c.rule.permission, err)
-	}
-	if c.caller.Anonymous() {
-		// Free the headers, because a few compressed bytes can expand to hundreds of fields.
-		clear(info.Header)
-	}
-	return context.WithValue(auth.NewContext(ctx, &c.caller), callKey{}, c), nil
 }
 
 // authorize sets c.caller, and returns paging.ErrDenied unless it may call the method.

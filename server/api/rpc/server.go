@@ -108,14 +108,13 @@ func New(cfg Config) *Server {
 		grpc.MaxRecvMsgSize(wire.MaxMessageBytes),
 		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
-		grpc.ReadBufferSize(0), // type connection must see each frame before gRPC consumes it
 		grpc.WriteBufferSize(writeBufferBytes),
-		grpc.InitialWindowSize(streamWindowBytes),
-		grpc.InitialConnWindowSize(connWindowBytes),
+		grpc.StaticStreamWindowSize(streamWindowBytes),
+		grpc.StaticConnWindowSize(connWindowBytes),
 		grpc.NumStreamWorkers(streamWorkers),
 		grpc.WaitForHandlers(true),
-		grpc.InTapHandle(callGuard.admit),
 	}
+	opts = append(opts, callGuard.serverOptions()...)
 
 	if cfg.Stats != nil {
 		opts = append(opts, grpc.StatsHandler(cfg.Stats))
