@@ -42,7 +42,7 @@ build: ## Build bin/kvtier, which loads the CUDA driver at run time if there is 
 static: ## Build bin/kvtier-static, a static binary without CUDA support
 	$(GO) build -tags nocuda -ldflags '$(LDFLAGS)' -o bin/kvtier-static ./cmd/kvtier
 
-demo: build ## Replay a real trace through a local node and kill the node halfway
+demo: build ## Replay generated agent traffic through a local node and kill the node halfway
 	bin/kvtier demo
 
 demo-engine: build $(ENGINES)/ready ## Measure TTFT with a small model in transformers and vLLM

@@ -43,6 +43,7 @@ nav:
       - guides/routers.md
       - guides/kubernetes.md
       - guides/capacity.md
+      - guides/traces.md
   - Benchmarks: benchmarks.md
   - Runbooks:
       - runbooks/install.md

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/server/cluster/claimset"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/tier/policy/sim"
@@ -26,7 +27,7 @@ const (
 // The trace is too small to load 64 nodes. The cluster's traffic is modeled as independent copies
 // of it, so one copy is replayed against its fraction of the storage and of the budget.
 func BenchmarkClaimBudget(b *testing.B) {
-	trace, err := OpenTrace(FullTrace)
+	trace, err := OpenTrace(testutil.PublicTrace(b, "conversation_trace.jsonl"), 0, 0)
 	if err != nil {
 		b.Fatal(err)
 	}

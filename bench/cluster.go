@@ -276,7 +276,7 @@ func (r *ClusterRun) audit(ctx context.Context) error {
 
 // Report returns the results of the run.
 func (r *ClusterRun) Report(elapsed time.Duration) *ReplayReport {
-	rep := newReplayReport(&r.Stats, int64(r.Config.Requests), r.best, r.diskReadBytes)
+	rep := newReplayReport(r.Config.Trace, &r.Stats, int64(r.Config.Requests), r.best, r.diskReadBytes)
 	rep.LostDurableBlocks = r.LostDurableBlocks
 	rep.RecoveredPages = r.recovered
 	rep.AuditedPages = r.audited

@@ -10,6 +10,7 @@ import (
 // PolicyConfig configures "bench policy".
 type PolicyConfig struct {
 	Trace       string // as for OpenTrace
+	Seed        uint64 // of a generated workload
 	Policy      string
 	Capacity    int64 // blocks
 	BlockTokens int64
@@ -17,7 +18,7 @@ type PolicyConfig struct {
 
 // Policy simulates an eviction policy on a trace.
 func Policy(cfg PolicyConfig) (*PolicyReport, error) {
-	trace, err := OpenTrace(cfg.Trace)
+	trace, err := OpenTrace(cfg.Trace, cfg.Seed, cfg.BlockTokens)
 	if err != nil {
 		return nil, err
 	}

@@ -315,7 +315,7 @@ func (r *replay) runOutage(ctx context.Context) error {
 }
 
 func (r *replay) report(elapsed time.Duration) *ReplayReport {
-	rep := newReplayReport(&r.stats, int64(r.requestCount()), r.best, r.diskReadBytes)
+	rep := newReplayReport(r.cfg.Trace, &r.stats, int64(r.requestCount()), r.best, r.diskReadBytes)
 	rep.LostDurableBlocks = r.lostDurableBlocks
 	rep.RecoveredPages = r.recoveredBlocks
 	rep.AuditedPages = r.auditedBlocks

@@ -33,6 +33,7 @@ type BytesByPath struct {
 
 // ReplayReport is the result of "bench replay".
 type ReplayReport struct {
+	Trace               string           `json:"trace"`
 	Requests            int64            `json:"requests"`
 	ServedRequests      int64            `json:"served_requests"`
 	UnavailableRequests int64            `json:"unavailable_requests"` // sent during an outage
@@ -42,6 +43,8 @@ type ReplayReport struct {
 	HitRate             float64          `json:"hit"`
 	MaxHitRate          float64          `json:"best_hit"` // with an unlimited cache
 	HitsByTier          TierHits         `json:"hit_by_tier"`
+	Tokens              int64            `json:"tokens"`     // in all prompts
+	HitTokens           int64            `json:"hit_tokens"` // needed no prefill
 	TokenHitRate        float64          `json:"token_hit"`
 	MaxTokenHitRate     float64          `json:"best_token_hit"`
 	WrongPages          int64            `json:"wrong_pages"`         // content mismatches
@@ -67,9 +70,18 @@ type ReplayReport struct {
 	FirstErrors         []string         `json:"first_errors,omitempty"`
 }
 
+// HeadlineRows returns the rows that lead the table: what the cache saved, and on which traffic.
+func (r *ReplayReport) HeadlineRows() []report.Row {
+	return []report.Row{
+		report.NewRow("prefill tokens saved", fmt.Sprint(r.HitTokens),
+			fmt.Sprintf("%s of %d prompt tokens", report.FormatPercent(r.HitTokens, r.Tokens), r.Tokens)),
+		report.NewRow("trace", "", r.Trace),
+	}
+}
+
 // Rows implements Report.
 func (r *ReplayReport) Rows() []report.Row {
-	rows := []report.Row{
+	rows := append(r.HeadlineRows(),
 		report.NewRow(
 			"requests",
 			fmt.Sprint(r.Requests),
@@ -98,7 +110,7 @@ func (r *ReplayReport) Rows() []report.Row {
 			fmt.Sprintf("%d blocks rejected for lack of space", r.RefusedBlocks)),
 		report.NewRow("read in place", units.FormatBytes(r.BytesByPath.InPlace), "zero-copy"),
 		report.NewRow("written", units.FormatBytes(r.BytesByPath.Staged), "copied once from staging"),
-	}
+	)
 
 	if n := r.BytesByPath.StreamRead + r.BytesByPath.StreamSent; n > 0 {
 		rows = append(rows, report.NewRow("streamed", units.FormatBytes(n), "over TCP"))
@@ -189,8 +201,15 @@ func (r *ReplayReport) unexpectedCorruption() int64 {
 
 // newReplayReport builds a report from the engines' statistics. best is the result with an
 // unlimited cache, and diskReadBytes is how much the nodes read from disk.
-func newReplayReport(stats *workload.Stats, requests int64, best sim.Result, diskReadBytes int64) *ReplayReport {
+func newReplayReport(
+	trace *Trace,
+	stats *workload.Stats,
+	requests int64,
+	best sim.Result,
+	diskReadBytes int64,
+) *ReplayReport {
 	return &ReplayReport{
+		Trace:               trace.Name,
 		Requests:            requests,
 		ServedRequests:      stats.ServedRequests.Load(),
 		UnavailableRequests: stats.UnavailableRequests.Load(),
@@ -199,6 +218,8 @@ func newReplayReport(stats *workload.Stats, requests int64, best sim.Result, dis
 		HitBlocks:           stats.HitBlocks.Load(),
 		HitRate:             sim.Rate(stats.HitBlocks.Load(), stats.Blocks.Load()),
 		MaxHitRate:          best.HitRate(),
+		Tokens:              stats.Tokens.Load(),
+		HitTokens:           stats.HitTokens.Load(),
 		TokenHitRate:        sim.Rate(stats.HitTokens.Load(), stats.Tokens.Load()),
 		MaxTokenHitRate:     best.TokenHitRate(),
 		HitsByTier: TierHits{

@@ -8,7 +8,7 @@ import (
 // With a directory, ten randomly routed nodes behave like one large cache. Without it, they do no
 // better than a single node.
 func TestSimulatedDirectory(t *testing.T) {
-	trace, err := OpenTrace(FullTrace)
+	trace, err := OpenTrace(ChatWorkload, 1 /* seed */, DefaultBlockTokens)
 	if err != nil {
 		t.Fatal(err)
 	}

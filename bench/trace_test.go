@@ -1,41 +1,54 @@
 package bench
 
-import "testing"
+import (
+	"bytes"
+	"compress/gzip"
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
 
-func TestEmbeddedTrace(t *testing.T) {
-	embedded, err := OpenTrace(ShortTrace)
-	if err != nil {
+// The content of a file decides whether it is decompressed, and errors name the file and the cause.
+func TestOpenTraceFile(t *testing.T) {
+	const line = `{"timestamp": 1, "input_length": 600, "output_length": 1, "hash_ids": [1, 2]}` + "\n"
+	var buffer bytes.Buffer
+	w := gzip.NewWriter(&buffer)
+	_, err := w.Write([]byte(line + line))
+	if err := errors.Join(err, w.Close()); err != nil {
 		t.Fatal(err)
 	}
+	compressed := buffer.String()
 
-	file, err := OpenTrace("testdata/conversation_500.jsonl")
-	if err != nil {
-		t.Fatal(err)
-	}
-	if len(embedded.Requests) != 500 || len(file.Requests) != 500 {
-		t.Errorf("%d and %d requests, want 500", len(embedded.Requests), len(file.Requests))
-	}
+	dir := t.TempDir()
+	for _, c := range []struct{ name, content, wantErr string }{
+		{"plain.jsonl", line + line, ""},
+		{"compressed.jsonl.gz", compressed, ""},
+		{"compressed.jsonl", compressed, ""},
+		{"plain.gz", line + line, ""},
+		{"truncated.gz", compressed[:len(compressed)-10], "unexpected EOF"},
+		{"text", line + "hello\n", "line 2"},
+		{"empty", "", "is empty"},
+	} {
+		path := filepath.Join(dir, c.name)
+		if err := os.WriteFile(path, []byte(c.content), 0o600); err != nil {
+			t.Fatal(err)
+		}
 
-	best, err := embedded.ReplayUnlimited(500, DefaultBlockTokens)
-	if err != nil || best.HitRate() != .1612 || best.TokenHitRate() != .1639 {
-		t.Errorf("best block and token hit rates = %v and %v, want .1612 and .1639; error: %v",
-			best.HitRate(), best.TokenHitRate(), err)
-	}
-}
-
-func TestCompressedTrace(t *testing.T) {
-	for _, name := range []string{FullTrace, "testdata/conversation_trace.jsonl.gz"} {
-		trace, err := OpenTrace(name)
-		if err != nil || len(trace.Requests) != 12031 {
-			t.Fatalf("OpenTrace(%s): want 12031 requests; error: %v", name, err)
+		trace, err := OpenTrace(path, 0, 0)
+		if c.wantErr == "" {
+			if err != nil || len(trace.Requests) != 2 || trace.Name != c.name {
+				t.Errorf("%s: got %+v and error %v, want 2 requests", c.name, trace, err)
+			}
+		} else if err == nil || !strings.Contains(err.Error(), c.wantErr) || !strings.Contains(err.Error(), path) {
+			t.Errorf("%s: error %v, want the path and %q", c.name, err, c.wantErr)
 		}
 	}
-}
 
-func TestOpenTraceErrors(t *testing.T) {
-	for _, file := range []string{"testdata/absent", "testdata", "testdata/README.md", "/dev/null"} {
-		if _, err := OpenTrace(file); err == nil {
-			t.Errorf("OpenTrace(%s) succeeded, want an error", file)
+	for path, want := range map[string]string{dir: "is a directory", "agents": "agent or chat"} {
+		if _, err := OpenTrace(path, 0, 0); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: error %v, want %q", path, err, want)
 		}
 	}
 }

@@ -1,12 +1,9 @@
 package tier_test
 
 import (
-	"compress/gzip"
 	"context"
 	"fmt"
-	"io"
 	"math/rand/v2"
-	"os"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -223,28 +220,11 @@ func TestHotPromptsSurviveMixedPageSizes(t *testing.T) {
 	}
 }
 
-// loadConversationTrace returns the first 3,000 requests of the recorded conversation trace.
-func loadConversationTrace(t *testing.T) sim.Trace {
-	t.Helper()
-	file, err := os.Open("../bench/testdata/conversation_trace.jsonl.gz")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer file.Close()
-
-	reader, err := gzip.NewReader(file)
-	if err != nil {
-		t.Fatal(err)
-	}
-	data, err := io.ReadAll(reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	requests, err := sim.ParseTrace(data)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return sim.Trace{Requests: requests[:3000], BlockTokens: 512}
+// chatTrace returns the first 3,000 requests of the generated chat workload.
+func chatTrace() sim.Trace {
+	trace := sim.Chat().Generate(1 /* seed */, sim.PublicBlockTokens)
+	trace.Requests = trace.Requests[:3000]
+	return trace
 }
 
 // hashesOf converts the block IDs of a trace request to block hashes.
@@ -255,7 +235,7 @@ func hashesOf(r sim.Request) (hashes []paging.BlockHash) {
 	return hashes
 }
 
-// On a recorded trace, the real cache gets nearly as many hits as a simulation of its eviction
+// On chat traffic, the real cache gets nearly as many hits as a simulation of its eviction
 // policy. In the case with disks, the disks provide the capacity and RAM is a quarter of their size.
 func TestHitRateMatchesTheSimulator(t *testing.T) {
 	if testing.Short() {
@@ -263,7 +243,7 @@ func TestHitRateMatchesTheSimulator(t *testing.T) {
 	}
 
 	const capacity = 8000 // blocks
-	trace := loadConversationTrace(t)
+	trace := chatTrace()
 	want, err := sim.Replay(policy.Default, capacity, trace)
 	if err != nil {
 		t.Fatal(err)
@@ -293,14 +273,14 @@ func TestHitRateMatchesTheSimulator(t *testing.T) {
 	}
 }
 
-// On a recorded trace, two models with different page sizes get nearly as many hits as two with the
+// On chat traffic, two models with different page sizes get nearly as many hits as two with the
 // same size.
 func TestTraceHitRateWithMixedPageSizes(t *testing.T) {
 	if testing.Short() {
 		t.Skip("copies several GiB")
 	}
 
-	trace := loadConversationTrace(t)
+	trace := chatTrace()
 	synctest.Test(t, func(t *testing.T) {
 		countHits := func(first, second uint64) (hits int) {
 			models := openTwoModels(t, 8000*36*kib, first, second)

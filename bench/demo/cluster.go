@@ -22,6 +22,7 @@ const (
 
 // Config configures "demo --nodes".
 type Config struct {
+	Input
 	Nodes    int // MinNodes to MaxNodes
 	Node     harness.NodeConfig
 	TempDir  string
@@ -29,15 +30,10 @@ type Config struct {
 	Progress report.Progress
 }
 
-// RunCluster replays the embedded trace through standalone nodes as a baseline, and then through a
+// RunCluster replays the input through standalone nodes as a baseline, and then through a
 // cluster whose leader and one follower are killed. It ends with a session migration and a drain.
 func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
-	trace, err := bench.OpenTrace(bench.ShortTrace)
-	if err != nil {
-		return nil, err
-	}
-
-	n := len(trace.Requests)
+	n := len(cfg.Trace.Requests)
 	if cfg.Requests > 0 {
 		n = min(n, cfg.Requests)
 	}
@@ -50,10 +46,10 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 	// One progress bar covers both replays and the session scenario.
 	step := report.Stepper(cfg.Progress, int64(2*n+bench.ScenarioSteps))
 	run := bench.ClusterConfig{
-		Trace:        trace,
+		Trace:        cfg.Trace,
 		Requests:     n,
 		BlockBytes:   demoBlockBytes,
-		BlockTokens:  bench.DefaultBlockTokens,
+		BlockTokens:  cfg.BlockTokens,
 		DurableEvery: 8,
 		Nodes:        cfg.Nodes,
 		Standalone:   true,
@@ -124,7 +120,7 @@ func newClusterReport(standalone, clustered *bench.ClusterRun, elapsed time.Dura
 // Rows implements Report.
 func (r *ClusterReport) Rows() []report.Row {
 	replayRows := r.ReplayReport.Rows()
-	rows := []report.Row{
+	rows := append(r.HeadlineRows(),
 		report.NewRow("nodes", fmt.Sprint(r.Nodes), "local cluster with random request routing"),
 		report.NewRow(
 			"requests",
@@ -150,7 +146,7 @@ func (r *ClusterReport) Rows() []report.Row {
 			report.FormatPercent(r.HitsByTier.NVMe, r.HitBlocks)),
 		report.NewRow("  from other nodes", fmt.Sprint(r.RemoteHitBlocks),
 			report.FormatPercent(r.RemoteHitBlocks, r.HitBlocks)),
-	}
+	)
 
 	// Reuse the single-node rows, replacing the kill count with one row per outage.
 	from := slices.IndexFunc(replayRows, func(row report.Row) bool { return row.Name == "stored" })

@@ -16,7 +16,7 @@ import (
 // The capacity planner's predicted hit rate matches that of a real node replaying the same trace.
 func TestCapacityPredictsReplay(t *testing.T) {
 	skipIfShort(t)
-	trace, err := bench.OpenTrace(bench.FullTrace)
+	trace, err := bench.OpenTrace(bench.ChatWorkload, 1 /* seed */, bench.DefaultBlockTokens)
 	if err != nil {
 		t.Fatal(err)
 	}

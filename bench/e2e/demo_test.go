@@ -28,9 +28,15 @@ func clusterTempDir(t testing.TB) string {
 // The cluster demo beats standalone nodes, survives both kills, completes its migration and drain,
 // and removes its files.
 func TestDemoCluster(t *testing.T) {
+	input, err := demo.OpenInput(bench.AgentWorkload)
+	if err != nil {
+		t.Fatal(err)
+	}
+
 	dir := clusterTempDir(t)
 	var last, total int64
 	r, err := demo.RunCluster(t.Context(), demo.Config{
+		Input:    input,
 		Nodes:    3,
 		Requests: 240,
 		Node:     harness.NodeConfig{Program: daemonBinary(t)},
@@ -102,6 +108,7 @@ func checkClusterReport(t *testing.T, r *demo.ClusterReport) {
 	}
 
 	for _, row := range []string{
+		"prefill tokens saved", "generated agent workload",
 		"without directory", "from other nodes", "leader killed", "node killed", "wrong pages",
 		"lost durable blocks", "session migrated", "pause", "node drained", "failed fetches",
 	} {

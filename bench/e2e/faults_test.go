@@ -43,7 +43,7 @@ const requestInterval = 20 * time.Millisecond
 // directory first.
 func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultCluster {
 	t.Helper()
-	trace, err := bench.OpenTrace(bench.ShortTrace)
+	trace, err := bench.OpenTrace(bench.ChatWorkload, 1 /* seed */, bench.DefaultBlockTokens)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -55,7 +55,7 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 			Fleet:  &harness.Fleet{},
 			Config: &bench.ClusterConfig{
 				Trace:       trace,
-				Requests:    len(trace.Requests),
+				Requests:    500,
 				BlockBytes:  16 << 10,
 				BlockTokens: bench.DefaultBlockTokens,
 				Nodes:       faultClusterNodes,

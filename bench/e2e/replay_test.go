@@ -19,7 +19,7 @@ import (
 // smallReplay returns a scaled-down replay with 4 KiB pages.
 func smallReplay(t *testing.T) bench.ReplayConfig {
 	t.Helper()
-	trace, err := bench.OpenTrace(bench.ShortTrace)
+	trace, err := bench.OpenTrace(bench.ChatWorkload, 1 /* seed */, bench.DefaultBlockTokens)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -234,11 +234,11 @@ def readme_table(r: Results) -> str:
             f"LMCache {rates(operation, 'lmcache-in-process')}, Redis {rates(operation, 'redis-unix')}",
         )
 
-    def versus_baseline(title: str) -> tuple[str, str]:
+    def versus_baseline(title: str, baseline: str) -> tuple[str, str]:
         row = next(row for row in COMPARISONS if row.title == title)
         return (
             f"{format_range(r.values(row.command, row.key), 1, GB)} GB/s",
-            f"{format_range(r.ratios(row), 2)}× {row.baseline}",
+            f"kvtier is {format_range(r.ratios(row), 2)}× as fast as {baseline}",
         )
 
     none, in_place = r.vllm["modes"]["none"], r.vllm["modes"]["in_place"]
@@ -256,8 +256,8 @@ def readme_table(r: Results) -> str:
         ),
         ("Local get from Python, 256 KiB pages, every byte copied", *versus_peers("get")),
         ("Local put from Python, 256 KiB pages, without and with a registered buffer", *versus_peers("put")),
-        ("Fetch from disk, 32 KiB pages, Go client", *versus_baseline("Fetch from disk, 32 KiB")),
-        ("Node to node with TLS, loopback, 2 connections", *versus_baseline("Node to node, TLS")),
+        ("Fetch from disk, 32 KiB pages, Go client", *versus_baseline("Fetch from disk, 32 KiB", "an `O_DIRECT` read")),
+        ("Node to node with TLS, loopback, 2 connections", *versus_baseline("Node to node, TLS", "plain `crypto/tls`")),
         (
             f"Simulated hit rate on a conversation trace, {blocks:,} blocks",
             f"{r.hit_rates('default')[blocks]:.1%}",

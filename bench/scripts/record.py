@@ -1,6 +1,6 @@
 """Run the `kvtier bench` commands of docs/benchmarks.md and collect their JSON output.
 
-    make bench-record
+    KVTIER_TRACES=DIRECTORY make bench-record
 
 The benchmarks take turns, so that a busy moment does not affect all runs of one of them.
 """
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -16,6 +17,8 @@ from pathlib import Path
 import results
 
 TIMEOUT_SECONDS = 600
+
+TRACE = "conversation_trace.jsonl"  # in KVTIER_TRACES
 
 TIMED_COMMANDS = (
     "local",
@@ -33,9 +36,9 @@ TIMED_COMMANDS = (
 # These count hits or bytes, so one run is enough.
 UNTIMED_COMMANDS = (
     "index",
-    "replay --trace conversation --block-bytes 4KiB --ram 32MiB --nvme 0",
+    f"replay --trace {TRACE} --block-bytes 4KiB --ram 32MiB --nvme 0",
     *(
-        f"policy --trace conversation --policy {policy} --capacity {blocks}"
+        f"policy --trace {TRACE} --policy {policy} --capacity {blocks}"
         for policy in ("default", "lru_rev")
         for blocks in (1000, 3000, 5859, 10000, 30000, 100000)
     ),
@@ -49,11 +52,16 @@ def main() -> None:
     parser.add_argument("--json", type=Path, required=True, help="file for the results")
     args = parser.parse_args()
 
+    trace = Path(os.environ.get("KVTIER_TRACES", ""), TRACE)
+    if not trace.is_file():
+        parser.error(f"set KVTIER_TRACES to a directory with {TRACE}; see docs/guides/traces.md")
+
     result = {"conditions": results.conditions(args.kvtier), "runs": {}}
     commands = UNTIMED_COMMANDS + TIMED_COMMANDS * args.runs
     for number, command in enumerate(commands, 1):
         print(f"[{number}/{len(commands)}] kvtier bench {command}", file=sys.stderr)
-        output = subprocess.check_output([args.kvtier, "bench", *command.split(), "-o=json"], timeout=TIMEOUT_SECONDS)
+        words = [str(trace) if word == TRACE else word for word in command.split()]
+        output = subprocess.check_output([args.kvtier, "bench", *words, "-o=json"], timeout=TIMEOUT_SECONDS)
         result["runs"].setdefault(command, []).append(json.loads(output))
         results.write(args.json, result)  # keep partial results if the run is interrupted
 

@@ -82,7 +82,7 @@ func newRoot(stdout, stderr io.Writer) *cobra.Command {
 		Long: `kvtier caches the KV pages of inference engines in GPU memory, RAM and NVMe. Engines on the
 same machine read them without copying, and the nodes of a cluster share them.
 
-  kvtier demo      replay a real trace through a crash and a restart
+  kvtier demo      replay agent traffic through a crash and a restart
   kvtier serve     run a node
   kvtier doctor    check this machine and suggest fixes`,
 		Version:       version,

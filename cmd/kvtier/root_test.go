@@ -59,9 +59,12 @@ func TestExitCodes(t *testing.T) {
 		{"bench policy --policy lfru", exitUsage, "want one of"},
 		{"bench policy --capacity 0", exitUsage, "at least 1"},
 		{"bench policy --trace /absent", exitUsage, "/absent"},
+		{"demo --trace /absent", exitUsage, "/absent"},
+		{"demo --trace root.go", exitUsage, "line 1"},
+		{"demo --ui --trace chat", exitUsage, "cannot be used with --ui"},
 		{"bench replay --ram lots", exitUsage, "lots"},
 		{"bench replay --kill-at 2", exitUsage, "--kill-at"},
-		{"bench replay --simulate --trace conversation_500 --nodes 3 -o json", exitOK, `"remote_hit_blocks"`},
+		{"bench replay --simulate --trace agent --requests 500 --nodes 3 -o json", exitOK, `"remote_hit_blocks"`},
 		{"bench replay --simulate --ram 1GiB", exitUsage, "--ram cannot be used"},
 		{"bench replay --nodes 3", exitUsage, "requires --simulate"},
 		{"bench replay --simulate --nodes 0", exitUsage, "--nodes"},
@@ -138,7 +141,7 @@ func TestSentinelIsPrintedOnlyIfItIsTheCause(t *testing.T) {
 }
 
 func TestPolicyMatchesKnownHitRates(t *testing.T) {
-	// With unlimited capacity, these are the maximum hit rates of the 500-request trace.
+	// With unlimited capacity, these are the maximum hit rates of the chat workload.
 	code, stdout, stderr := kvtier(t, "bench", "policy", "--policy", "lru", "--capacity", "1000000", "-o", "json")
 	var r struct {
 		Hit      float64 `json:"hit"`
@@ -147,8 +150,8 @@ func TestPolicyMatchesKnownHitRates(t *testing.T) {
 	if err := json.Unmarshal([]byte(stdout), &r); err != nil || code != exitOK {
 		t.Fatalf("exit %d, %v: %s", code, err, stderr)
 	}
-	if r.Hit != .1612 || r.TokenHit != .1639 {
-		t.Errorf("hit %v, token_hit %v, want .1612 and .1639", r.Hit, r.TokenHit)
+	if r.Hit != .3700 || r.TokenHit != .3625 {
+		t.Errorf("hit %v, token_hit %v, want .3700 and .3625", r.Hit, r.TokenHit)
 	}
 }
 

@@ -1,9 +1,10 @@
-// Package testutil provides the polling and seeding helpers shared by kvtier's tests.
+// Package testutil provides the polling, seeding and test data helpers shared by kvtier's tests.
 package testutil
 
 import (
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"strconv"
 	"testing"
 	"time"
@@ -59,6 +60,31 @@ func Rounds(short, full int) int {
 		return full * factor
 	}
 	return full
+}
+
+// PublicTrace returns the path of a public trace in the directory KVTIER_TRACES, which is absolute
+// or relative to the repository's root. It skips the test if the variable is unset.
+func PublicTrace(t testing.TB, name string) string {
+	t.Helper()
+	dir := os.Getenv("KVTIER_TRACES")
+	if dir == "" {
+		t.Skipf("KVTIER_TRACES is unset; set it to a directory with %s (see docs/guides/traces.md)", name)
+	}
+	if filepath.IsAbs(dir) {
+		return filepath.Join(dir, name)
+	}
+
+	// A test runs in the directory of its package.
+	root, err := os.Getwd()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for ; root != "/"; root = filepath.Dir(root) {
+		if _, err := os.Stat(filepath.Join(root, "go.mod")); err == nil {
+			break
+		}
+	}
+	return filepath.Join(root, dir, name)
 }
 
 // ReserveAddress returns a loopback host:port that no other socket gets until the test ends, even

@@ -12,8 +12,7 @@ func firstHolder(holders []int, _ []int64) int { return holders[0] }
 
 // Under every policy, a cluster of one node gives the same result as a single cache.
 func TestClusterOfOneIsOneCache(t *testing.T) {
-	tr := loadTrace(t, "conversation_500.jsonl")
-	tr.BlockTokens = 512
+	tr := shortChat()
 	for _, name := range policy.Names() {
 		want, err := Replay(name, 500, tr)
 		if err != nil {
@@ -32,8 +31,7 @@ func TestClusterOfOneIsOneCache(t *testing.T) {
 
 // With unlimited capacity, a directory makes the nodes act as one cache.
 func TestClusterWithUnlimitedCapacity(t *testing.T) {
-	tr := loadTrace(t, "conversation_500.jsonl")
-	tr.BlockTokens = 512
+	tr := shortChat()
 	want, err := Replay("lru", 1<<40, tr)
 	if err != nil {
 		t.Fatal(err)

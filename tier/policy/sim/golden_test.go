@@ -1,48 +1,30 @@
 package sim
 
 import (
-	"compress/gzip"
 	"encoding/json"
-	"io"
 	"os"
 	"path/filepath"
 	"strconv"
-	"strings"
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/check"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
-// traceData returns a decompressed file from bench/testdata.
-func traceData(tb testing.TB, name string) []byte {
-	tb.Helper()
-	f, err := os.Open(filepath.Join("..", "..", "..", "bench", "testdata", name))
-	if err != nil {
-		tb.Fatal(err)
-	}
-	defer f.Close()
-
-	var r io.Reader = f
-	if strings.HasSuffix(name, ".gz") {
-		if r, err = gzip.NewReader(f); err != nil {
-			tb.Fatal(err)
-		}
-	}
-
-	data, err := io.ReadAll(r)
-	if err != nil {
-		tb.Fatal(err)
-	}
-	return data
-}
-
-// loadTrace returns a parsed trace from bench/testdata, with 512 tokens per block.
+// loadTrace returns a public trace, with 512 tokens per block. It skips the test if KVTIER_TRACES is
+// unset.
 func loadTrace(tb testing.TB, name string) Trace {
 	tb.Helper()
 	if tr, ok := traceCache[name]; ok {
 		return tr
 	}
-	reqs, err := ParseTrace(traceData(tb, name))
+	f, err := os.Open(testutil.PublicTrace(tb, name))
+	if err != nil {
+		tb.Fatal(err)
+	}
+	defer f.Close()
+
+	reqs, err := ReadTrace(f)
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -53,7 +35,7 @@ func loadTrace(tb testing.TB, name string) Trace {
 // traceCache caches loaded traces. Tests must load theirs before calling t.Parallel.
 var traceCache = map[string]Trace{}
 
-const conversationTrace = "conversation_trace.jsonl.gz"
+const conversationTrace = "conversation_trace.jsonl"
 
 // goldenResult is the expected result of one replay in golden.json. Omitted fields are not
 // compared.

@@ -1,12 +1,16 @@
-// Package sim replays request traces against the eviction policies, without moving page data.
+// Package sim replays request traces against the eviction policies, without moving page data. A
+// trace is read from a file or generated from a Workload.
 package sim
 
 import (
+	"bufio"
 	"bytes"
 	"cmp"
+	"compress/gzip"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"math"
 	"slices"
 
@@ -19,7 +23,7 @@ type Request struct {
 	InputTokens  int64    `json:"input_length"`
 	OutputTokens int64    `json:"output_length"`
 	Blocks       []uint64 `json:"hash_ids"`     // prompt blocks; equal ids mean equal prefixes
-	BlockTokens  int64    `json:"block_tokens"` // set by "kvtier trace record"; otherwise 0
+	BlockTokens  int64    `json:"block_tokens"` // 0 if the trace does not state it
 	InSeconds    bool     `json:"-"`            // Timestamp was converted from seconds
 }
 
@@ -28,6 +32,33 @@ const PublicBlockTokens = 512
 
 // MaxInputTokens is the longest prompt that a trace may contain.
 const MaxInputTokens = math.MaxInt32
+
+// maxTraceBytes limits the decompressed size of a trace. Public traces are tens of MiB.
+const maxTraceBytes = 1 << 30
+
+// ReadTrace reads and parses a trace, which may be compressed with gzip.
+func ReadTrace(r io.Reader) ([]Request, error) {
+	buffered := bufio.NewReader(r)
+	r = buffered
+	magic, err := buffered.Peek(2)
+	if err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	if string(magic) == "\x1f\x8b" {
+		if r, err = gzip.NewReader(r); err != nil {
+			return nil, err
+		}
+	}
+
+	data, err := io.ReadAll(io.LimitReader(r, maxTraceBytes+1))
+	if err != nil {
+		return nil, err
+	}
+	if len(data) > maxTraceBytes {
+		return nil, errors.New("the file is larger than 1 GiB; use a shorter trace")
+	}
+	return ParseTrace(data)
+}
 
 // ParseTrace decodes a trace and stably sorts it by time. Errors include the line number.
 func ParseTrace(data []byte) ([]Request, error) {

@@ -70,7 +70,7 @@ func TestDefaultOnShortTraces(t *testing.T) {
 
 // Results do not depend on the trace's timestamps.
 func TestTimestampsDoNotMatter(t *testing.T) {
-	tr := loadTrace(t, conversationTrace)
+	tr := Chat().Generate(1, PublicBlockTokens)
 	want, err := Replay("default", 3000, tr)
 	if err != nil {
 		t.Fatal(err)
@@ -194,9 +194,9 @@ func TestRate(t *testing.T) {
 	}
 }
 
-// BenchmarkReplay measures one access of the conversation trace at a capacity of 5,859 blocks.
+// BenchmarkReplay measures one access of the chat workload at a capacity of 5,859 blocks.
 func BenchmarkReplay(b *testing.B) {
-	tr := loadTrace(b, conversationTrace)
+	tr := Chat().Generate(1, PublicBlockTokens)
 	for _, name := range policy.Names() {
 		b.Run(name, func(b *testing.B) {
 			b.ReportAllocs()

@@ -91,7 +91,8 @@ func policyBenchmark() benchmark {
 		use: "policy", short: "Simulate an eviction policy's hit rate on a trace",
 		bind: func(cmd *cobra.Command) {
 			flags := cmd.Flags()
-			flags.StringVar(&cfg.Trace, "trace", bench.ShortTrace, traceUsage)
+			flags.StringVar(&cfg.Trace, "trace", bench.ChatWorkload, traceUsage)
+			flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed for a generated workload")
 			flags.StringVar(&cfg.Policy, "policy", policy.Default,
 				"eviction policy: "+strings.Join(policy.Names(), ", "))
 			flags.Int64Var(&cfg.Capacity, "capacity", 1000, "cache capacity in `blocks`")
@@ -113,8 +114,11 @@ func policyBenchmark() benchmark {
 	}
 }
 
-const traceUsage = "JSON Lines trace `file` (optionally .gz), or the built-in " +
-	bench.ShortTrace + " or " + bench.FullTrace
+const traceUsage = "JSON Lines trace `file` (plain or gzip), or " +
+	bench.AgentWorkload + " or " + bench.ChatWorkload + " for a generated workload"
+
+// shortReplayRequests is the length of "bench replay" without --trace, --requests and --full.
+const shortReplayRequests = 500
 
 func replayBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
 	var cfg bench.ReplayConfig
@@ -138,9 +142,9 @@ With --simulate no node is started. Only eviction and replica selection are simu
 		bind: func(cmd *cobra.Command) {
 			flags := cmd.Flags()
 			flagSet = flags
-			flags.StringVar(&trace, "trace", bench.ShortTrace,
-				traceUsage+"; with --full the default is "+bench.FullTrace)
-			flags.IntVar(&cfg.Requests, "requests", 0, "number of requests to replay; 0 for all")
+			flags.StringVar(&trace, "trace", bench.ChatWorkload, traceUsage)
+			flags.IntVar(&cfg.Requests, "requests", shortReplayRequests,
+				"number of requests to replay; 0 for all, which is the default with --trace or --full")
 			flags.Var(&blockBytes, "block-bytes", "page size of each block")
 			flags.IntVar(&cfg.BlockTokens, "block-tokens", bench.DefaultBlockTokens, "tokens per block")
 			flags.Var(&hbm, "hbm", "size of an emulated HBM tier to fetch all pages to; 0 disables it")
@@ -151,7 +155,7 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			flags.Float64SliceVar(&cfg.KillAt, "kill-at", nil,
 				"kill and restart the node at these `fractions` of the run")
 			flags.IntVar(&cfg.DurableEvery, "durable-every", 0, "make every `n`th commit durable")
-			flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed for page contents")
+			flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed for page contents and for a generated workload")
 			sim.bind(flags)
 			flags.IntVar(&cfg.DamageFlips, "damage", 0,
 				"number of bits to flip in the segment files while the node is down")
@@ -160,12 +164,12 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			}
 		},
 		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-			// --full changes only the defaults. Flags that were set explicitly take precedence.
-			if full && !flagSet.Changed("trace") {
-				trace = bench.FullTrace
+			// --full and --trace change only defaults. Flags that were set explicitly take precedence.
+			if (full || flagSet.Changed("trace")) && !flagSet.Changed("requests") {
+				cfg.Requests = 0
 			}
 			if full && !flagSet.Changed("nvme") {
-				nvme = 16 << 30 // fits all 182,790 distinct blocks of the full trace
+				nvme = 16 << 30 // fits all distinct blocks of the chat workload
 			}
 			if err := checkReplay(&cfg, int64(blockBytes)); err != nil {
 				return nil, err
@@ -176,7 +180,7 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			}
 
 			var err error
-			if cfg.Trace, err = bench.OpenTrace(trace); err != nil {
+			if cfg.Trace, err = bench.OpenTrace(trace, cfg.Seed, int64(cfg.BlockTokens)); err != nil {
 				return nil, &cli.UsageError{Err: err}
 			}
 

@@ -52,7 +52,7 @@ the busiest stage of the pipeline. The defaults describe one 8-GPU server with L
 
 Record a trace with kvtier trace record, or use one in the Mooncake JSON Lines format. The
 exit code is 1 if no size reaches --target-hit-rate.`,
-		Example: `  kvtier capacity --trace conversation --nodes 4
+		Example: `  kvtier capacity --trace agent --nodes 4
   kvtier capacity --trace prod.jsonl --model-config config.json --target-hit-rate 0.3
   kvtier capacity --trace prod.jsonl --ram 256GiB,1TiB --nvme 0,8TiB,30TB --html report.html`,
 		Args: cli.NoArgs,
@@ -72,7 +72,7 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 	}
 
 	flags := cmd.Flags()
-	flags.StringVar(&f.trace, "trace", "", "trace `file`, or "+bench.FullTrace+" for the built-in one")
+	flags.StringVar(&f.trace, "trace", "", traceUsage)
 	flags.Int64Var(&f.cfg.BlockTokens, "block-tokens", 0,
 		"tokens per block of the trace (default: as recorded, or inferred from the prompts)")
 	flags.DurationVar(&f.timeUnit, "time-unit", time.Millisecond, "unit of the trace's timestamps, such as 1s")
@@ -106,7 +106,8 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 	// The floating-point ranges are written as negations so that they also reject NaN.
 	switch {
 	case f.trace == "":
-		return errors.New("--trace is required; record one with kvtier trace record, or use " + bench.FullTrace)
+		return fmt.Errorf("--trace is required; record one with kvtier trace record, or use %s or %s",
+			bench.AgentWorkload, bench.ChatWorkload)
 	case f.modelConfig != "" && cmd.Flags().Changed("bytes-per-token"):
 		return errors.New("--model-config and --bytes-per-token are mutually exclusive")
 	case f.modelConfig == "" && f.kvDType != "":
@@ -160,7 +161,7 @@ func sameFile(a, b string) bool {
 
 // loadTrace reads the trace into f.cfg and determines its block size.
 func (f *capacityFlags) loadTrace(stderr io.Writer) error {
-	trace, err := bench.OpenTrace(f.trace)
+	trace, err := bench.OpenTrace(f.trace, 1 /* seed */, f.cfg.BlockTokens)
 	if err != nil {
 		return err
 	}
