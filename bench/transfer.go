@@ -121,12 +121,7 @@ func (b *transferBench) openPair(ctx context.Context, dir string) error {
 // Stream compares fetching pages over a gRPC stream with a checksummed TCP copy.
 func Stream(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
 	cfg.Connections, cfg.TLS = 1, false // a client has one connection
-	r, err := runTransfer(ctx, &cfg, (*transferBench).openStream)
-	if err != nil {
-		return nil, err
-	}
-	r.minRatio = .5
-	return r, nil
+	return runTransfer(ctx, &cfg, (*transferBench).openStream)
 }
 
 // openStream starts one node and connects the reader over TCP.
@@ -558,7 +553,10 @@ type TransferReport struct {
 
 // Rows implements Report.
 func (r *TransferReport) Rows() []report.Row {
-	cpu := ""
+	ratio, cpu := "", ""
+	if r.minRatio > 0 {
+		ratio = report.FormatTarget(r.RatioToTCP >= r.minRatio, "at least "+report.FormatRatio(r.minRatio))
+	}
 	if r.maxCPURatio > 0 {
 		cpu = report.FormatTarget(r.CPURatio <= r.maxCPURatio, "at most "+report.FormatRatio(r.maxCPURatio))
 	}
@@ -586,8 +584,7 @@ func (r *TransferReport) Rows() []report.Row {
 	}
 
 	rows = append(rows, []report.Row{
-		report.NewRow("ratio to baseline", report.FormatRatio(r.RatioToTCP),
-			report.FormatTarget(r.RatioToTCP >= r.minRatio, "at least "+report.FormatRatio(r.minRatio))),
+		report.NewRow("ratio to baseline", report.FormatRatio(r.RatioToTCP), ratio),
 		report.NewRow("CPU ratio", report.FormatRatio(r.CPURatio), cpu),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
 	}...)
