@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // DrainConfig configures "bench drain".
@@ -153,24 +154,25 @@ func (r *DrainReport) drain(ctx context.Context, b *transferBench, limit int64, 
 	var samples []sample
 	options := admin.PlanOptions{NodeBytesPerSecond: limit, Timeout: drainTimeout}
 	start := time.Now()
-	recordSample := func(_ *admin.Proposal, p *admin.PlanStatus) {
-		if p == nil || p.CopiedBytes == 0 || (len(samples) > 0 && samples[len(samples)-1].bytes == p.CopiedBytes) {
+	recordSample := func(_ *kvtierv1.PlanProposal, p *kvtierv1.PlanStatus) {
+		copied := admin.CopiedBytes(p)
+		if copied == 0 || (len(samples) > 0 && samples[len(samples)-1].bytes == copied) {
 			return
 		}
-		samples = append(samples, sample{time.Now(), p.CopiedBytes})
-		onProgress(int64(p.CopiedBytes))
+		samples = append(samples, sample{time.Now(), copied})
+		onProgress(int64(copied))
 	}
 	finalStatus, err := adminClient.Drain(ctx, harness.NodeName(1), options, false /* dryRun */, recordSample)
 	if err != nil {
 		return err
 	}
 
-	if finalStatus == nil || finalStatus.State != "done" {
+	if finalStatus.GetRecord().GetState() != kvtierv1.PlanState_PLAN_STATE_DONE {
 		return fmt.Errorf("drain did not complete: %+v: %w", finalStatus, paging.ErrUnavailable)
 	}
 
 	r.Seconds = time.Since(start).Seconds()
-	r.CopiedBytes = int64(finalStatus.CopiedBytes)
+	r.CopiedBytes = int64(admin.CopiedBytes(finalStatus))
 
 	// Ignore the final sample, which arrives some time after the last byte was copied.
 	if n := len(samples) - 1; n > 1 {

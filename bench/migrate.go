@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/node/config"
 )
 
@@ -43,7 +44,7 @@ const (
 type migrationBench struct {
 	transferBench // provides the daemons, baseline and page content
 	nodes         [2]*client.Client
-	nodeIDs       [2]string // node IDs in hex
+	nodeIDs       [2]string
 	admin         *admin.Client
 	cfg           *MigrateConfig
 	tier          client.Tier // destination tier; TierNone means RAM
@@ -165,7 +166,7 @@ func (b *migrationBench) awaitNodes(ctx context.Context) error {
 			}
 			for i := range b.nodeIDs {
 				if n.Name == harness.NodeName(i) {
-					b.nodeIDs[i] = n.Node
+					b.nodeIDs[i] = string(n.Node)
 				}
 			}
 		}
@@ -225,20 +226,20 @@ func (b *migrationBench) dropBlocks(ctx context.Context, node int, hashes []pagi
 }
 
 // migrate migrates a session and waits for completion.
-func (b *migrationBench) migrate(ctx context.Context, session string, to int) (*client.MigrationProgress, error) {
+func (b *migrationBench) migrate(ctx context.Context, session string, to int) (*kvtierv1.MigrationProgress, error) {
 	ctx, cancel := context.WithTimeout(ctx, migrateTimeout)
 	defer cancel()
 
 	progress, err := b.admin.MigrateSession(
 		ctx,
 		client.MigrateRequest{Session: session, To: harness.NodeName(to), Tier: b.tier},
-		func(*client.MigrationPlan, *client.MigrationProgress) {},
+		func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {},
 	)
 	if err != nil {
 		return nil, err
 	}
 
-	if progress == nil || !progress.Succeeded() {
+	if progress.GetState() != "done" {
 		return nil, fmt.Errorf("session %s did not migrate: %+v: %w", session, progress, paging.ErrUnavailable)
 	}
 	return progress, nil
@@ -522,7 +523,7 @@ func (w *sessionWriter) awaitNewOwner(ctx context.Context) (int, error) {
 		for _, s := range sessions {
 			if owner := slices.Index(
 				w.bench.nodeIDs[:],
-				s.Owner,
+				string(s.Owner),
 			); s.Session == w.name && owner >= 0 &&
 				owner != w.node {
 				return owner, nil

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // Parameters of the session scenario.
@@ -200,7 +201,7 @@ func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *sess
 	// Migrate in the background. The writer follows the session to its new owner.
 	var migrated atomic.Bool
 	done := make(chan error, 1)
-	var progress *client.MigrationProgress
+	var progress *kvtierv1.MigrationProgress
 	start := time.Now()
 	go func() {
 		var err error
@@ -330,7 +331,7 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 		harness.NodeName(0),
 		admin.PlanOptions{Timeout: scenarioDrainTimeout},
 		false, // dryRun
-		func(*admin.Proposal, *admin.PlanStatus) {},
+		func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {},
 	)
 	s.result.DrainSeconds = time.Since(start).Seconds()
 	stop()
@@ -338,12 +339,12 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 		return err
 	}
 
-	if finalStatus == nil || finalStatus.State != "done" {
+	if finalStatus.GetRecord().GetState() != kvtierv1.PlanState_PLAN_STATE_DONE {
 		return fmt.Errorf("drain of node %s did not complete: %+v: %w",
 			harness.NodeName(0), finalStatus, paging.ErrUnavailable)
 	}
 
-	s.result.DrainedBytes = finalStatus.CopiedBytes
+	s.result.DrainedBytes = admin.CopiedBytes(finalStatus)
 	if err := errors.Join(s.nodes[0].Close(), s.daemons[0].Stop(ctx)); err != nil {
 		return err
 	}

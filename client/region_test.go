@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -80,11 +81,11 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 		mustWrite(t, c, fillerNS, chain(promptID, 200))
 		promptID++
 		return !slices.ContainsFunc(hashes, func(hash paging.BlockHash) bool {
-			b, _, err := adminClient.Block(t.Context(), hash.String(), false /* verify */)
+			b, err := adminClient.Block(t.Context(), hash.String(), false /* verify */)
 			if err != nil {
 				t.Fatal(err)
 			}
-			return !slices.Equal(b.Tiers, []client.Tier{client.TierHBM})
+			return !slices.Equal(b.Block.Tiers, []kvtierv1.Tier{kvtierv1.Tier_TIER_HBM})
 		})
 	})
 

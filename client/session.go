@@ -61,7 +61,7 @@ type Session struct {
 	loops  sync.WaitGroup
 
 	mu          sync.Mutex
-	info        SessionInfo
+	info        *kvtierv1.SessionInfo
 	takenOver   bool               // this node took the session over from a failed owner
 	lostBlocks  uint64             // trailing blocks lost in takeovers
 	ackedBlocks uint64             // length of the chain that a quorum has acknowledged
@@ -144,7 +144,7 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	s.info = decodeSession(resp.GetSession())
+	s.info = resp.GetSession()
 	s.openedOn = l
 	s.takenOver = s.takenOver || resp.GetTakenOver()
 	s.lostBlocks += resp.GetLostBlocks()
@@ -180,7 +180,7 @@ func (s *Session) checkExists(l *link) error {
 }
 
 // Info returns the session's metadata as of when it was last opened.
-func (s *Session) Info() SessionInfo {
+func (s *Session) Info() *kvtierv1.SessionInfo {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.info

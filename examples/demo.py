@@ -77,7 +77,7 @@ class Node:
         command = [self._args[0], "nodes", f"--socket={self.socket}", "--output=json"]
         process = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS)
         nodes = json.loads(process.stdout)["nodes"] if process.returncode == 0 else []
-        return sum(node["claims"] for node in nodes if node["name"] == other.name)
+        return sum(int(node["claims"]) for node in nodes if node["name"] == other.name)
 
     def stop(self) -> None:
         """Shut down gracefully, which flushes dirty pages to disk."""

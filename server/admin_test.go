@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"bytes"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
@@ -110,12 +111,12 @@ func TestAdmin(t *testing.T) {
 		}
 	}
 
-	// ListAttachments describes the engine.
-	attachments, err := admin.ListAttachments(t.Context(), &kvtierv1.ListAttachmentsRequest{})
-	if err != nil || len(attachments.GetAttachments()) != 1 {
-		t.Fatalf("ListAttachments = %v, %v; want one attachment", attachments, err)
+	// The status describes the engine.
+	attached, err := admin.GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
+	if err != nil || len(attached.GetClients()) != 1 {
+		t.Fatalf("GetStatus = %v, %v; want one attachment", attached, err)
 	}
-	if a := attachments.GetAttachments()[0]; a.GetEngine() != "vllm 1.2" || a.GetGroup() != "g" ||
+	if a := attached.GetClients()[0]; a.GetEngine() != "vllm 1.2" || a.GetGroup() != "g" ||
 		a.GetState() != "attached" ||
 		a.GetLeasedBytes() != 3*4096 ||
 		a.GetPid() == 0 {
@@ -280,7 +281,12 @@ func TestIDPrefixes(t *testing.T) {
 				t.Errorf("Namespace(%s) = %s, %v; want %s", prefix, got, err, id)
 			}
 		}
-		if b, _, err := adminClient.Block(t.Context(), id[:16]+"/"+hash[:16], false); err != nil || b.Namespace != id {
+		if b, err := adminClient.Block(
+			t.Context(),
+			id[:16]+"/"+hash[:16],
+			false,
+		); err != nil ||
+			hex.EncodeToString(b.Block.NamespaceId) != id {
 			t.Errorf("Block by ID prefixes = %+v, %v; want a block of namespace %s", b, err, id)
 		}
 	}
@@ -294,7 +300,7 @@ func TestIDPrefixes(t *testing.T) {
 	if _, err := adminClient.Namespace(t.Context(), sharedPrefix); !listsCandidates(err) {
 		t.Errorf("ambiguous namespace prefix: got %v, want ErrInvalid listing both", err)
 	}
-	if _, _, err := adminClient.Block(t.Context(), hash, false); !listsCandidates(err) {
+	if _, err := adminClient.Block(t.Context(), hash, false); !listsCandidates(err) {
 		t.Errorf("same hash in two namespaces: got %v, want ErrInvalid listing both", err)
 	}
 	if _, err := adminClient.Namespace(t.Context(), ids[0][:16]+"0000"); !errors.Is(err, paging.ErrUnknownNamespace) {

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/node/config"
 )
@@ -30,7 +31,7 @@ func (a *auditor) expectRecord(requester, action string, operation func() error)
 		return
 	}
 
-	var unseen []admin.AuditRecord
+	var unseen []*kvtierv1.AuditRecord
 	testutil.Eventually(a.t, "a record of "+action, func() bool {
 		records, err := a.admin.Audit(a.t.Context(), time.Time{}, 10_000)
 		if err != nil {
@@ -104,25 +105,29 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	migrate := func(session, to string, rate int64) error {
 		_, err := adminClient.MigrateSession(t.Context(),
 			client.MigrateRequest{Session: session, Tenant: "a", To: to, MaxBytesPerSecond: rate},
-			func(*client.MigrationPlan, *client.MigrationProgress) {})
+			func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {})
 		return err
 	}
 
 	// applyMovePlan starts a plan that moves one session to another node.
-	applyMovePlan := func(to testNode, session string, rate int64) (string, error) {
+	applyMovePlan := func(to testNode, session string, rate int64) ([]byte, error) {
 		detail, err := adminClient.Session(t.Context(), "a", session)
 		if err != nil {
-			return "", err
+			return nil, err
 		}
 
-		move := admin.PlanStep{
-			Kind:    "move",
+		move := &kvtierv1.PlanStep{
+			Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
 			Session: "a/" + session,
-			From:    detail.Owner,
+			From:    detail.Session.Owner,
 			To:      nodeID(t, adminClient, to),
-			Epoch:   detail.Epoch,
+			Epoch:   detail.Session.Epoch,
 		}
-		return adminClient.ApplyPlan(t.Context(), []admin.PlanStep{move}, admin.PlanOptions{NodeBytesPerSecond: rate})
+		return adminClient.ApplyPlan(
+			t.Context(),
+			[]*kvtierv1.PlanStep{move},
+			admin.PlanOptions{NodeBytesPerSecond: rate},
+		)
 	}
 
 	// Session operations. A migration at slowRate lasts long enough to be cancelled.
@@ -135,7 +140,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		go func() { ended <- migrate("slow", "third", slowRate) }()
 		testutil.Eventually(t, "the migration is running", func() bool {
 			s, err := adminClient.Session(t.Context(), "a", "slow")
-			return err == nil && s.State == "migrating"
+			return err == nil && s.Session.State == kvtierv1.SessionState_SESSION_STATE_MIGRATING
 		})
 		err := adminClient.CancelMigration(t.Context(), "a", "slow")
 		<-ended
@@ -153,10 +158,10 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	audit.expectRecord(operator, "rebalance started",
 		func() error { _, err := applyMovePlan(third, "slow", slowRate); return err })
 	audit.expectRecord(operator, "rebalance cancelled",
-		func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err })
+		func() error { _, err := adminClient.CancelPlan(t.Context(), nil); return err })
 	testutil.Eventually(t, "the migration ends", func() bool {
 		s, err := adminClient.Session(t.Context(), "a", "slow")
-		return err == nil && s.State == "active"
+		return err == nil && s.Session.State == kvtierv1.SessionState_SESSION_STATE_ACTIVE
 	})
 
 	audit.expectRecord(operator, "session moved",
@@ -164,13 +169,13 @@ func TestAuditRecordsTokenName(t *testing.T) {
 
 	drain := func() error {
 		_, err := adminClient.Drain(t.Context(), "third", admin.PlanOptions{}, false, /* dryRun */
-			func(*admin.Proposal, *admin.PlanStatus) {})
+			func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {})
 		return err
 	}
 
 	audit.expectRecord(operator, "drain started", drain)
 	audit.expectRecord(operator, "node undrained",
-		func() error { _, _, err := adminClient.Undrain(t.Context(), "third"); return err })
+		func() error { _, err := adminClient.Undrain(t.Context(), "third"); return err })
 
 	var saved bytes.Buffer
 	if _, err := adminClient.SaveSnapshot(t.Context(), &saved); err != nil {
@@ -178,11 +183,11 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	}
 
 	audit.expectRecord(operator, "directory restored",
-		func() error { _, _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err })
+		func() error { _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err })
 }
 
 // nodeID returns the ID under which the cluster lists n.
-func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
+func nodeID(t *testing.T, adminClient *admin.Client, n testNode) []byte {
 	t.Helper()
 	nodes, err := adminClient.Nodes(t.Context())
 	if err != nil {
@@ -195,7 +200,7 @@ func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
 		}
 	}
 	t.Fatalf("no node %s", n.Config.Name)
-	return ""
+	return nil
 }
 
 // Over TLS, the audit log names the caller's certificate. An engine that closes its own session is

@@ -114,7 +114,6 @@ var allowedCallers = map[string]roles{
 	"AdminService.ListTiers":       administrators,
 	"AdminService.ListBlocks":      administrators,
 	"AdminService.GetBlock":        administrators,
-	"AdminService.ListAttachments": administrators,
 	"AdminService.ListNodes":       administrators,
 	"AdminService.InitCluster":     operators,
 	"AdminService.RemoveNode":      operators,

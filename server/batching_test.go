@@ -8,6 +8,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // These tests count disk I/Os, to check that every way of moving pages works in batches.
@@ -100,11 +101,11 @@ func TestPeerReadsAreBatched(t *testing.T) {
 			appendAll(t, session, hashes)
 			request := client.MigrateRequest{Session: "s", To: "target"}
 			must(source.adminClient(t).MigrateSession(t.Context(), request,
-				func(*client.MigrationPlan, *client.MigrationProgress) {}))
+				func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {}))
 		}},
 		{"drain", func([]paging.BlockHash) {
 			must(operator.Drain(t.Context(), "source", admin.PlanOptions{}, false, /* dryRun */
-				func(*admin.Proposal, *admin.PlanStatus) {}))
+				func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {}))
 		}},
 	} {
 		before := target.Metrics().Hierarchy.RemotePages

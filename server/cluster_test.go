@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/node/config"
@@ -185,7 +186,7 @@ func TestExplain(t *testing.T) {
 		}
 		var got []string
 		for _, b := range explanation.Blocks {
-			got = append(got, b.Verdict)
+			got = append(got, kvstatus.VerdictName(b.Verdict))
 		}
 		t.Logf("%v", got)
 		return slices.Equal(got, want) && explanation.UsableBlocks == 3 &&
@@ -200,14 +201,15 @@ func TestExplain(t *testing.T) {
 	// The list omits the usage of a peer that responds too slowly, so retry.
 	testutil.Eventually(t, "both nodes report their usage", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
-		return err == nil && len(nodes) == 2 && !slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool {
+		return err == nil && len(nodes) == 2 && !slices.ContainsFunc(nodes, func(n *kvtierv1.NodeStatus) bool {
 			return n.State != "up" || !n.Reachable || len(n.Tiers) != 2 || n.Claims == 0
 		})
 	})
 
 	// Status and Locate agree with those verdicts.
 	s, err := adminClient.Status(t.Context())
-	if err != nil || s.Cluster == nil || s.Cluster.Leader == "" || s.Cluster.NodesSeen != 2 || s.Cluster.Claims == 0 {
+	if err != nil || s.Cluster == nil || len(s.Cluster.Leader) == 0 || s.Cluster.NodesSeen != 2 ||
+		s.Cluster.Claims == 0 {
 		t.Errorf("cluster status = %+v, %v; want a leader, 2 nodes and some claims", s.Cluster, err)
 	}
 
@@ -225,7 +227,7 @@ func TestExplain(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return explanation.Blocks[0].Verdict
+		return kvstatus.VerdictName(explanation.Blocks[0].Verdict)
 	}
 
 	// After a block is dropped, its claim is outdated for only milliseconds. Repeat with new blocks
@@ -275,7 +277,7 @@ func TestExplain(t *testing.T) {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil &&
 			slices.ContainsFunc(nodes,
-				func(n admin.NodeStatus) bool { return n.State == "down" && int64(n.Claims) >= claims })
+				func(n *kvtierv1.NodeStatus) bool { return n.State == "down" && int64(n.Claims) >= claims })
 	}
 
 	testutil.Eventually(t, "the directory marks the node down", func() bool { return isDownWithClaims(0) })
@@ -306,7 +308,7 @@ func TestExplainNamespaceOnOneNode(t *testing.T) {
 		a := n.adminClient(t)
 		testutil.Eventually(t, name+" reports never_stored", func() bool {
 			x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: blockHashes(0, 1)})
-			return err == nil && x.Blocks[0].Verdict == "never_stored"
+			return err == nil && kvstatus.VerdictName(x.Blocks[0].Verdict) == "never_stored"
 		})
 	}
 }
@@ -341,7 +343,7 @@ func TestExplainUnclaimedBlock(t *testing.T) {
 
 		count, overBudget := map[string]int{}, 0
 		for _, b := range explanation.Blocks {
-			count[b.Verdict]++
+			count[kvstatus.VerdictName(b.Verdict)]++
 			if strings.Contains(b.Text, "claim budget") {
 				overBudget++
 			}
@@ -404,8 +406,14 @@ func TestExplainRemovedBlock(t *testing.T) {
 	}
 
 	for i, want := range []string{"evicted", "lease_lost", "other_tenant", "in_flight"} {
-		if explanation.Blocks[i].Verdict != want {
-			t.Errorf("block %d: %s, want %s: %s", i, explanation.Blocks[i].Verdict, want, explanation.Blocks[i].Text)
+		if kvstatus.VerdictName(explanation.Blocks[i].Verdict) != want {
+			t.Errorf(
+				"block %d: %s, want %s: %s",
+				i,
+				kvstatus.VerdictName(explanation.Blocks[i].Verdict),
+				want,
+				explanation.Blocks[i].Text,
+			)
 		}
 	}
 }
@@ -438,21 +446,21 @@ func TestDirectorySnapshot(t *testing.T) {
 	write(t, firstClient, ns, hashes[10:]) // not in the snapshot
 
 	// A restore needs the leader and an intact snapshot.
-	_, _, err := second.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
+	_, err := second.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
 	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("restore on a follower: got %v, want ErrUnavailable", err)
 	}
 
 	corrupt := slices.Clone(saved.Bytes())
 	corrupt[len(corrupt)/2] ^= 1
-	_, _, err = first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(corrupt))
+	_, err = first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(corrupt))
 	if !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("restore of a corrupt snapshot: got %v, want ErrCorrupt", err)
 	}
 
-	nodes, _, err := first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
-	if err != nil || nodes == 0 {
-		t.Fatalf("RestoreSnapshot = %d nodes, %v; want at least one", nodes, err)
+	restored, err := first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
+	if err != nil || restored.Nodes == 0 {
+		t.Fatalf("RestoreSnapshot = %v, %v; want at least one node", restored, err)
 	}
 
 	testutil.Eventually(t, "blocks newer than the snapshot are claimed again",
@@ -544,9 +552,9 @@ func TestWildcardListeners(t *testing.T) {
 			}
 
 			for _, x := range known {
-				if strings.Contains(x.PeerAddress+x.RPCAddress, "0.0.0.0") ||
-					strings.Contains(x.PeerAddress+x.RPCAddress, "[::]") {
-					t.Fatalf("node %s advertises %s and %s", x.Name, x.PeerAddress, x.RPCAddress)
+				if strings.Contains(x.PeerAddress+x.RpcAddress, "0.0.0.0") ||
+					strings.Contains(x.PeerAddress+x.RpcAddress, "[::]") {
+					t.Fatalf("node %s advertises %s and %s", x.Name, x.PeerAddress, x.RpcAddress)
 				}
 				if !x.Reachable || !x.InGossip || x.State != "up" {
 					return false
@@ -623,7 +631,7 @@ func TestRestoreImmediatelyAfterStartup(t *testing.T) {
 	adminClient := startNode(t, clusterConfig(t, "")).adminClient(t)
 	testutil.Eventually(t, "the snapshot is restored", func() bool {
 		start := time.Now()
-		_, _, err := adminClient.RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
+		_, err := adminClient.RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
 		if err != nil && time.Since(start) < 5*time.Second { // only a lower bound, so load cannot break it
 			t.Fatalf("restore did not wait for a leader: %v", err)
 		}
@@ -681,7 +689,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return slices.ContainsFunc(nodes, func(x admin.NodeStatus) bool {
+		return slices.ContainsFunc(nodes, func(x *kvtierv1.NodeStatus) bool {
 			serving := x.State == "up" && x.InGossip && x.PeerAddress == n.PeerAddr()
 			return serving && x.Incarnation == incarnation && x.Claims == claims
 		})

@@ -127,6 +127,6 @@ func TestNodeAdvertisesTheNameInItsCertificate(t *testing.T) {
 	a := n.adminClient(t)
 	testutil.Eventually(t, "the name is advertised", func() bool {
 		nodes := must(a.Nodes(t.Context()))
-		return len(nodes) == 1 && strings.HasPrefix(nodes[0].RPCAddress, "localhost:")
+		return len(nodes) == 1 && strings.HasPrefix(nodes[0].RpcAddress, "localhost:")
 	})
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/node/config"
@@ -188,7 +189,7 @@ func TestMigrationSendsEachRankToItsDevice(t *testing.T) {
 				To:      "target",
 				Tier:    client.TierHBM,
 			},
-			func(*client.MigrationPlan, *client.MigrationProgress) {},
+			func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {},
 		)
 		return err == nil
 	})

@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // A node without a cluster serves its cache, reports the problem and does not bootstrap by itself.
@@ -74,16 +75,16 @@ func TestSimultaneousInitsCreateOneCluster(t *testing.T) {
 	}
 
 	clients := []*admin.Client{founders[0].adminClient(t), founders[1].adminClient(t)}
-	results := make([]admin.InitResult, len(founders))
+	results := make([]*kvtierv1.InitClusterResponse, len(founders))
 	testutil.Eventually(t, "both calls succeed", func() bool {
 		var calls sync.WaitGroup
 		for i, a := range clients {
-			if results[i].Cluster == "" {
+			if results[i].GetCluster() == "" {
 				calls.Go(func() { results[i], _ = a.InitCluster(t.Context(), admin.InitOptions{Expect: 2}) })
 			}
 		}
 		calls.Wait()
-		return results[0].Cluster != "" && results[1].Cluster != ""
+		return results[0].GetCluster() != "" && results[1].GetCluster() != ""
 	})
 
 	if results[0].Cluster != results[1].Cluster || results[0].Created == results[1].Created {

@@ -9,6 +9,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // hbmOnlyBlocks is the number of blocks that are kept only in HBM.
@@ -54,11 +55,11 @@ func startWithHBMOnlyBlocks(
 		nextBlock += len(others)
 		write(t, c, ns, others)
 		return !slices.ContainsFunc(hashes, func(hash paging.BlockHash) bool {
-			b, _, err := adminClient.Block(t.Context(), hash.String(), false)
+			b, err := adminClient.Block(t.Context(), hash.String(), false)
 			if err != nil {
 				t.Fatal(err)
 			}
-			return !slices.Equal(b.Tiers, []client.Tier{client.TierHBM})
+			return !slices.Equal(b.Block.Tiers, []kvtierv1.Tier{kvtierv1.Tier_TIER_HBM})
 		})
 	})
 
@@ -129,8 +130,8 @@ func TestDrainCopiesHBMOnlyBlocks(t *testing.T) {
 	})
 
 	last, err := adminClient.Drain(t.Context(), "first", admin.PlanOptions{}, false, /* dryRun */
-		func(*admin.Proposal, *admin.PlanStatus) {})
-	if err != nil || last.State != "done" {
+		func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {})
+	if err != nil || last.Record.State != kvtierv1.PlanState_PLAN_STATE_DONE {
 		t.Fatalf("Drain = %+v, %v; want state done", last, err)
 	}
 

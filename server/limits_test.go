@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -149,9 +150,9 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	operator := source.adminClient(t)
 	testutil.Eventually(t, "the session has moved", func() bool {
 		move, err := operator.MigrateSession(ctx, client.MigrateRequest{Session: "s", To: "target"},
-			func(*client.MigrationPlan, *client.MigrationProgress) {})
+			func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {})
 		t.Logf("migration: %+v, %v", move, err)
-		return err == nil && move.Succeeded()
+		return err == nil && move.GetState() == "done"
 	})
 
 	_, err = scheduler.Drop(ctx, ns, hashes)

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/server/servertest"
@@ -23,7 +24,7 @@ import (
 )
 
 // awaitProblem waits until the node's status names a problem.
-func awaitProblem(t *testing.T, n testNode, text string) (status *admin.Status) {
+func awaitProblem(t *testing.T, n testNode, text string) (status *kvtierv1.GetStatusResponse) {
 	t.Helper()
 	a, err := admin.Open(withLongTimeouts(client.Config{Socket: n.Socket()}))
 	if err != nil {

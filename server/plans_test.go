@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // An operator drains a node, which moves its sessions and blocks elsewhere. The operator does so
@@ -58,34 +59,39 @@ func TestDrainByAnOperator(t *testing.T) {
 
 	// A migration dry run estimates the time to recompute the session from the engine's prefill
 	// rate.
-	var migrationPlan *client.MigrationPlan
+	var migrationPlan *kvtierv1.MigrationPlan
 	_, err = adminClient.MigrateSession(t.Context(),
 		client.MigrateRequest{Session: "s", To: "first", DryRun: true},
-		func(p *client.MigrationPlan, _ *client.MigrationProgress) { migrationPlan = p })
+		func(p *kvtierv1.MigrationPlan, _ *kvtierv1.MigrationProgress) { migrationPlan = p })
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if migrationPlan.MissingTokens == 0 || migrationPlan.RecomputeSeconds != float64(migrationPlan.MissingTokens)/1000 {
+	if migrationPlan.MissingTokens == 0 ||
+		migrationPlan.RecomputeTime.AsDuration().Round(
+			time.Millisecond,
+		) != time.Duration(
+			migrationPlan.MissingTokens,
+		)*time.Millisecond {
 		t.Errorf("got plan %+v, want the missing tokens recomputed at 1000 tokens/s", migrationPlan)
 	}
 
 	// Draining an unknown node fails.
 	_, err = adminClient.Drain(t.Context(), "missing", admin.PlanOptions{}, false, /* dryRun */
-		func(*admin.Proposal, *admin.PlanStatus) {})
+		func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {})
 	if !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("drain of an unknown node: got %v, want ErrNotFound", err)
 	}
 
 	// Drain the second node, first as a dry run. Both runs propose to move the session.
-	var proposal *admin.Proposal
+	var proposal *kvtierv1.PlanProposal
 	for _, dryRun := range []bool{true, false} {
 		finalStatus, err := adminClient.Drain(
 			t.Context(),
 			"second",
 			admin.PlanOptions{},
 			dryRun,
-			func(p *admin.Proposal, _ *admin.PlanStatus) {
+			func(p *kvtierv1.PlanProposal, _ *kvtierv1.PlanStatus) {
 				if p != nil {
 					proposal = p
 				}
@@ -94,14 +100,14 @@ func TestDrainByAnOperator(t *testing.T) {
 		switch {
 		case err != nil:
 			t.Fatal(err)
-		case len(proposal.Steps) == 0 || proposal.Steps[0].Kind != "move" || proposal.Steps[0].Session != "default/s":
+		case len(proposal.Steps) == 0 || proposal.Steps[0].Step.Kind != kvtierv1.StepKind_STEP_KIND_MOVE || proposal.Steps[0].Step.Session != "default/s":
 			t.Errorf("got proposal %+v, want it to start by moving session default/s", proposal)
-		case proposal.ExpectedSeconds <= 0:
+		case proposal.Expected.AsDuration() <= 0:
 			t.Errorf("no duration estimate: %+v", proposal)
 		case dryRun != (finalStatus == nil):
 			t.Errorf("dry run %v: got final status %+v, want one only for a real drain", dryRun, finalStatus)
-		case !dryRun && (finalStatus.State != "done" || finalStatus.MigratedSessions != 1 ||
-			finalStatus.CopiedBytes < 150*2*10000):
+		case !dryRun && (finalStatus.Record.State != kvtierv1.PlanState_PLAN_STATE_DONE || finalStatus.Record.MigratedSessions != 1 ||
+			finalStatus.Record.CopiedBytes < 150*2*10000):
 			t.Errorf("got %+v, want a finished drain with 1 move and at least 150 blocks copied", finalStatus)
 		}
 	}
@@ -131,8 +137,8 @@ func TestDrainByAnOperator(t *testing.T) {
 	}
 
 	// Return the node to service.
-	if name, drained, err := adminClient.Undrain(t.Context(), "second"); err != nil || !drained || name != "second" {
-		t.Errorf("Undrain = %q, %v, %v; want node second, previously drained", name, drained, err)
+	if r, err := adminClient.Undrain(t.Context(), "second"); err != nil || !r.WasCordoned || r.Name != "second" {
+		t.Errorf("Undrain = %v, %v; want node second, previously drained", r, err)
 	}
 
 	testutil.Eventually(t, "the node is back in service", func() bool {
@@ -144,7 +150,7 @@ func TestDrainByAnOperator(t *testing.T) {
 	if _, err := adminClient.PlanRebalance(t.Context(), admin.RebalanceRequest{BytesWeight: 1}); err != nil {
 		t.Error(err)
 	}
-	if _, err := adminClient.Plan(t.Context(), ""); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := adminClient.Plan(t.Context(), nil); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("plan status without a rebalance: got %v, want ErrNotFound", err)
 	}
 }

@@ -12,10 +12,13 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/node/datadir"
 )
 
@@ -78,7 +81,7 @@ func awaitPurge(t *testing.T, adminClient *admin.Client, states ...string) {
 	testutil.Eventually(t, "the nodes reach the expected purge states", func() bool {
 		status, err := adminClient.PurgeStatus(t.Context(), 0)
 		return err == nil && slices.EqualFunc(status.Nodes, states,
-			func(n admin.NodePurgeStatus, state string) bool { return n.State == state })
+			func(n *kvtierv1.NodePurgeStatus, state string) bool { return n.State == state })
 	})
 }
 
@@ -171,14 +174,14 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 
 	// Only the kept model still has usage and a session, and the purge is audited.
 	list, err := adminClient.Namespaces(t.Context(), paging.Selector{})
-	if err != nil || len(list.Namespaces) != 2 || list.Namespaces[0].Sessions != 1 ||
-		list.Namespaces[1].StorageUsage != (admin.StorageUsage{}) ||
+	if err != nil || len(list.Namespaces) != 2 || list.Namespaces[0].Usage.Sessions != 1 ||
+		proto.Size(list.Namespaces[1].Usage) != 0 ||
 		!slices.Equal(list.UnreachableNodes, []string{"c"}) {
 		t.Errorf("namespaces after the purge: got %+v, %v; want usage only for the kept model, and c unreachable",
 			list, err)
 	}
 	records, err := adminClient.Audit(t.Context(), time.Time{}, 100)
-	if err != nil || !slices.ContainsFunc(records, func(r admin.AuditRecord) bool { return r.Action == "purge" }) {
+	if err != nil || !slices.ContainsFunc(records, func(r *kvtierv1.AuditRecord) bool { return r.Action == "purge" }) {
 		t.Errorf("got audit log %+v, %v; want a purge record", records, err)
 	}
 

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/node/config"
@@ -63,7 +64,7 @@ func (cluster *threeNodeCluster) awaitHealthy(t *testing.T) {
 		a := n.adminClient(t)
 		testutil.Eventually(t, "every node sees three voters and a leader", func() bool {
 			s, err := a.Status(t.Context())
-			return err == nil && s.Cluster != nil && s.Cluster.Voters == 3 && s.Cluster.Leader != "" &&
+			return err == nil && s.Cluster != nil && s.Cluster.Voters == 3 && len(s.Cluster.Leader) > 0 &&
 				s.Cluster.NodesSeen == 3
 		})
 
@@ -163,7 +164,7 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 
 // appendToSession opens a session at node 0, appends a range of blocks and returns the session as
 // it was opened.
-func (cluster *threeNodeCluster) appendToSession(t *testing.T, from, to int) client.SessionInfo {
+func (cluster *threeNodeCluster) appendToSession(t *testing.T, from, to int) *kvtierv1.SessionInfo {
 	t.Helper()
 	c := cluster.nodes[0].client(t, client.Config{Engine: "test"})
 	cluster.register(t, c)

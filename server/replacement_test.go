@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // startNamedNode starts a cluster member with the given name. An empty join bootstraps a cluster.
@@ -25,7 +26,7 @@ func awaitHealthy(t *testing.T, adminClient *admin.Client, nodes int) {
 	t.Helper()
 	testutil.Eventually(t, fmt.Sprintf("%d healthy nodes", nodes), func() bool {
 		health, err := adminClient.Health(t.Context())
-		return err == nil && health.Healthy && health.Nodes == nodes
+		return err == nil && health.Healthy && int(health.Nodes) == nodes
 	})
 }
 
@@ -74,7 +75,7 @@ func TestRemoveNode(t *testing.T) {
 	})
 	awaitHealthy(t, adminClient, 1)
 	nodes := must(adminClient.Nodes(t.Context()))
-	if slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool { return n.Name == "b" }) {
+	if slices.ContainsFunc(nodes, func(n *kvtierv1.NodeStatus) bool { return n.Name == "b" }) {
 		t.Error("the removed node is listed")
 	}
 

@@ -71,17 +71,17 @@ func TestSessionLifecycle(t *testing.T) {
 	})
 
 	// Migrate the session to the second node.
-	var plan *client.MigrationPlan
+	var plan *kvtierv1.MigrationPlan
 	migration, err := adminClient.MigrateSession(
 		t.Context(),
 		client.MigrateRequest{Session: "s", To: second.Config.Name},
-		func(p *client.MigrationPlan, _ *client.MigrationProgress) {
+		func(p *kvtierv1.MigrationPlan, _ *kvtierv1.MigrationProgress) {
 			if p != nil {
 				plan = p
 			}
 		},
 	)
-	if err != nil || !migration.Succeeded() || plan == nil {
+	if err != nil || migration.GetState() != "done" || plan == nil {
 		t.Fatalf("MigrateSession = %+v, %v; want a completed move with a plan", migration, err)
 	}
 
@@ -156,8 +156,9 @@ func TestSessionLifecycle(t *testing.T) {
 
 	// An operator can inspect the session and close it.
 	detail, err := adminClient.Session(ctx, "", "s")
-	if err != nil || detail.Blocks != 210 || detail.Epoch != 2 || detail.Migrations != 1 || len(detail.Ranges) == 0 ||
-		len(detail.OwnerUsage) == 0 {
+	if err != nil || detail.Session.Blocks != 210 || detail.Session.Epoch != 2 || detail.Session.Migrations != 1 ||
+		len(detail.Ranges) == 0 ||
+		len(detail.Session.OwnerUsage) == 0 {
 		t.Errorf("Session = %+v, %v; want 210 blocks, epoch 2 and 1 move", detail, err)
 	}
 	list, more, err := adminClient.Sessions(ctx, client.SessionFilter{Usage: true, Node: second.Config.Name})

@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // liveModel describes the simulated traffic of one model. Pages are far smaller than the real model's.
@@ -208,7 +209,7 @@ func (l *chatLoad) openSession(ctx context.Context, c *conversation) (*client.Se
 	if err != nil {
 		return nil, err
 	}
-	c.node = max(0, slices.IndexFunc(l.nodes, func(n LiveNode) bool { return n.Name == info.OwnerName }))
+	c.node = max(0, slices.IndexFunc(l.nodes, func(n LiveNode) bool { return n.Name == info.Session.OwnerName }))
 	return l.engines[c.node].OpenSession(ctx, options)
 }
 
@@ -238,6 +239,6 @@ func (l *chatLoad) migrate(ctx context.Context, c conversation) error {
 		To:                l.nodes[(c.node+1)%len(l.nodes)].Name,
 		MaxBytesPerSecond: int64(len(c.hashes)) * l.model.pageBytes / migrationSeconds,
 		Timeout:           migrationInterval - time.Second,
-	}, func(*client.MigrationPlan, *client.MigrationProgress) {})
+	}, func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {})
 	return err
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // fileKind is a kind of file that a node writes.
@@ -112,7 +113,7 @@ func TestCorruptionMatrix(t *testing.T) {
 	leader := c.admin(c.awaitHealthy())
 	_, err = leader.SaveSnapshot(t.Context(), &saved)
 	c.must(err)
-	_, _, err = leader.RestoreSnapshot(t.Context(), &saved)
+	_, err = leader.RestoreSnapshot(t.Context(), &saved)
 	c.must(err)
 	c.awaitHealthy()
 
@@ -393,7 +394,7 @@ func (c *sessionCluster) awaitHealthy() (leader int) {
 	defer cancel()
 
 	var targetIndex uint64
-	var lastStatus *admin.Status
+	var lastStatus *kvtierv1.GetStatusResponse
 	err := harness.Poll(ctx, func() (bool, error) {
 		leader = -1
 		minApplied, maxApplied := ^uint64(0), uint64(0)
@@ -481,7 +482,7 @@ func (c *sessionCluster) appendToAllSessions() {
 	a := c.admin(0)
 	testutil.EventuallyWithin(c.t, repairTimeout, "a backup of every session", func() bool {
 		sessions, _, err := a.Sessions(ctx, client.SessionFilter{})
-		isLagging := func(s client.SessionInfo) bool {
+		isLagging := func(s *kvtierv1.SessionInfo) bool {
 			return s.BackupName == "" || s.Blocks != uint64(len(c.chains[0]))
 		}
 		return err == nil && len(sessions) == len(c.chains) && !slices.ContainsFunc(sessions, isLagging)
@@ -515,7 +516,7 @@ func (c *sessionCluster) countHits(node int, hashes []paging.BlockHash) (hits in
 func (c *sessionCluster) checkOwners() {
 	for node := range c.Nodes {
 		a := c.admin(node)
-		var sessions []client.SessionInfo
+		var sessions []*kvtierv1.SessionInfo
 		testutil.EventuallyWithin(c.t, repairTimeout, "the list of sessions", func() bool {
 			var err error
 			sessions, _, err = a.Sessions(c.t.Context(), client.SessionFilter{})

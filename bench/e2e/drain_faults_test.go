@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // drainFaults lists the faults to inject during a drain.
@@ -49,7 +50,7 @@ func (c *faultCluster) undrain(via, node int) {
 	c.must(err)
 	defer adminClient.Close()
 	c.must(harness.Poll(c.t.Context(), func() (bool, error) {
-		_, _, err := adminClient.Undrain(c.t.Context(), harness.NodeName(node))
+		_, err := adminClient.Undrain(c.t.Context(), harness.NodeName(node))
 		return err == nil, nil
 	}))
 }
@@ -83,8 +84,8 @@ func (c *faultCluster) drainWithFault(
 	done := make(chan error, 1)
 	go func() {
 		started := false
-		done <- c.drainVia(ctx, other, node, func(p *admin.PlanStatus) {
-			if !started && p.CopiedBytes > 0 {
+		done <- c.drainVia(ctx, other, node, func(p *kvtierv1.PlanStatus) {
+			if !started && admin.CopiedBytes(p) > 0 {
 				started = true
 				close(copying)
 			}
@@ -106,7 +107,7 @@ func (c *faultCluster) drainWithFault(
 			c.t.Fatalf("%s: drain did not complete: %v", f.name, err)
 		}
 		c.sleep(time.Second)
-		err = c.drainVia(ctx, (node+1+attempts%2)%faultClusterNodes, node, func(*admin.PlanStatus) {})
+		err = c.drainVia(ctx, (node+1+attempts%2)%faultClusterNodes, node, func(*kvtierv1.PlanStatus) {})
 	}
 
 	// The session must have moved, and the unique blocks must be readable elsewhere.
@@ -123,7 +124,7 @@ func (c *faultCluster) drainWithFault(
 }
 
 // drainVia drains node through the admin API of node via.
-func (c *faultCluster) drainVia(ctx context.Context, via, node int, onProgress func(*admin.PlanStatus)) error {
+func (c *faultCluster) drainVia(ctx context.Context, via, node int, onProgress func(*kvtierv1.PlanStatus)) error {
 	adminClient, err := admin.Open(client.Config{Socket: c.Fleet.Nodes[via].Daemon.Socket()})
 	if err != nil {
 		return err
@@ -141,15 +142,20 @@ func (c *faultCluster) drainVia(ctx context.Context, via, node int, onProgress f
 		}
 	}
 
-	onUpdate := func(_ *admin.Proposal, p *admin.PlanStatus) {
+	onUpdate := func(_ *kvtierv1.PlanProposal, p *kvtierv1.PlanStatus) {
 		if p != nil {
 			onProgress(p)
 		}
 	}
 	options := admin.PlanOptions{NodeBytesPerSecond: copyBytesPerSecond}
 	last, err := adminClient.Drain(ctx, harness.NodeName(node), options, false /* dryRun */, onUpdate)
-	if err == nil && last.State != "done" {
-		err = fmt.Errorf("drain ended in state %s: %s: %w", last.State, last.Reason, paging.ErrUnavailable)
+	if err == nil && last.Record.State != kvtierv1.PlanState_PLAN_STATE_DONE {
+		err = fmt.Errorf(
+			"drain ended in state %s: %s: %w",
+			last.Record.State,
+			last.Record.Reason,
+			paging.ErrUnavailable,
+		)
 	}
 	return err
 }

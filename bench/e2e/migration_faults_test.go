@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // The copy is throttled so that the fault lands in the middle of it.
@@ -113,7 +114,7 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 		_, err := adminClient.MigrateSession(
 			ctx,
 			client.MigrateRequest{Session: name, To: harness.NodeName(target), DryRun: true},
-			func(*client.MigrationPlan, *client.MigrationProgress) {},
+			func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {},
 		)
 		return err == nil, nil
 	}))
@@ -126,7 +127,7 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 		last, err := adminClient.MigrateSession(
 			ctx,
 			client.MigrateRequest{Session: name, To: harness.NodeName(target), MaxBytesPerSecond: copyBytesPerSecond},
-			func(_ *client.MigrationPlan, p *client.MigrationProgress) {
+			func(_ *kvtierv1.MigrationPlan, p *kvtierv1.MigrationProgress) {
 				if !started && p != nil && p.State == "copying" {
 					started = true
 					close(copying)
@@ -136,7 +137,7 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 		switch {
 		case err != nil:
 			done <- "unknown: " + err.Error()
-		case last.Succeeded():
+		case last.GetState() == "done":
 			done <- "moved"
 		default:
 			done <- last.State + ": " + last.Reason
@@ -176,10 +177,11 @@ func (c *faultCluster) awaitOwner(ctx context.Context, session string) (owner in
 			}
 			detail, err := adminClient.Session(ctx, "", session)
 			_ = adminClient.Close()
-			if err != nil || detail.State != "active" || !detail.OwnerUp {
+			if err != nil || detail.Session.State != kvtierv1.SessionState_SESSION_STATE_ACTIVE ||
+				!detail.Session.OwnerUp {
 				return false, nil //nolint:nilerr // a restarted node may lag
 			}
-			reported = append(reported, fmt.Sprint(detail.OwnerName, " ", detail.Epoch))
+			reported = append(reported, fmt.Sprint(detail.Session.OwnerName, " ", detail.Session.Epoch))
 		}
 
 		for i := range c.Fleet.Nodes {

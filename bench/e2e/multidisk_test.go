@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 const promptBlocks = 16
@@ -130,7 +131,7 @@ func (n *diskNode) expectHits(what string, hashes []paging.BlockHash, want uint6
 }
 
 // disks returns the status of each disk.
-func (n *diskNode) disks() []admin.DiskStatus {
+func (n *diskNode) disks() []*kvtierv1.DiskStatus {
 	a, err := admin.Open(client.Config{Socket: n.daemon.Socket()})
 	n.must(err)
 	defer a.Close()
@@ -150,7 +151,7 @@ func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	n := startDiskNode(t, 4)
 	n.storePrompts(16)
 	before, original, remainingPages := n.disks(), n.stored, uint64(len(n.stored))
-	if slices.ContainsFunc(before, func(d admin.DiskStatus) bool { return d.Pages == 0 }) {
+	if slices.ContainsFunc(before, func(d *kvtierv1.DiskStatus) bool { return d.Pages == 0 }) {
 		t.Fatalf("a disk is unused: %+v", before)
 	}
 

@@ -256,7 +256,7 @@ func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
 	stop()
 	load.Wait()
 
-	r.expectCLIOn(0, cliSucceeds, `"failure_tolerance": 1`, "health", "--wait", "-o", "json")
+	r.expectCLIOn(0, cliSucceeds, `"failureTolerance": 1`, "health", "--wait", "-o", "json")
 	r.checkSessions()
 	if nodes, err := r.admin(0).Nodes(t.Context()); err != nil || len(nodes) != rolloutNodes {
 		t.Errorf("got %d nodes, %v; want %d", len(nodes), err, rolloutNodes)
@@ -289,7 +289,7 @@ func TestDrainedNodeStaysDrainedAndReady(t *testing.T) {
 	r.must(r.Nodes[2].Daemon.Kill())
 	testutil.EventuallyWithin(t, repairTimeout, "the loss of the leader", func() bool {
 		status, err := r.Status(t.Context(), 0)
-		return err == nil && status.Cluster != nil && status.Cluster.Leader == ""
+		return err == nil && status.Cluster != nil && len(status.Cluster.Leader) == 0
 	})
 	r.expectCLIOn(0, cliFails, "no leader", "status")
 	r.expectCLIOn(0, cliFails, "no quorum", "nodes", "remove", "n3")

@@ -117,7 +117,7 @@ func TestRunbooks(t *testing.T) {
 	s.runRunbook("lost-quorum.md")
 
 	s.runRunbook("replace-node.md")
-	if nodes := s.run("list the nodes", "kvtier nodes -o json"); strings.Count(nodes, `"peer_address"`) != 2 {
+	if nodes := s.run("list the nodes", "kvtier nodes -o json"); strings.Count(nodes, `"peerAddress"`) != 2 {
 		t.Errorf("want two nodes:\n%s", nodes)
 	}
 }

@@ -1,6 +1,7 @@
 package harness
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"time"
@@ -8,6 +9,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // stableTimeout limits cluster formation. Promoting each voter takes about a second.
@@ -16,7 +18,7 @@ const stableTimeout = 30 * time.Second
 const pollInterval = 5 * time.Millisecond
 
 // Status returns a node's status. It fails if the node is standalone.
-func (f *Fleet) Status(ctx context.Context, node int) (*admin.Status, error) {
+func (f *Fleet) Status(ctx context.Context, node int) (*kvtierv1.GetStatusResponse, error) {
 	adminClient, err := admin.Open(client.Config{Socket: SocketIn(f.Nodes[node].Config.Dir)})
 	if err != nil {
 		return nil, err
@@ -41,7 +43,7 @@ func (f *Fleet) Leader(ctx context.Context) (leader int, err error) {
 			if err != nil {
 				return false, err
 			}
-			if s.Cluster.Leader == s.Node {
+			if bytes.Equal(s.Cluster.Leader, s.Node) {
 				leader = i
 				return true, nil
 			}

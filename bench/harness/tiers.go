@@ -9,6 +9,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // These timeouts allow for slow page faults (1-2 s per GiB) and shared disks.
@@ -20,24 +21,36 @@ const (
 // AwaitRAMAllocated waits until the RAM tier reaches its full size. A node reports ready after its
 // first extent and would evict early until then.
 func AwaitRAMAllocated(ctx context.Context, socket string) error {
-	return awaitTiers(ctx, socket, growTimeout, "the RAM tier is still growing", func(tiers []admin.TierStatus) bool {
-		return !slices.ContainsFunc(tiers, func(t admin.TierStatus) bool { return t.State == "growing" })
-	})
+	return awaitTiers(
+		ctx,
+		socket,
+		growTimeout,
+		"the RAM tier is still growing",
+		func(tiers []*kvtierv1.TierStatus) bool {
+			return !slices.ContainsFunc(tiers, func(t *kvtierv1.TierStatus) bool { return t.State == "growing" })
+		},
+	)
 }
 
 // awaitDisksLoaded waits until no disk is loading its index.
 func awaitDisksLoaded(ctx context.Context, socket string) error {
-	return awaitTiers(ctx, socket, startTimeout, "a disk index is still loading", func(tiers []admin.TierStatus) bool {
-		return !slices.ContainsFunc(tiers, func(t admin.TierStatus) bool { return t.State == "loading" })
-	})
+	return awaitTiers(
+		ctx,
+		socket,
+		startTimeout,
+		"a disk index is still loading",
+		func(tiers []*kvtierv1.TierStatus) bool {
+			return !slices.ContainsFunc(tiers, func(t *kvtierv1.TierStatus) bool { return t.State == "loading" })
+		},
+	)
 }
 
 // AwaitOnDisk waits until the NVMe tier holds at least the given number of blocks.
 func AwaitOnDisk(ctx context.Context, socket string, blocks int) error {
 	failure := fmt.Sprintf("fewer than %d blocks are on disk", blocks)
-	return awaitTiers(ctx, socket, flushTimeout, failure, func(tiers []admin.TierStatus) bool {
-		return slices.ContainsFunc(tiers, func(t admin.TierStatus) bool {
-			return t.Tier == client.TierNVMe.String() && t.Blocks >= uint64(blocks)
+	return awaitTiers(ctx, socket, flushTimeout, failure, func(tiers []*kvtierv1.TierStatus) bool {
+		return slices.ContainsFunc(tiers, func(t *kvtierv1.TierStatus) bool {
+			return t.Tier == kvtierv1.Tier_TIER_NVME && t.Blocks >= uint64(blocks)
 		})
 	})
 }
@@ -49,7 +62,7 @@ func awaitTiers(
 	socket string,
 	timeout time.Duration,
 	failure string,
-	cond func([]admin.TierStatus) bool,
+	cond func([]*kvtierv1.TierStatus) bool,
 ) error {
 	adminClient, err := admin.Open(client.Config{Socket: socket})
 	if err != nil {

@@ -2,16 +2,13 @@ package admin
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"net"
 	"path/filepath"
-	"strings"
 	"testing"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
@@ -19,20 +16,10 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// fakeAdminService returns fixed responses. ListTiers is always denied, and ListAttachments hangs.
+// fakeAdminService returns fixed responses. ListTiers is always denied, and ListNodes hangs.
 type fakeAdminService struct {
 	kvtierv1.UnimplementedAdminServiceServer
 	lastListRequest *kvtierv1.ListBlocksRequest // the most recent ListBlocks request
-}
-
-func (*fakeAdminService) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtierv1.GetStatusResponse, error) {
-	return &kvtierv1.GetStatusResponse{
-		Node:     []byte{0xab, 0xcd},
-		State:    "ready",
-		Tiers:    []*kvtierv1.TierStatus{{Tier: kvtierv1.Tier_TIER_NVME, Pages: 7}},
-		Counters: map[string]float64{"kvtier_x_total": 3},
-		Config:   []*kvtierv1.ConfigValue{{Name: "ram", Value: "1GiB", Origin: "flag"}},
-	}, nil
 }
 
 func (*fakeAdminService) ListTiers(context.Context, *kvtierv1.ListTiersRequest) (*kvtierv1.ListTiersResponse, error) {
@@ -44,28 +31,13 @@ func (n *fakeAdminService) ListBlocks(
 	r *kvtierv1.ListBlocksRequest,
 ) (*kvtierv1.ListBlocksResponse, error) {
 	n.lastListRequest = r
-	return &kvtierv1.ListBlocksResponse{Blocks: []*kvtierv1.BlockInfo{{
-		BlockHash: []byte{1, 2},
-		Tiers:     []kvtierv1.Tier{kvtierv1.Tier_TIER_RAM, kvtierv1.Tier_TIER_NVME},
-		Idle:      durationpb.New(1500 * time.Millisecond),
-	}}, NextPageToken: "next"}, nil
+	return &kvtierv1.ListBlocksResponse{Blocks: []*kvtierv1.BlockInfo{{}}, NextPageToken: "next"}, nil
 }
 
-func (*fakeAdminService) GetBlock(_ context.Context, r *kvtierv1.GetBlockRequest) (*kvtierv1.GetBlockResponse, error) {
-	p := &kvtierv1.PageInfo{Checksum: 0xbeef, Tier: kvtierv1.Tier_TIER_RAM}
-	if r.GetVerify() {
-		p.Verdict = "ok"
-	}
-	return &kvtierv1.GetBlockResponse{
-		Block: &kvtierv1.BlockInfo{BlockHash: []byte{1}},
-		Pages: []*kvtierv1.PageInfo{p},
-	}, nil
-}
-
-func (*fakeAdminService) ListAttachments(
+func (*fakeAdminService) ListNodes(
 	ctx context.Context,
-	_ *kvtierv1.ListAttachmentsRequest,
-) (*kvtierv1.ListAttachmentsResponse, error) {
+	_ *kvtierv1.ListNodesRequest,
+) (*kvtierv1.ListNodesResponse, error) {
 	<-ctx.Done()
 	return nil, ctx.Err()
 }
@@ -102,20 +74,11 @@ func openTestAdmin(t *testing.T, callTimeout time.Duration) (*Client, *fakeAdmin
 	return a, node
 }
 
-// The client converts requests to their wire form, and responses to the types that the CLI prints.
-func TestResponsesAreDecoded(t *testing.T) {
+// The client converts requests to their wire form.
+func TestRequestsAreEncoded(t *testing.T) {
 	t.Parallel()
 
 	a, node := openTestAdmin(t, time.Minute)
-	s, err := a.Status(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if s.Node != "abcd" || s.Tiers[0].Tier != "nvme" || s.Tiers[0].Pages != 7 || s.Counters["kvtier_x_total"] != 3 ||
-		s.Config[0].Origin != "flag" {
-		t.Errorf("Status = %+v, want the values that the fake service sent", s)
-	}
-
 	blocks, next, err := a.Blocks(t.Context(),
 		BlocksRequest{
 			Selector: paging.Selector{
@@ -133,18 +96,6 @@ func TestResponsesAreDecoded(t *testing.T) {
 		r.GetNamespaceId()[0] != 9 {
 		t.Errorf("the service received %v, want the fields of the BlocksRequest", r)
 	}
-
-	text, err := json.Marshal(blocks[0])
-	if err != nil || !strings.Contains(string(text), `"name":"0102"`) ||
-		!strings.Contains(string(text), `"tiers":["ram","nvme"]`) ||
-		!strings.Contains(string(text), `"idle_s":1.5`) {
-		t.Errorf("block as JSON = %s, %v; want a hex name, tier names and idle seconds", text, err)
-	}
-
-	_, pages, err := a.Block(t.Context(), "01", true /* verify */)
-	if err != nil || pages[0].Checksum != "000000000000beef" || pages[0].Verdict != "ok" {
-		t.Errorf("Block returned pages %+v, %v; want checksum beef and verdict ok", pages, err)
-	}
 }
 
 // Each kind of failure matches its sentinel error.
@@ -157,7 +108,7 @@ func TestAdminErrors(t *testing.T) {
 	}
 
 	shortTimeout, _ := openTestAdmin(t, 10*time.Millisecond)
-	_, err := shortTimeout.Attachments(t.Context())
+	_, err := shortTimeout.Nodes(t.Context())
 	if !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("unresponsive node: got %v, want a timeout", err)
 	}

@@ -33,9 +33,9 @@ type TraceRequest struct {
 
 // TraceSummary describes how a recording ended.
 type TraceSummary struct {
-	Requests     uint64 `json:"requests"`
-	DroppedCalls uint64 `json:"dropped_calls"` // not recorded because the caller was too slow
-	StopReason   string `json:"stop_reason"`   // "duration", "requests" or "distinct blocks"; empty after an error
+	Requests     uint64
+	DroppedCalls uint64 // not recorded because the caller was too slow
+	StopReason   string // "duration", "requests" or "distinct blocks"; empty after an error
 }
 
 // RecordTrace calls write with each prompt that engines look up on the connected node, until a limit

@@ -2,11 +2,8 @@ package admin
 
 import (
 	"context"
-	"encoding/hex"
-	"fmt"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -29,11 +26,11 @@ type VerifyOptions struct {
 // Verification is the result of verifying one node. Each copy of a page counts separately.
 type Verification struct {
 	Blocks        uint64   `json:"blocks"`
-	MissingClaims uint64   `json:"missing_claims"` // stored blocks that peers cannot find
-	StaleClaims   uint64   `json:"stale_claims"`   // claims for pages that are not stored
-	ScrubbedPages uint64   `json:"scrubbed_pages"`
-	ScrubbedBytes uint64   `json:"scrubbed_bytes"`
-	DamagedPages  uint64   `json:"damaged_pages"`
+	MissingClaims uint64   `json:"missingClaims"` // stored blocks that peers cannot find
+	StaleClaims   uint64   `json:"staleClaims"`   // claims for pages that are not stored
+	ScrubbedPages uint64   `json:"scrubbedPages"`
+	ScrubbedBytes uint64   `json:"scrubbedBytes"`
+	DamagedPages  uint64   `json:"damagedPages"`
 	Repaired      uint64   `json:"repaired"`
 	Details       []string `json:"details"` // one line for each of the first discrepancies
 }
@@ -50,25 +47,21 @@ func (v *Verification) addDetails(lines []string) {
 }
 
 // Verify compares a node's claims in the directory with the blocks that it stores, and optionally
-// scrubs its pages. node is a full ID in hex, or empty for the connected node. progress receives the
+// scrubs its pages. node is a node ID, or empty for the connected node. progress receives the
 // totals after each step. With an error, the result covers the steps that completed.
 func (c *Client) Verify(
 	ctx context.Context,
-	node string,
+	node []byte,
 	o VerifyOptions,
 	progress func(Verification),
 ) (Verification, error) {
 	v := Verification{Details: []string{}}
-	id, err := hex.DecodeString(node)
-	if err != nil {
-		return v, fmt.Errorf("node ID %q is not hexadecimal: %w", node, paging.ErrInvalid)
-	}
 
 	// A node without quorum cannot check its claims, but its pages can still be scrubbed.
-	claimsErr := c.verifyClaims(ctx, id, o, &v)
+	claimsErr := c.verifyClaims(ctx, node, o, &v)
 	progress(v)
 	if o.Scrub {
-		if err := c.scrub(ctx, id, o, &v, progress); err != nil {
+		if err := c.scrub(ctx, node, o, &v, progress); err != nil {
 			return v, err
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // newClusterInit returns "cluster init", which retries until the cluster exists or the timeout
@@ -37,7 +38,7 @@ A DNS name may list only some nodes at first, so also set --expect to the number
 			ctx, cancel := context.WithTimeout(cmd.Context(), timeout)
 			defer cancel()
 
-			var result admin.InitResult
+			var result *kvtierv1.InitClusterResponse
 			err := target.RunUntil(ctx, stderr, func(ctx context.Context, a *admin.Client) (err error) {
 				result, err = a.InitCluster(ctx, options)
 				return err
@@ -48,7 +49,7 @@ A DNS name may list only some nodes at first, so also set --expect to the number
 
 			// Until the others have joined, the first node looks like a healthy one-node cluster.
 			if result.Created {
-				if err := awaitNodes(ctx, &target, result.Nodes); err != nil {
+				if err := awaitNodes(ctx, &target, int(result.Nodes)); err != nil {
 					fmt.Fprintf(stderr, "warning: %v; see kvtier status on the other nodes\n", err)
 				}
 			}
@@ -75,12 +76,12 @@ func awaitNodes(ctx context.Context, target *cli.Target, want int) error {
 	})
 }
 
-func printInit(out *cli.Output, r admin.InitResult) (err error) {
+func printInit(out *cli.Output, r *kvtierv1.InitClusterResponse) (err error) {
 	switch {
 	case out.IsJSON():
 		err = out.JSON(r)
 	case r.Created:
-		_, err = fmt.Fprintf(out.W, "created cluster %s with %s\n", r.Cluster, units.Count(r.Nodes, "node"))
+		_, err = fmt.Fprintf(out.W, "created cluster %s with %s\n", r.Cluster, units.Count(int(r.Nodes), "node"))
 	default:
 		_, err = fmt.Fprintf(out.W, "cluster %s already exists\n", r.Cluster)
 	}

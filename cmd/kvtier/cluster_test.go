@@ -1,6 +1,7 @@
 package main
 
 import (
+	"encoding/base64"
 	"encoding/json"
 	"os"
 	"path/filepath"
@@ -81,11 +82,12 @@ func TestClusterCommands(t *testing.T) {
 		{"blocks list --model other -o json", exitOK, `"blocks": []`},
 		{"blocks list --namespace xyzw", exitUsage, "hex digits"},
 		{"explain --namespace " + ns.String() + " " + prompt, exitOK, "1 of 2 blocks could be served"},
-		{"explain --namespace " + ns.String() + " " + prompt + " -o json", exitOK, `"never_stored"`},
+		{"explain --namespace " + ns.String() + " " + prompt + " -o json", exitOK, `"VERDICT_NEVER_STORED"`},
 		{"snapshot save " + snapshotFile, exitOK, "saved"},
 		{"snapshot save " + snapshotFile, exitUsage, "exists"},
 		{"snapshot save -", exitOK, "kvtier-test"},
 		{"cluster init", exitOK, "already exists"},
+		{"explain --namespace " + base64.StdEncoding.EncodeToString(ns[:]) + " " + prompt, exitOK, "never stored"},
 		{"health --wait -o json", exitOK, `"healthy": true`},
 		{"nodes remove n1", exitFailed, "would lose quorum"},
 		{"undrain n1", exitOK, "was not drained"},
@@ -140,7 +142,7 @@ func TestSessionCommands(t *testing.T) {
 
 	for _, test := range []commandCase{
 		{"sessions", exitOK, "chat-42"},
-		{"sessions --node n1 --tenant default --state active --limit 1 -o json", exitOK, `"blocks": 3`},
+		{"sessions --node n1 --tenant default --state active --limit 1 -o json", exitOK, `"blocks": "3"`},
 		{"sessions --tenant missing", exitOK, "no sessions"},
 		{"sessions --idle 24h", exitOK, "no sessions"},
 		{"sessions --state bogus", exitFailed, "want active, migrating or frozen"},
@@ -156,7 +158,7 @@ func TestSessionCommands(t *testing.T) {
 		{"migrate chat-42 --to n1 --dry-run", exitFailed, "already on node n1"},
 		{"migrate chat-42 --cancel", exitOK, "is not migrating; node n1 owns it"},
 		{"top --once --interval 100ms", exitOK, "n1"},
-		{"top --once --interval 100ms -o json", exitOK, `"fetches_per_s"`},
+		{"top --once --interval 100ms -o json", exitOK, `"fetchesPerSecond"`},
 		{"top --interval 1ms", exitUsage, "at least 100ms"},
 		{"sessions close chat-42", exitOK, "is closed"},
 		{"sessions -o json", exitOK, `"sessions": []`},

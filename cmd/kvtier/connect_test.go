@@ -1,12 +1,13 @@
 package main
 
 import (
-	"encoding/json"
 	"path/filepath"
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/client/admin"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // startTCPNode starts a cluster member and returns its client and peer addresses.
@@ -19,12 +20,12 @@ func startTCPNode(t *testing.T, args ...string) (rpc, peerAddr string) {
 	// The ports are chosen by the kernel, so poll until the node has published its addresses.
 	for {
 		_, stdout, stderr := kvtier(t, "nodes", "-o", "json", "--socket", socket)
-		var out struct{ Nodes []admin.NodeStatus }
-		if err := json.Unmarshal([]byte(stdout), &out); err != nil || t.Context().Err() != nil {
+		var out kvtierv1.ListNodesResponse
+		if err := protojson.Unmarshal([]byte(stdout), &out); err != nil || t.Context().Err() != nil {
 			t.Fatalf("list nodes: %v: %s%s", err, stdout, stderr)
 		}
-		if n := out.Nodes; len(n) == 1 && n[0].RPCAddress != "" {
-			return n[0].RPCAddress, n[0].PeerAddress
+		if n := out.Nodes; len(n) == 1 && n[0].RpcAddress != "" {
+			return n[0].RpcAddress, n[0].PeerAddress
 		}
 	}
 }

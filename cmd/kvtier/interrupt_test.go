@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // childProcess is kvtier running in a subprocess.
@@ -141,7 +142,7 @@ func startTwoNodeCluster(t *testing.T) *twoNodeCluster {
 }
 
 // session returns the details of chat-42.
-func (cluster *twoNodeCluster) session() *client.SessionDetail {
+func (cluster *twoNodeCluster) session() *kvtierv1.GetSessionResponse {
 	cluster.t.Helper()
 	detail, err := cluster.admin.Session(cluster.t.Context(), "", "chat-42")
 	if err != nil {
@@ -151,7 +152,9 @@ func (cluster *twoNodeCluster) session() *client.SessionDetail {
 }
 
 // sessionState returns the state of chat-42.
-func (cluster *twoNodeCluster) sessionState() string { return cluster.session().State }
+func (cluster *twoNodeCluster) sessionState() string {
+	return strings.ToLower(strings.TrimPrefix(cluster.session().Session.State.String(), "SESSION_STATE_"))
+}
 
 // nodeState returns the state of the named node.
 func (cluster *twoNodeCluster) nodeState(name string) string {
@@ -256,8 +259,8 @@ func TestKilledCommandsContinue(t *testing.T) {
 
 	migrate := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
 	sentBytes := func() uint64 {
-		if detail := cluster.session(); detail.Migration != nil {
-			return detail.Migration.SentBytes
+		if detail := cluster.session(); detail.Session.Migration != nil {
+			return detail.Session.Migration.SentBytes
 		}
 		return 0
 	}

@@ -4,9 +4,13 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
+	"reflect"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -17,6 +21,7 @@ import (
 
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/golden"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/api/console"
 )
 
 // cannedNode is a fake node that returns fixed responses to the admin and session calls, so that
@@ -126,9 +131,9 @@ func cannedProposal() *kvtierv1.PlanProposal {
 		Unplaced: []*kvtierv1.UnplacedData{
 			{Session: "red/agent-1", Node: node7, Bytes: 1 << 30, Reason: "no node that is up has room for 1 GiB"},
 		},
-		More:     true,
-		Bytes:    3 << 20,
-		Expected: durationpb.New(1500 * time.Millisecond),
+		Truncated: true,
+		Bytes:     3 << 20,
+		Expected:  durationpb.New(1500 * time.Millisecond),
 	}
 }
 
@@ -154,7 +159,7 @@ func cannedSession() *kvtierv1.SessionInfo {
 		Idle:         durationpb.New(1500 * time.Millisecond),
 		Opened:       timestamppb.New(fixedTime),
 		Migrations:   2,
-		AtOwner:      []*kvtierv1.TierUsage{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: 60_500, Bytes: 120 << 30}},
+		OwnerUsage:   []*kvtierv1.TierUsage{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: 60_500, Bytes: 120 << 30}},
 		AbsentBlocks: 2000,
 	}
 }
@@ -251,14 +256,14 @@ func (cannedNode) ListNodes(context.Context, *kvtierv1.ListNodesRequest) (*kvtie
 			Name:        "gpu-7",
 			Incarnation: 2,
 			State:       "draining",
-			Seen:        true,
+			InGossip:    true,
 			Reachable:   true,
 			Self:        true,
 			Leader:      true,
 			PeerAddress: "10.0.0.7:7441",
 			RpcAddress:  "10.0.0.7:7440",
 			Claims:      5,
-			Distance:    durationpb.New(200 * time.Microsecond),
+			RoundTrip:   durationpb.New(200 * time.Microsecond),
 			Tiers: []*kvtierv1.TierStatus{
 				{Tier: kvtierv1.Tier_TIER_RAM, State: "ready", BudgetBytes: 1 << 30, PageBytes: 1 << 20},
 			},
@@ -280,7 +285,7 @@ func (cannedNode) ListSessions(
 func (cannedNode) GetSession(context.Context, *kvtierv1.GetSessionRequest) (*kvtierv1.GetSessionResponse, error) {
 	return &kvtierv1.GetSessionResponse{
 		Session: cannedSession(),
-		Runs: []*kvtierv1.BlockRange{
+		Ranges: []*kvtierv1.BlockRange{
 			{Blocks: 60_500, Locations: []string{"gpu-7 RAM", "gpu-8"}},
 			{FirstBlock: 60_500, Blocks: 2000},
 		},
@@ -390,5 +395,33 @@ func TestJSONOutput(t *testing.T) {
 			continue
 		}
 		golden.Check(t, filepath.Join("verbs", test.file), stdout)
+	}
+}
+
+// A command prints the same JSON as the console receives.
+func TestJSONMatchesConsole(t *testing.T) {
+	socket, ready, _ := startServeWithOutput(t, "--http-listen", "127.0.0.1:0")
+	address := regexp.MustCompile(`http=(\S+)`).FindStringSubmatch(ready)
+	if address == nil {
+		t.Fatalf("the ready line names no HTTP address: %s", ready)
+	}
+
+	for command, method := range map[string]string{
+		"health": "GetHealth", "tenants": "ListTenants", "namespaces": "ListNamespaces", "blocks list": "ListBlocks",
+	} {
+		url := "http://" + address[1] + console.APIPath + "AdminService/" + method
+		resp, err := http.Post(url, "application/json", strings.NewReader("{}"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		var got, want any
+		decodeErr := json.NewDecoder(resp.Body).Decode(&want)
+		resp.Body.Close()
+
+		_, stdout, _ := kvtier(t, append(strings.Fields(command), "-o", "json", "--socket", socket)...)
+		if err := errors.Join(decodeErr, json.Unmarshal([]byte(stdout), &got)); err != nil ||
+			!reflect.DeepEqual(got, want) {
+			t.Errorf("kvtier %s printed %v, but the console received %v (error %v)", command, got, want, err)
+		}
 	}
 }

@@ -9,7 +9,7 @@ func TestPurgeCommands(t *testing.T) {
 
 	runCommands(t, socket, []commandCase{
 		{"namespaces", exitOK, "kvtier-test"},
-		{"tenants -o json", exitOK, `"blocks": 1`},
+		{"tenants -o json", exitOK, `"blocks": "1"`},
 		{"purge --status", exitOK, "nothing has been purged"},
 		{"purge", exitUsage, "select what to purge"},
 		{"purge --all --tenant default", exitUsage, "cannot be combined"},
@@ -21,9 +21,9 @@ func TestPurgeCommands(t *testing.T) {
 			"unknown",
 		},
 		{"purge --model kvtier-test --dry-run", exitOK, "nothing was purged"},
-		{"namespaces -o json", exitOK, `"blocks": 1`},
+		{"namespaces -o json", exitOK, `"blocks": "1"`},
 		{"purge --model kvtier-test --yes", exitOK, "done"},
-		{"namespaces -o json", exitOK, `"blocks": 0`},
+		{"namespaces -o json", exitOK, `"blocks": "0"`},
 		{"purge --status -o json", exitOK, `"state": "done"`},
 	})
 }

@@ -60,6 +60,13 @@ func startServe(t *testing.T, args ...string) string {
 // startServeWithLog is like startServe, but also returns the log.
 func startServeWithLog(t *testing.T, args ...string) (socket string, log *lockedBuffer) {
 	t.Helper()
+	socket, _, log = startServeWithOutput(t, args...)
+	return socket, log
+}
+
+// startServeWithOutput is like startServeWithLog, but also returns the ready line.
+func startServeWithOutput(t *testing.T, args ...string) (socket, ready string, log *lockedBuffer) {
+	t.Helper()
 	dir := t.TempDir()
 	socket = filepath.Join(dir, "k.sock")
 	out := &lockedBuffer{firstWrite: make(chan struct{})}
@@ -96,7 +103,7 @@ func startServeWithLog(t *testing.T, args ...string) (socket string, log *locked
 		testutil.Eventually(t, "the disk is loaded",
 			func() bool { return strings.Contains(log.String(), "disk is ready") })
 	}
-	return socket, log
+	return socket, out.String(), log
 }
 
 func TestServeAndInspect(t *testing.T) {
@@ -104,12 +111,12 @@ func TestServeAndInspect(t *testing.T) {
 	hash := storeBlock(t, socket)
 	for _, c := range []struct{ args, want string }{
 		{"status", "ready"},
-		{"status -o json", `"attachment_list"`},
+		{"status -o json", `"clients"`},
 		{"status", "0 dropped"},
 		{"tiers", "data/nvme  ready"},
-		{"tiers -o json", `"budget_bytes": 33554432`},
+		{"tiers -o json", `"budgetBytes": "33554432"`},
 		{"blocks list", hash[:16]},
-		{"blocks list --tier ram --limit 1 -o json", `"name": "` + hash},
+		{"blocks list --tier ram --limit 1 -o json", `"TIER_RAM"`},
 		{"blocks inspect --verify " + hash[:8], "kvtier-test"},
 		{"blocks inspect --verify -o json " + hash, `"verdict": "ok"`},
 	} {

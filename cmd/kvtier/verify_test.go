@@ -63,7 +63,7 @@ func TestVerifyFindsAndRepairsADamagedPage(t *testing.T) {
 		{"verify", exitOK, "verifying: 0 of 1 nodes done"},
 		{"verify --scrub", exitFailed, "n1: block " + ns.String()[:16] + "/ab00"},
 		{"verify --scrub", exitFailed, "disk 0 segment 1 offset 0"},
-		{"verify --scrub --max-bandwidth 1MiB/s -o json", exitFailed, `"damaged_pages": 1`},
+		{"verify --scrub --max-bandwidth 1MiB/s -o json", exitFailed, `"damagedPages": 1`},
 		{"verify --node n1 --scrub --repair", exitOK, "repaired"},
 		{"verify --scrub", exitOK, "ok"},
 		{"verify --node n9", exitFailed, "not in the cluster"},

@@ -23,6 +23,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -153,7 +154,7 @@ func startSlowDrain(t *testing.T, n node) {
 
 		// Detaching ends the call with an error, but not the drain.
 		_, _ = operator.Drain(ctx, n.Config.Name, admin.PlanOptions{NodeBytesPerSecond: 1024}, false,
-			func(_ *admin.Proposal, status *admin.PlanStatus) {
+			func(_ *kvtierv1.PlanProposal, status *kvtierv1.PlanStatus) {
 				if started = started || status != nil; started {
 					detach()
 				}

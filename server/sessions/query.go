@@ -91,12 +91,12 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 
 	if req.GetUsage() && ownerOf(rec) == s.cfg.Self {
 		u := s.tierUsage(namespaceOf(rec), hashes)
-		out.Session.AtOwner = u.GetTiers()
+		out.Session.OwnerUsage = u.GetTiers()
 		out.Session.AbsentBlocks = u.GetAbsentBlocks()
 		out.Session.Migration = s.migrator.runningProgress(rec.GetSession())
 	}
 	if req.GetPlacement() {
-		out.Runs = s.placementRuns(rec, hashes)
+		out.Ranges = s.placementRuns(rec, hashes)
 	}
 	return out, nil
 }
@@ -310,7 +310,7 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 
 		for i := range found {
 			if u := usage[fullNames[i]]; u.GetKnown() {
-				out.Sessions[i].AtOwner = u.GetTiers()
+				out.Sessions[i].OwnerUsage = u.GetTiers()
 				out.Sessions[i].AbsentBlocks = u.GetAbsentBlocks()
 				out.Sessions[i].Migration = u.GetMigration()
 			}

@@ -129,7 +129,7 @@ func (s *Service) inferOutcome(
 		// The migration committed, or the target took over and may be missing blocks.
 		tenant, session := splitName(fullName)
 		resp, err := s.Get(ctx, &kvtierv1.GetSessionRequest{Tenant: tenant, Session: session, Usage: true})
-		hasUsage := resp.GetSession().GetAtOwner() != nil || resp.GetSession().GetAbsentBlocks() > 0
+		hasUsage := resp.GetSession().GetOwnerUsage() != nil || resp.GetSession().GetAbsentBlocks() > 0
 		if err != nil || (!hasUsage && rec.GetChain().GetBlocks() > 0) {
 			return nil, sourceErr // the new owner has not reported its usage yet
 		}

@@ -69,7 +69,7 @@ func TestSessionGrows(t *testing.T) {
 			FromBlock: 3,
 			ToBlock:   5,
 		})
-		if err != nil || got.GetSession().GetAbsentBlocks() != 50 || len(got.GetRuns()) != 2 ||
+		if err != nil || got.GetSession().GetAbsentBlocks() != 50 || len(got.GetRanges()) != 2 ||
 			!slices.Equal(got.GetBlockHashes(), paging.PackHashes(chain(chainA, 3, 2))) {
 			t.Errorf("Get = %v, %v; want 50 absent blocks, 2 runs and the hashes of blocks 3 and 4", got, err)
 		}

@@ -26,9 +26,10 @@ from vllm.v1.kv_offload import base as offload
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 import kvtier
+from kvtier._integration import logs
 from kvtier._transport.connection import Connection
 from kvtier.lease import LeaseState
-from kvtier.vllm import blocks, fetcher, logs
+from kvtier.vllm import blocks, fetcher
 from kvtier.vllm.loader import Loader
 from kvtier.vllm.saver import Saver
 

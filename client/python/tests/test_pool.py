@@ -260,7 +260,7 @@ def test_several_cuda_devices(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> 
 
     # A page prefetched to the wrong device would have been promoted a second time.
     tiers = subprocess.check_output([BINARY, "tiers", f"--socket={node.socket}", "--output=json"], timeout=60)
-    assert [device["pages"] for device in json.loads(tiers)["tiers"][0]["devices"]] == [1, 1, 1]
+    assert [int(device["pages"]) for device in json.loads(tiers)["tiers"][0]["devices"]] == [1, 1, 1]
 
 
 @pytest.mark.e2e

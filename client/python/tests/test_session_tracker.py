@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import subprocess
 import threading
@@ -99,7 +100,7 @@ def block_priorities(node: Node) -> dict[str, int]:
     """Return the retention priority of each block on the node, by hexadecimal hash."""
     args = [str(BINARY), "blocks", "list", "--socket", node.socket, "-o", "json"]
     listed = json.loads(subprocess.run(args, capture_output=True, text=True, check=True, timeout=30).stdout)
-    return {block["name"]: block["priority"] for block in listed["blocks"]}
+    return {base64.b64decode(block["blockHash"]).hex(): block["priority"] for block in listed["blocks"]}
 
 
 def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:

@@ -206,7 +206,9 @@ type GetStatusResponse struct {
 	// The tiers.
 	Tiers []*TierStatus `protobuf:"bytes,14,rep,name=tiers,proto3" json:"tiers,omitempty"`
 	// Cluster status. Absent on a standalone node.
-	Cluster       *ClusterStatus `protobuf:"bytes,15,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Cluster *ClusterStatus `protobuf:"bytes,15,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	// Attached and orphaned clients, oldest first.
+	Clients       []*AttachmentInfo `protobuf:"bytes,16,rep,name=clients,proto3" json:"clients,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -367,6 +369,13 @@ func (x *GetStatusResponse) GetCluster() *ClusterStatus {
 	return nil
 }
 
+func (x *GetStatusResponse) GetClients() []*AttachmentInfo {
+	if x != nil {
+		return x.Clients
+	}
+	return nil
+}
+
 // ClusterStatus is one node's view of the cluster.
 type ClusterStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -385,11 +394,11 @@ type ClusterStatus struct {
 	// Nodes with a replica of the directory.
 	Replicas uint32 `protobuf:"varint,7,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// Last entry of the log that this replica applied.
-	Applied uint64 `protobuf:"varint,8,opt,name=applied,proto3" json:"applied,omitempty"`
+	AppliedIndex uint64 `protobuf:"varint,8,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
 	// Local log entries not yet applied.
 	ApplyLag uint64 `protobuf:"varint,9,opt,name=apply_lag,json=applyLag,proto3" json:"apply_lag,omitempty"`
 	// Why this replica is isolated. Empty: it is healthy.
-	Stalled string `protobuf:"bytes,10,opt,name=stalled,proto3" json:"stalled,omitempty"`
+	StallReason string `protobuf:"bytes,10,opt,name=stall_reason,json=stallReason,proto3" json:"stall_reason,omitempty"`
 	// Live gossip members, including this node.
 	NodesSeen uint32 `protobuf:"varint,11,opt,name=nodes_seen,json=nodesSeen,proto3" json:"nodes_seen,omitempty"`
 	// Nodes in the directory.
@@ -491,9 +500,9 @@ func (x *ClusterStatus) GetReplicas() uint32 {
 	return 0
 }
 
-func (x *ClusterStatus) GetApplied() uint64 {
+func (x *ClusterStatus) GetAppliedIndex() uint64 {
 	if x != nil {
-		return x.Applied
+		return x.AppliedIndex
 	}
 	return 0
 }
@@ -505,9 +514,9 @@ func (x *ClusterStatus) GetApplyLag() uint64 {
 	return 0
 }
 
-func (x *ClusterStatus) GetStalled() string {
+func (x *ClusterStatus) GetStallReason() string {
 	if x != nil {
-		return x.Stalled
+		return x.StallReason
 	}
 	return ""
 }
@@ -756,11 +765,11 @@ type TierStatus struct {
 	// I/O errors.
 	IoErrors uint64 `protobuf:"varint,15,opt,name=io_errors,json=ioErrors,proto3" json:"io_errors,omitempty"`
 	// Work waiting: pages to copy (HBM), pages to load (RAM) or blocks to write back (NVMe).
-	Queue uint64 `protobuf:"varint,16,opt,name=queue,proto3" json:"queue,omitempty"`
+	QueueLength uint64 `protobuf:"varint,16,opt,name=queue_length,json=queueLength,proto3" json:"queue_length,omitempty"`
 	// Eviction policy.
 	Policy string `protobuf:"bytes,17,opt,name=policy,proto3" json:"policy,omitempty"`
 	// Progress of loading the disks' indexes, from 0 to 1.
-	Loaded float64 `protobuf:"fixed64,18,opt,name=loaded,proto3" json:"loaded,omitempty"`
+	LoadedFraction float64 `protobuf:"fixed64,18,opt,name=loaded_fraction,json=loadedFraction,proto3" json:"loaded_fraction,omitempty"`
 	// Kind of the device that holds the HBM tier: "cuda", or "host" for memory of the machine. Empty
 	// for other tiers.
 	Device string `protobuf:"bytes,19,opt,name=device,proto3" json:"device,omitempty"`
@@ -909,9 +918,9 @@ func (x *TierStatus) GetIoErrors() uint64 {
 	return 0
 }
 
-func (x *TierStatus) GetQueue() uint64 {
+func (x *TierStatus) GetQueueLength() uint64 {
 	if x != nil {
-		return x.Queue
+		return x.QueueLength
 	}
 	return 0
 }
@@ -923,9 +932,9 @@ func (x *TierStatus) GetPolicy() string {
 	return ""
 }
 
-func (x *TierStatus) GetLoaded() float64 {
+func (x *TierStatus) GetLoadedFraction() float64 {
 	if x != nil {
-		return x.Loaded
+		return x.LoadedFraction
 	}
 	return 0
 }
@@ -968,7 +977,7 @@ type DiskStatus struct {
 	// The current problem and its remedy, if any.
 	Problem string `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
 	// Progress of loading the disk's index, from 0 to 1.
-	Loaded float64 `protobuf:"fixed64,4,opt,name=loaded,proto3" json:"loaded,omitempty"`
+	LoadedFraction float64 `protobuf:"fixed64,4,opt,name=loaded_fraction,json=loadedFraction,proto3" json:"loaded_fraction,omitempty"`
 	// Budget in bytes; 0 while failed.
 	BudgetBytes uint64 `protobuf:"varint,5,opt,name=budget_bytes,json=budgetBytes,proto3" json:"budget_bytes,omitempty"`
 	// Bytes of pages.
@@ -1046,9 +1055,9 @@ func (x *DiskStatus) GetProblem() string {
 	return ""
 }
 
-func (x *DiskStatus) GetLoaded() float64 {
+func (x *DiskStatus) GetLoadedFraction() float64 {
 	if x != nil {
-		return x.Loaded
+		return x.LoadedFraction
 	}
 	return 0
 }
@@ -1650,89 +1659,6 @@ func (x *PageInfo) GetVerdict() string {
 	return ""
 }
 
-// ListAttachmentsRequest is the request for ListAttachments.
-type ListAttachmentsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListAttachmentsRequest) Reset() {
-	*x = ListAttachmentsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListAttachmentsRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListAttachmentsRequest) ProtoMessage() {}
-
-func (x *ListAttachmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListAttachmentsRequest.ProtoReflect.Descriptor instead.
-func (*ListAttachmentsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{14}
-}
-
-// ListAttachmentsResponse is the response of ListAttachments.
-type ListAttachmentsResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Oldest first.
-	Attachments   []*AttachmentInfo `protobuf:"bytes,1,rep,name=attachments,proto3" json:"attachments,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListAttachmentsResponse) Reset() {
-	*x = ListAttachmentsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListAttachmentsResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListAttachmentsResponse) ProtoMessage() {}
-
-func (x *ListAttachmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListAttachmentsResponse.ProtoReflect.Descriptor instead.
-func (*ListAttachmentsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{15}
-}
-
-func (x *ListAttachmentsResponse) GetAttachments() []*AttachmentInfo {
-	if x != nil {
-		return x.Attachments
-	}
-	return nil
-}
-
 // AttachmentInfo is an engine process.
 type AttachmentInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1764,7 +1690,7 @@ type AttachmentInfo struct {
 
 func (x *AttachmentInfo) Reset() {
 	*x = AttachmentInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1776,7 +1702,7 @@ func (x *AttachmentInfo) String() string {
 func (*AttachmentInfo) ProtoMessage() {}
 
 func (x *AttachmentInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1789,7 +1715,7 @@ func (x *AttachmentInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachmentInfo.ProtoReflect.Descriptor instead.
 func (*AttachmentInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AttachmentInfo) GetId() string {
@@ -1882,7 +1808,7 @@ type InitClusterRequest struct {
 
 func (x *InitClusterRequest) Reset() {
 	*x = InitClusterRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1894,7 +1820,7 @@ func (x *InitClusterRequest) String() string {
 func (*InitClusterRequest) ProtoMessage() {}
 
 func (x *InitClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1907,7 +1833,7 @@ func (x *InitClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitClusterRequest.ProtoReflect.Descriptor instead.
 func (*InitClusterRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *InitClusterRequest) GetExpect() uint32 {
@@ -1939,7 +1865,7 @@ type InitClusterResponse struct {
 
 func (x *InitClusterResponse) Reset() {
 	*x = InitClusterResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1951,7 +1877,7 @@ func (x *InitClusterResponse) String() string {
 func (*InitClusterResponse) ProtoMessage() {}
 
 func (x *InitClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1964,7 +1890,7 @@ func (x *InitClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitClusterResponse.ProtoReflect.Descriptor instead.
 func (*InitClusterResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *InitClusterResponse) GetCluster() string {
@@ -1999,7 +1925,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2011,7 +1937,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2024,7 +1950,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RemoveNodeRequest) GetNode() string {
@@ -2047,7 +1973,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2059,7 +1985,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2072,7 +1998,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RemoveNodeResponse) GetNode() []byte {
@@ -2098,7 +2024,7 @@ type GetHealthRequest struct {
 
 func (x *GetHealthRequest) Reset() {
 	*x = GetHealthRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2110,7 +2036,7 @@ func (x *GetHealthRequest) String() string {
 func (*GetHealthRequest) ProtoMessage() {}
 
 func (x *GetHealthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2123,7 +2049,7 @@ func (x *GetHealthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHealthRequest.ProtoReflect.Descriptor instead.
 func (*GetHealthRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 // GetHealthResponse is the response of GetHealth.
@@ -2142,14 +2068,16 @@ type GetHealthResponse struct {
 	// Nodes, except those that are drained and stopped.
 	Nodes uint32 `protobuf:"varint,6,opt,name=nodes,proto3" json:"nodes,omitempty"`
 	// How many of those nodes are ready.
-	ReadyNodes    uint32 `protobuf:"varint,7,opt,name=ready_nodes,json=readyNodes,proto3" json:"ready_nodes,omitempty"`
+	ReadyNodes uint32 `protobuf:"varint,7,opt,name=ready_nodes,json=readyNodes,proto3" json:"ready_nodes,omitempty"`
+	// Whether there are no problems.
+	Healthy       bool `protobuf:"varint,8,opt,name=healthy,proto3" json:"healthy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetHealthResponse) Reset() {
 	*x = GetHealthResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2161,7 +2089,7 @@ func (x *GetHealthResponse) String() string {
 func (*GetHealthResponse) ProtoMessage() {}
 
 func (x *GetHealthResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2174,7 +2102,7 @@ func (x *GetHealthResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHealthResponse.ProtoReflect.Descriptor instead.
 func (*GetHealthResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GetHealthResponse) GetProblems() []string {
@@ -2226,6 +2154,13 @@ func (x *GetHealthResponse) GetReadyNodes() uint32 {
 	return 0
 }
 
+func (x *GetHealthResponse) GetHealthy() bool {
+	if x != nil {
+		return x.Healthy
+	}
+	return false
+}
+
 // ListNodesRequest is the request for ListNodes.
 type ListNodesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2235,7 +2170,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2247,7 +2182,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2260,7 +2195,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 // ListNodesResponse is the response of ListNodes.
@@ -2274,7 +2209,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2286,7 +2221,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2299,7 +2234,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -2323,7 +2258,7 @@ type NodeStatus struct {
 	// When it entered that state. Absent: unknown.
 	Since *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`
 	// Whether it is a live gossip member.
-	Seen bool `protobuf:"varint,6,opt,name=seen,proto3" json:"seen,omitempty"`
+	InGossip bool `protobuf:"varint,6,opt,name=in_gossip,json=inGossip,proto3" json:"in_gossip,omitempty"`
 	// Whether it is used for peer reads.
 	Reachable bool `protobuf:"varint,7,opt,name=reachable,proto3" json:"reachable,omitempty"`
 	// Whether it is the responding node.
@@ -2339,7 +2274,7 @@ type NodeStatus struct {
 	// Its tiers. Empty: it did not respond in time.
 	Tiers []*TierStatus `protobuf:"bytes,13,rep,name=tiers,proto3" json:"tiers,omitempty"`
 	// Round-trip time. 0: unknown.
-	Distance *durationpb.Duration `protobuf:"bytes,14,opt,name=distance,proto3" json:"distance,omitempty"`
+	RoundTrip *durationpb.Duration `protobuf:"bytes,14,opt,name=round_trip,json=roundTrip,proto3" json:"round_trip,omitempty"`
 	// Its load and counters. Absent: it did not respond in time.
 	Traffic *NodeTraffic `protobuf:"bytes,15,opt,name=traffic,proto3" json:"traffic,omitempty"`
 	// One line per problem, with its remedy.
@@ -2358,7 +2293,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2370,7 +2305,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2383,7 +2318,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *NodeStatus) GetNode() []byte {
@@ -2421,9 +2356,9 @@ func (x *NodeStatus) GetSince() *timestamppb.Timestamp {
 	return nil
 }
 
-func (x *NodeStatus) GetSeen() bool {
+func (x *NodeStatus) GetInGossip() bool {
 	if x != nil {
-		return x.Seen
+		return x.InGossip
 	}
 	return false
 }
@@ -2477,9 +2412,9 @@ func (x *NodeStatus) GetTiers() []*TierStatus {
 	return nil
 }
 
-func (x *NodeStatus) GetDistance() *durationpb.Duration {
+func (x *NodeStatus) GetRoundTrip() *durationpb.Duration {
 	if x != nil {
-		return x.Distance
+		return x.RoundTrip
 	}
 	return nil
 }
@@ -2554,7 +2489,7 @@ type NodeTraffic struct {
 
 func (x *NodeTraffic) Reset() {
 	*x = NodeTraffic{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2566,7 +2501,7 @@ func (x *NodeTraffic) String() string {
 func (*NodeTraffic) ProtoMessage() {}
 
 func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2579,7 +2514,7 @@ func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeTraffic.ProtoReflect.Descriptor instead.
 func (*NodeTraffic) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *NodeTraffic) GetAttachments() uint32 {
@@ -2658,7 +2593,7 @@ type LatencyBucket struct {
 
 func (x *LatencyBucket) Reset() {
 	*x = LatencyBucket{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2670,7 +2605,7 @@ func (x *LatencyBucket) String() string {
 func (*LatencyBucket) ProtoMessage() {}
 
 func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2683,7 +2618,7 @@ func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyBucket.ProtoReflect.Descriptor instead.
 func (*LatencyBucket) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *LatencyBucket) GetMaxSeconds() float64 {
@@ -2715,7 +2650,7 @@ type ModelUsage struct {
 
 func (x *ModelUsage) Reset() {
 	*x = ModelUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2727,7 +2662,7 @@ func (x *ModelUsage) String() string {
 func (*ModelUsage) ProtoMessage() {}
 
 func (x *ModelUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2740,7 +2675,7 @@ func (x *ModelUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelUsage.ProtoReflect.Descriptor instead.
 func (*ModelUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ModelUsage) GetTenant() string {
@@ -2796,7 +2731,7 @@ type CacheUsage struct {
 
 func (x *CacheUsage) Reset() {
 	*x = CacheUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2808,7 +2743,7 @@ func (x *CacheUsage) String() string {
 func (*CacheUsage) ProtoMessage() {}
 
 func (x *CacheUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2821,7 +2756,7 @@ func (x *CacheUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheUsage.ProtoReflect.Descriptor instead.
 func (*CacheUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CacheUsage) GetRequestedTokens() uint64 {
@@ -2918,7 +2853,7 @@ type WaitTimes struct {
 
 func (x *WaitTimes) Reset() {
 	*x = WaitTimes{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2930,7 +2865,7 @@ func (x *WaitTimes) String() string {
 func (*WaitTimes) ProtoMessage() {}
 
 func (x *WaitTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2943,7 +2878,7 @@ func (x *WaitTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitTimes.ProtoReflect.Descriptor instead.
 func (*WaitTimes) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *WaitTimes) GetQueue() *durationpb.Duration {
@@ -2994,7 +2929,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3006,7 +2941,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3019,7 +2954,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ExplainRequest) GetNamespaceId() []byte {
@@ -3069,7 +3004,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3081,7 +3016,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3094,7 +3029,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ExplainResponse) GetNamespaceId() []byte {
@@ -3151,7 +3086,7 @@ type BlockExplanation struct {
 
 func (x *BlockExplanation) Reset() {
 	*x = BlockExplanation{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3163,7 +3098,7 @@ func (x *BlockExplanation) String() string {
 func (*BlockExplanation) ProtoMessage() {}
 
 func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3176,7 +3111,7 @@ func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockExplanation.ProtoReflect.Descriptor instead.
 func (*BlockExplanation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *BlockExplanation) GetBlockHash() []byte {
@@ -3225,7 +3160,7 @@ type ListMissesRequest struct {
 
 func (x *ListMissesRequest) Reset() {
 	*x = ListMissesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3237,7 +3172,7 @@ func (x *ListMissesRequest) String() string {
 func (*ListMissesRequest) ProtoMessage() {}
 
 func (x *ListMissesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3250,7 +3185,7 @@ func (x *ListMissesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMissesRequest.ProtoReflect.Descriptor instead.
 func (*ListMissesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListMissesRequest) GetSelector() *NamespaceSelector {
@@ -3273,7 +3208,7 @@ type ListMissesResponse struct {
 
 func (x *ListMissesResponse) Reset() {
 	*x = ListMissesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3285,7 +3220,7 @@ func (x *ListMissesResponse) String() string {
 func (*ListMissesResponse) ProtoMessage() {}
 
 func (x *ListMissesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3298,7 +3233,7 @@ func (x *ListMissesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMissesResponse.ProtoReflect.Descriptor instead.
 func (*ListMissesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListMissesResponse) GetMisses() []*PromptMiss {
@@ -3342,7 +3277,7 @@ type PromptMiss struct {
 
 func (x *PromptMiss) Reset() {
 	*x = PromptMiss{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3354,7 +3289,7 @@ func (x *PromptMiss) String() string {
 func (*PromptMiss) ProtoMessage() {}
 
 func (x *PromptMiss) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3367,7 +3302,7 @@ func (x *PromptMiss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromptMiss.ProtoReflect.Descriptor instead.
 func (*PromptMiss) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PromptMiss) GetAt() *timestamppb.Timestamp {
@@ -3442,7 +3377,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3454,7 +3389,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3467,7 +3402,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 // SaveSnapshotResponse is one chunk of a snapshot.
@@ -3481,7 +3416,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3493,7 +3428,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3506,7 +3441,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -3527,7 +3462,7 @@ type RestoreSnapshotRequest struct {
 
 func (x *RestoreSnapshotRequest) Reset() {
 	*x = RestoreSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3539,7 +3474,7 @@ func (x *RestoreSnapshotRequest) String() string {
 func (*RestoreSnapshotRequest) ProtoMessage() {}
 
 func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3552,7 +3487,7 @@ func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RestoreSnapshotRequest) GetData() []byte {
@@ -3575,7 +3510,7 @@ type RestoreSnapshotResponse struct {
 
 func (x *RestoreSnapshotResponse) Reset() {
 	*x = RestoreSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3587,7 +3522,7 @@ func (x *RestoreSnapshotResponse) String() string {
 func (*RestoreSnapshotResponse) ProtoMessage() {}
 
 func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3600,7 +3535,7 @@ func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RestoreSnapshotResponse) GetNodes() uint32 {
@@ -3634,7 +3569,7 @@ type PlannedStep struct {
 
 func (x *PlannedStep) Reset() {
 	*x = PlannedStep{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3646,7 +3581,7 @@ func (x *PlannedStep) String() string {
 func (*PlannedStep) ProtoMessage() {}
 
 func (x *PlannedStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3659,7 +3594,7 @@ func (x *PlannedStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedStep.ProtoReflect.Descriptor instead.
 func (*PlannedStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PlannedStep) GetStep() *PlanStep {
@@ -3708,7 +3643,7 @@ type UnplacedData struct {
 
 func (x *UnplacedData) Reset() {
 	*x = UnplacedData{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3720,7 +3655,7 @@ func (x *UnplacedData) String() string {
 func (*UnplacedData) ProtoMessage() {}
 
 func (x *UnplacedData) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3733,7 +3668,7 @@ func (x *UnplacedData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnplacedData.ProtoReflect.Descriptor instead.
 func (*UnplacedData) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *UnplacedData) GetSession() string {
@@ -3772,7 +3707,7 @@ type PlanProposal struct {
 	// The data that the plan cannot move.
 	Unplaced []*UnplacedData `protobuf:"bytes,2,rep,name=unplaced,proto3" json:"unplaced,omitempty"`
 	// The plan was truncated by a limit, so another one is needed afterwards.
-	More bool `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
+	Truncated bool `protobuf:"varint,3,opt,name=truncated,proto3" json:"truncated,omitempty"`
 	// Bytes that are copied.
 	Bytes uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Time that it is expected to take. 0: unknown.
@@ -3783,7 +3718,7 @@ type PlanProposal struct {
 
 func (x *PlanProposal) Reset() {
 	*x = PlanProposal{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3795,7 +3730,7 @@ func (x *PlanProposal) String() string {
 func (*PlanProposal) ProtoMessage() {}
 
 func (x *PlanProposal) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3808,7 +3743,7 @@ func (x *PlanProposal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProposal.ProtoReflect.Descriptor instead.
 func (*PlanProposal) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PlanProposal) GetSteps() []*PlannedStep {
@@ -3825,9 +3760,9 @@ func (x *PlanProposal) GetUnplaced() []*UnplacedData {
 	return nil
 }
 
-func (x *PlanProposal) GetMore() bool {
+func (x *PlanProposal) GetTruncated() bool {
 	if x != nil {
-		return x.More
+		return x.Truncated
 	}
 	return false
 }
@@ -3865,7 +3800,7 @@ type PlanProgress struct {
 
 func (x *PlanProgress) Reset() {
 	*x = PlanProgress{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3877,7 +3812,7 @@ func (x *PlanProgress) String() string {
 func (*PlanProgress) ProtoMessage() {}
 
 func (x *PlanProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3890,7 +3825,7 @@ func (x *PlanProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProgress.ProtoReflect.Descriptor instead.
 func (*PlanProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PlanProgress) GetBytes() uint64 {
@@ -3931,7 +3866,7 @@ func (x *PlanProgress) GetActivity() string {
 // PlanStatus is a plan and its progress.
 type PlanStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The directory's record.
+	// The directory's record, with migrated_sessions and copied_bytes summed over all rounds.
 	Record *PlanRecord `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
 	// Progress from the leader. Absent: not running, or no response.
 	Live *PlanProgress `protobuf:"bytes,2,opt,name=live,proto3" json:"live,omitempty"`
@@ -3943,7 +3878,7 @@ type PlanStatus struct {
 
 func (x *PlanStatus) Reset() {
 	*x = PlanStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3955,7 +3890,7 @@ func (x *PlanStatus) String() string {
 func (*PlanStatus) ProtoMessage() {}
 
 func (x *PlanStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3968,7 +3903,7 @@ func (x *PlanStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStatus.ProtoReflect.Descriptor instead.
 func (*PlanStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PlanStatus) GetRecord() *PlanRecord {
@@ -4007,7 +3942,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4019,7 +3954,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4032,7 +3967,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DrainNodeRequest) GetNode() string {
@@ -4072,7 +4007,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4084,7 +4019,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4097,7 +4032,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DrainNodeResponse) GetMessage() isDrainNodeResponse_Message {
@@ -4154,7 +4089,7 @@ type UndrainNodeRequest struct {
 
 func (x *UndrainNodeRequest) Reset() {
 	*x = UndrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4166,7 +4101,7 @@ func (x *UndrainNodeRequest) String() string {
 func (*UndrainNodeRequest) ProtoMessage() {}
 
 func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4179,7 +4114,7 @@ func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*UndrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *UndrainNodeRequest) GetNode() string {
@@ -4204,7 +4139,7 @@ type UndrainNodeResponse struct {
 
 func (x *UndrainNodeResponse) Reset() {
 	*x = UndrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4216,7 +4151,7 @@ func (x *UndrainNodeResponse) String() string {
 func (*UndrainNodeResponse) ProtoMessage() {}
 
 func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4229,7 +4164,7 @@ func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*UndrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *UndrainNodeResponse) GetNode() []byte {
@@ -4276,7 +4211,7 @@ type PlanRebalanceRequest struct {
 
 func (x *PlanRebalanceRequest) Reset() {
 	*x = PlanRebalanceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4288,7 +4223,7 @@ func (x *PlanRebalanceRequest) String() string {
 func (*PlanRebalanceRequest) ProtoMessage() {}
 
 func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4301,7 +4236,7 @@ func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceRequest.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PlanRebalanceRequest) GetWeightBytes() float64 {
@@ -4364,7 +4299,7 @@ type PlanRebalanceResponse struct {
 
 func (x *PlanRebalanceResponse) Reset() {
 	*x = PlanRebalanceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4376,7 +4311,7 @@ func (x *PlanRebalanceResponse) String() string {
 func (*PlanRebalanceResponse) ProtoMessage() {}
 
 func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4389,7 +4324,7 @@ func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceResponse.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PlanRebalanceResponse) GetProposal() *PlanProposal {
@@ -4412,7 +4347,7 @@ type ApplyPlanRequest struct {
 
 func (x *ApplyPlanRequest) Reset() {
 	*x = ApplyPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4424,7 +4359,7 @@ func (x *ApplyPlanRequest) String() string {
 func (*ApplyPlanRequest) ProtoMessage() {}
 
 func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4437,7 +4372,7 @@ func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ApplyPlanRequest) GetSteps() []*PlanStep {
@@ -4465,7 +4400,7 @@ type ApplyPlanResponse struct {
 
 func (x *ApplyPlanResponse) Reset() {
 	*x = ApplyPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4477,7 +4412,7 @@ func (x *ApplyPlanResponse) String() string {
 func (*ApplyPlanResponse) ProtoMessage() {}
 
 func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4490,7 +4425,7 @@ func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ApplyPlanResponse) GetPlan() []byte {
@@ -4513,7 +4448,7 @@ type GetPlanRequest struct {
 
 func (x *GetPlanRequest) Reset() {
 	*x = GetPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4525,7 +4460,7 @@ func (x *GetPlanRequest) String() string {
 func (*GetPlanRequest) ProtoMessage() {}
 
 func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4538,7 +4473,7 @@ func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *GetPlanRequest) GetPlan() []byte {
@@ -4566,7 +4501,7 @@ type GetPlanResponse struct {
 
 func (x *GetPlanResponse) Reset() {
 	*x = GetPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4578,7 +4513,7 @@ func (x *GetPlanResponse) String() string {
 func (*GetPlanResponse) ProtoMessage() {}
 
 func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4591,7 +4526,7 @@ func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanResponse.ProtoReflect.Descriptor instead.
 func (*GetPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *GetPlanResponse) GetStatus() *PlanStatus {
@@ -4612,7 +4547,7 @@ type ListPlansRequest struct {
 
 func (x *ListPlansRequest) Reset() {
 	*x = ListPlansRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4624,7 +4559,7 @@ func (x *ListPlansRequest) String() string {
 func (*ListPlansRequest) ProtoMessage() {}
 
 func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4637,7 +4572,7 @@ func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansRequest.ProtoReflect.Descriptor instead.
 func (*ListPlansRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ListPlansRequest) GetIncludeEnded() bool {
@@ -4658,7 +4593,7 @@ type ListPlansResponse struct {
 
 func (x *ListPlansResponse) Reset() {
 	*x = ListPlansResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4670,7 +4605,7 @@ func (x *ListPlansResponse) String() string {
 func (*ListPlansResponse) ProtoMessage() {}
 
 func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4683,7 +4618,7 @@ func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansResponse.ProtoReflect.Descriptor instead.
 func (*ListPlansResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ListPlansResponse) GetPlans() []*PlanStatus {
@@ -4704,7 +4639,7 @@ type CancelPlanRequest struct {
 
 func (x *CancelPlanRequest) Reset() {
 	*x = CancelPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4716,7 +4651,7 @@ func (x *CancelPlanRequest) String() string {
 func (*CancelPlanRequest) ProtoMessage() {}
 
 func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4729,7 +4664,7 @@ func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanRequest.ProtoReflect.Descriptor instead.
 func (*CancelPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *CancelPlanRequest) GetPlan() []byte {
@@ -4750,7 +4685,7 @@ type CancelPlanResponse struct {
 
 func (x *CancelPlanResponse) Reset() {
 	*x = CancelPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4762,7 +4697,7 @@ func (x *CancelPlanResponse) String() string {
 func (*CancelPlanResponse) ProtoMessage() {}
 
 func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4775,7 +4710,7 @@ func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanResponse.ProtoReflect.Descriptor instead.
 func (*CancelPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *CancelPlanResponse) GetStatus() *PlanStatus {
@@ -4798,7 +4733,7 @@ type ListAuditRequest struct {
 
 func (x *ListAuditRequest) Reset() {
 	*x = ListAuditRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4810,7 +4745,7 @@ func (x *ListAuditRequest) String() string {
 func (*ListAuditRequest) ProtoMessage() {}
 
 func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4823,7 +4758,7 @@ func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditRequest.ProtoReflect.Descriptor instead.
 func (*ListAuditRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListAuditRequest) GetSince() *timestamppb.Timestamp {
@@ -4851,7 +4786,7 @@ type ListAuditResponse struct {
 
 func (x *ListAuditResponse) Reset() {
 	*x = ListAuditResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4863,7 +4798,7 @@ func (x *ListAuditResponse) String() string {
 func (*ListAuditResponse) ProtoMessage() {}
 
 func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4876,7 +4811,7 @@ func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditResponse.ProtoReflect.Descriptor instead.
 func (*ListAuditResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListAuditResponse) GetRecords() []*AuditRecord {
@@ -4901,7 +4836,7 @@ type RecordTraceRequest struct {
 
 func (x *RecordTraceRequest) Reset() {
 	*x = RecordTraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4913,7 +4848,7 @@ func (x *RecordTraceRequest) String() string {
 func (*RecordTraceRequest) ProtoMessage() {}
 
 func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4926,7 +4861,7 @@ func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceRequest.ProtoReflect.Descriptor instead.
 func (*RecordTraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RecordTraceRequest) GetSelector() *NamespaceSelector {
@@ -4965,7 +4900,7 @@ type RecordTraceResponse struct {
 
 func (x *RecordTraceResponse) Reset() {
 	*x = RecordTraceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4977,7 +4912,7 @@ func (x *RecordTraceResponse) String() string {
 func (*RecordTraceResponse) ProtoMessage() {}
 
 func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4990,7 +4925,7 @@ func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceResponse.ProtoReflect.Descriptor instead.
 func (*RecordTraceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *RecordTraceResponse) GetRequest() *TraceRequest {
@@ -5031,7 +4966,7 @@ type TraceRequest struct {
 
 func (x *TraceRequest) Reset() {
 	*x = TraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5043,7 +4978,7 @@ func (x *TraceRequest) String() string {
 func (*TraceRequest) ProtoMessage() {}
 
 func (x *TraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5056,7 +4991,7 @@ func (x *TraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRequest.ProtoReflect.Descriptor instead.
 func (*TraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *TraceRequest) GetTimestampMs() uint32 {
@@ -5100,7 +5035,7 @@ type VerifyClaimsRequest struct {
 
 func (x *VerifyClaimsRequest) Reset() {
 	*x = VerifyClaimsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5112,7 +5047,7 @@ func (x *VerifyClaimsRequest) String() string {
 func (*VerifyClaimsRequest) ProtoMessage() {}
 
 func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5125,7 +5060,7 @@ func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *VerifyClaimsRequest) GetNode() []byte {
@@ -5161,7 +5096,7 @@ type VerifyClaimsResponse struct {
 
 func (x *VerifyClaimsResponse) Reset() {
 	*x = VerifyClaimsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5173,7 +5108,7 @@ func (x *VerifyClaimsResponse) String() string {
 func (*VerifyClaimsResponse) ProtoMessage() {}
 
 func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5186,7 +5121,7 @@ func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsResponse.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *VerifyClaimsResponse) GetBlocks() uint64 {
@@ -5242,7 +5177,7 @@ type ScrubPagesRequest struct {
 
 func (x *ScrubPagesRequest) Reset() {
 	*x = ScrubPagesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5254,7 +5189,7 @@ func (x *ScrubPagesRequest) String() string {
 func (*ScrubPagesRequest) ProtoMessage() {}
 
 func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5267,7 +5202,7 @@ func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesRequest.ProtoReflect.Descriptor instead.
 func (*ScrubPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ScrubPagesRequest) GetNode() []byte {
@@ -5319,7 +5254,7 @@ type ScrubPagesResponse struct {
 
 func (x *ScrubPagesResponse) Reset() {
 	*x = ScrubPagesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5331,7 +5266,7 @@ func (x *ScrubPagesResponse) String() string {
 func (*ScrubPagesResponse) ProtoMessage() {}
 
 func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5344,7 +5279,7 @@ func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesResponse.ProtoReflect.Descriptor instead.
 func (*ScrubPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ScrubPagesResponse) GetNextCursor() uint64 {
@@ -5400,7 +5335,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5412,7 +5347,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5425,7 +5360,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ListNamespacesRequest) GetSelector() *NamespaceSelector {
@@ -5450,7 +5385,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5462,7 +5397,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5475,7 +5410,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceStatus {
@@ -5518,7 +5453,7 @@ type StorageUsage struct {
 
 func (x *StorageUsage) Reset() {
 	*x = StorageUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5530,7 +5465,7 @@ func (x *StorageUsage) String() string {
 func (*StorageUsage) ProtoMessage() {}
 
 func (x *StorageUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5543,7 +5478,7 @@ func (x *StorageUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageUsage.ProtoReflect.Descriptor instead.
 func (*StorageUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *StorageUsage) GetBlocks() uint64 {
@@ -5602,7 +5537,7 @@ type NamespaceStatus struct {
 
 func (x *NamespaceStatus) Reset() {
 	*x = NamespaceStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5614,7 +5549,7 @@ func (x *NamespaceStatus) String() string {
 func (*NamespaceStatus) ProtoMessage() {}
 
 func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5627,7 +5562,7 @@ func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceStatus.ProtoReflect.Descriptor instead.
 func (*NamespaceStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *NamespaceStatus) GetNamespaceId() []byte {
@@ -5681,7 +5616,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5693,7 +5628,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5706,7 +5641,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 // ListTenantsResponse is the response of ListTenants.
@@ -5722,7 +5657,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5734,7 +5669,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5747,7 +5682,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*TenantStatus {
@@ -5786,7 +5721,7 @@ type TenantStatus struct {
 
 func (x *TenantStatus) Reset() {
 	*x = TenantStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5798,7 +5733,7 @@ func (x *TenantStatus) String() string {
 func (*TenantStatus) ProtoMessage() {}
 
 func (x *TenantStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5811,7 +5746,7 @@ func (x *TenantStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStatus.ProtoReflect.Descriptor instead.
 func (*TenantStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *TenantStatus) GetName() string {
@@ -5869,7 +5804,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5881,7 +5816,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5894,7 +5829,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *PurgeRequest) GetSelector() *NamespaceSelector {
@@ -5922,7 +5857,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5934,7 +5869,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5947,7 +5882,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *PurgeResponse) GetGeneration() uint64 {
@@ -5959,14 +5894,16 @@ func (x *PurgeResponse) GetGeneration() uint64 {
 
 // GetPurgeStatusRequest is the request for GetPurgeStatus.
 type GetPurgeStatusRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The purge, as identified in PurgeResponse. 0: the latest.
+	Generation    uint64 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetPurgeStatusRequest) Reset() {
 	*x = GetPurgeStatusRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5978,7 +5915,7 @@ func (x *GetPurgeStatusRequest) String() string {
 func (*GetPurgeStatusRequest) ProtoMessage() {}
 
 func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5991,13 +5928,20 @@ func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
+}
+
+func (x *GetPurgeStatusRequest) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
 }
 
 // GetPurgeStatusResponse is the response of GetPurgeStatus.
 type GetPurgeStatusResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Generation of the most recent purge. 0: there has been none.
+	// Generation of the purge. 0: there has been none.
 	Generation uint64 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
 	// In order of name.
 	Nodes         []*NodePurgeStatus `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
@@ -6007,7 +5951,7 @@ type GetPurgeStatusResponse struct {
 
 func (x *GetPurgeStatusResponse) Reset() {
 	*x = GetPurgeStatusResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6019,7 +5963,7 @@ func (x *GetPurgeStatusResponse) String() string {
 func (*GetPurgeStatusResponse) ProtoMessage() {}
 
 func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6032,7 +5976,7 @@ func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *GetPurgeStatusResponse) GetGeneration() uint64 {
@@ -6063,14 +6007,16 @@ type NodePurgeStatus struct {
 	// Disks that are out of service. They are erased when they return.
 	OfflineDisks []string `protobuf:"bytes,5,rep,name=offline_disks,json=offlineDisks,proto3" json:"offline_disks,omitempty"`
 	// Why the node is unreachable, or cannot record the purge.
-	Error         string `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
+	Error string `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
+	// Progress of the requested purge: "pending" (it may still serve purged pages), "erasing" or "done".
+	State         string `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodePurgeStatus) Reset() {
 	*x = NodePurgeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6082,7 +6028,7 @@ func (x *NodePurgeStatus) String() string {
 func (*NodePurgeStatus) ProtoMessage() {}
 
 func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6095,7 +6041,7 @@ func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodePurgeStatus.ProtoReflect.Descriptor instead.
 func (*NodePurgeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *NodePurgeStatus) GetNode() []byte {
@@ -6140,12 +6086,19 @@ func (x *NodePurgeStatus) GetError() string {
 	return ""
 }
 
+func (x *NodePurgeStatus) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
 var File_kvtier_v1_admin_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x15kvtier/v1/admin.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x12\n" +
-	"\x10GetStatusRequest\"\xec\x05\n" +
+	"\x10GetStatusRequest\"\xa1\x06\n" +
 	"\x11GetStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
@@ -6168,10 +6121,11 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\bcounters\x18\f \x03(\v2*.kvtier.v1.GetStatusResponse.CountersEntryR\bcounters\x12.\n" +
 	"\x06config\x18\r \x03(\v2\x16.kvtier.v1.ConfigValueR\x06config\x12+\n" +
 	"\x05tiers\x18\x0e \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\x122\n" +
-	"\acluster\x18\x0f \x01(\v2\x18.kvtier.v1.ClusterStatusR\acluster\x1a;\n" +
+	"\acluster\x18\x0f \x01(\v2\x18.kvtier.v1.ClusterStatusR\acluster\x123\n" +
+	"\aclients\x18\x10 \x03(\v2\x19.kvtier.v1.AttachmentInfoR\aclients\x1a;\n" +
 	"\rCountersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xc2\x04\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xd6\x04\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -6179,11 +6133,11 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x04role\x18\x04 \x01(\tR\x04role\x12\x14\n" +
 	"\x05voter\x18\x05 \x01(\bR\x05voter\x12\x16\n" +
 	"\x06voters\x18\x06 \x01(\rR\x06voters\x12\x1a\n" +
-	"\breplicas\x18\a \x01(\rR\breplicas\x12\x18\n" +
-	"\aapplied\x18\b \x01(\x04R\aapplied\x12\x1b\n" +
-	"\tapply_lag\x18\t \x01(\x04R\bapplyLag\x12\x18\n" +
-	"\astalled\x18\n" +
-	" \x01(\tR\astalled\x12\x1d\n" +
+	"\breplicas\x18\a \x01(\rR\breplicas\x12#\n" +
+	"\rapplied_index\x18\b \x01(\x04R\fappliedIndex\x12\x1b\n" +
+	"\tapply_lag\x18\t \x01(\x04R\bapplyLag\x12!\n" +
+	"\fstall_reason\x18\n" +
+	" \x01(\tR\vstallReason\x12\x1d\n" +
 	"\n" +
 	"nodes_seen\x18\v \x01(\rR\tnodesSeen\x12\x14\n" +
 	"\x05nodes\x18\f \x01(\rR\x05nodes\x12\x16\n" +
@@ -6201,7 +6155,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x06origin\x18\x03 \x01(\tR\x06origin\"\x12\n" +
 	"\x10ListTiersRequest\"@\n" +
 	"\x11ListTiersResponse\x12+\n" +
-	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\"\xd5\x05\n" +
+	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\"\xf3\x05\n" +
 	"\n" +
 	"TierStatus\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x14\n" +
@@ -6222,20 +6176,20 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"hit_blocks\x18\f \x01(\x04R\thitBlocks\x12%\n" +
 	"\x0eevicted_blocks\x18\r \x01(\x04R\revictedBlocks\x12#\n" +
 	"\rcorrupt_pages\x18\x0e \x01(\x04R\fcorruptPages\x12\x1b\n" +
-	"\tio_errors\x18\x0f \x01(\x04R\bioErrors\x12\x14\n" +
-	"\x05queue\x18\x10 \x01(\x04R\x05queue\x12\x16\n" +
-	"\x06policy\x18\x11 \x01(\tR\x06policy\x12\x16\n" +
-	"\x06loaded\x18\x12 \x01(\x01R\x06loaded\x12\x16\n" +
+	"\tio_errors\x18\x0f \x01(\x04R\bioErrors\x12!\n" +
+	"\fqueue_length\x18\x10 \x01(\x04R\vqueueLength\x12\x16\n" +
+	"\x06policy\x18\x11 \x01(\tR\x06policy\x12'\n" +
+	"\x0floaded_fraction\x18\x12 \x01(\x01R\x0eloadedFraction\x12\x16\n" +
 	"\x06device\x18\x13 \x01(\tR\x06device\x12-\n" +
 	"\x12dropped_writebacks\x18\x14 \x01(\x04R\x11droppedWritebacks\x12+\n" +
 	"\x05disks\x18\x15 \x03(\v2\x15.kvtier.v1.DiskStatusR\x05disks\x12/\n" +
-	"\adevices\x18\x16 \x03(\v2\x15.kvtier.v1.TierStatusR\adevices\"\xdf\x03\n" +
+	"\adevices\x18\x16 \x03(\v2\x15.kvtier.v1.TierStatusR\adevices\"\xf0\x03\n" +
 	"\n" +
 	"DiskStatus\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x18\n" +
-	"\aproblem\x18\x03 \x01(\tR\aproblem\x12\x16\n" +
-	"\x06loaded\x18\x04 \x01(\x01R\x06loaded\x12!\n" +
+	"\aproblem\x18\x03 \x01(\tR\aproblem\x12'\n" +
+	"\x0floaded_fraction\x18\x04 \x01(\x01R\x0eloadedFraction\x12!\n" +
 	"\fbudget_bytes\x18\x05 \x01(\x04R\vbudgetBytes\x12\x1d\n" +
 	"\n" +
 	"page_bytes\x18\x06 \x01(\x04R\tpageBytes\x12\x14\n" +
@@ -6292,10 +6246,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\bchecksum\x18\x05 \x01(\x06R\bchecksum\x12#\n" +
 	"\x04tier\x18\x06 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1a\n" +
 	"\blocation\x18\a \x01(\tR\blocation\x12\x18\n" +
-	"\averdict\x18\b \x01(\tR\averdict\"\x18\n" +
-	"\x16ListAttachmentsRequest\"V\n" +
-	"\x17ListAttachmentsResponse\x12;\n" +
-	"\vattachments\x18\x01 \x03(\v2\x19.kvtier.v1.AttachmentInfoR\vattachments\"\xd9\x02\n" +
+	"\averdict\x18\b \x01(\tR\averdict\"\xd9\x02\n" +
 	"\x0eAttachmentInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12\x16\n" +
@@ -6321,7 +6272,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x12RemoveNodeResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\x12\n" +
-	"\x10GetHealthRequest\"\xea\x01\n" +
+	"\x10GetHealthRequest\"\x84\x02\n" +
 	"\x11GetHealthResponse\x12\x1a\n" +
 	"\bproblems\x18\x01 \x03(\tR\bproblems\x12\x16\n" +
 	"\x06quorum\x18\x02 \x01(\bR\x06quorum\x12+\n" +
@@ -6330,18 +6281,19 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x0ehealthy_voters\x18\x05 \x01(\rR\rhealthyVoters\x12\x14\n" +
 	"\x05nodes\x18\x06 \x01(\rR\x05nodes\x12\x1f\n" +
 	"\vready_nodes\x18\a \x01(\rR\n" +
-	"readyNodes\"\x12\n" +
+	"readyNodes\x12\x18\n" +
+	"\ahealthy\x18\b \x01(\bR\ahealthy\"\x12\n" +
 	"\x10ListNodesRequest\"@\n" +
 	"\x11ListNodesResponse\x12+\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xf1\x04\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xfd\x04\n" +
 	"\n" +
 	"NodeStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x14\n" +
 	"\x05state\x18\x04 \x01(\tR\x05state\x120\n" +
-	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x12\n" +
-	"\x04seen\x18\x06 \x01(\bR\x04seen\x12\x1c\n" +
+	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x1b\n" +
+	"\tin_gossip\x18\x06 \x01(\bR\binGossip\x12\x1c\n" +
 	"\treachable\x18\a \x01(\bR\treachable\x12\x12\n" +
 	"\x04self\x18\b \x01(\bR\x04self\x12\x16\n" +
 	"\x06leader\x18\t \x01(\bR\x06leader\x12!\n" +
@@ -6350,8 +6302,9 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\vrpc_address\x18\v \x01(\tR\n" +
 	"rpcAddress\x12\x16\n" +
 	"\x06claims\x18\f \x01(\x04R\x06claims\x12+\n" +
-	"\x05tiers\x18\r \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\x125\n" +
-	"\bdistance\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\bdistance\x120\n" +
+	"\x05tiers\x18\r \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\x128\n" +
+	"\n" +
+	"round_trip\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\troundTrip\x120\n" +
 	"\atraffic\x18\x0f \x01(\v2\x16.kvtier.v1.NodeTrafficR\atraffic\x12\x1a\n" +
 	"\bproblems\x18\x10 \x03(\tR\bproblems\x12\x14\n" +
 	"\x05voter\x18\x11 \x01(\bR\x05voter\x12\x18\n" +
@@ -6454,11 +6407,11 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\fR\x04node\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xd2\x01\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xdc\x01\n" +
 	"\fPlanProposal\x12,\n" +
 	"\x05steps\x18\x01 \x03(\v2\x16.kvtier.v1.PlannedStepR\x05steps\x123\n" +
-	"\bunplaced\x18\x02 \x03(\v2\x17.kvtier.v1.UnplacedDataR\bunplaced\x12\x12\n" +
-	"\x04more\x18\x03 \x01(\bR\x04more\x12\x14\n" +
+	"\bunplaced\x18\x02 \x03(\v2\x17.kvtier.v1.UnplacedDataR\bunplaced\x12\x1c\n" +
+	"\ttruncated\x18\x03 \x01(\bR\ttruncated\x12\x14\n" +
 	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x125\n" +
 	"\bexpected\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\bexpected\"\xcb\x01\n" +
 	"\fPlanProgress\x12\x14\n" +
@@ -6597,13 +6550,16 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\rPurgeResponse\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
-	"generation\"\x17\n" +
-	"\x15GetPurgeStatusRequest\"j\n" +
+	"generation\"7\n" +
+	"\x15GetPurgeStatusRequest\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x01 \x01(\x04R\n" +
+	"generation\"j\n" +
 	"\x16GetPurgeStatusResponse\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
 	"generation\x120\n" +
-	"\x05nodes\x18\x02 \x03(\v2\x1a.kvtier.v1.NodePurgeStatusR\x05nodes\"\xae\x01\n" +
+	"\x05nodes\x18\x02 \x03(\v2\x1a.kvtier.v1.NodePurgeStatusR\x05nodes\"\xc4\x01\n" +
 	"\x0fNodePurgeStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1e\n" +
@@ -6612,7 +6568,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"generation\x12\x18\n" +
 	"\aerasing\x18\x04 \x01(\bR\aerasing\x12#\n" +
 	"\roffline_disks\x18\x05 \x03(\tR\fofflineDisks\x12\x14\n" +
-	"\x05error\x18\x06 \x01(\tR\x05error*\x92\x03\n" +
+	"\x05error\x18\x06 \x01(\tR\x05error\x12\x14\n" +
+	"\x05state\x18\a \x01(\tR\x05state*\x92\x03\n" +
 	"\aVerdict\x12\x17\n" +
 	"\x13VERDICT_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10VERDICT_HIT_HERE\x10\x01\x12\x14\n" +
@@ -6630,14 +6587,13 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x11VERDICT_IN_FLIGHT\x10\f\x12\x13\n" +
 	"\x0fVERDICT_UNKNOWN\x10\r\x12\x16\n" +
 	"\x12VERDICT_LEASE_LOST\x10\x0e\x12\x17\n" +
-	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\xe2\x10\n" +
+	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\x88\x10\n" +
 	"\fAdminService\x12F\n" +
 	"\tGetStatus\x12\x1b.kvtier.v1.GetStatusRequest\x1a\x1c.kvtier.v1.GetStatusResponse\x12F\n" +
 	"\tListTiers\x12\x1b.kvtier.v1.ListTiersRequest\x1a\x1c.kvtier.v1.ListTiersResponse\x12I\n" +
 	"\n" +
 	"ListBlocks\x12\x1c.kvtier.v1.ListBlocksRequest\x1a\x1d.kvtier.v1.ListBlocksResponse\x12C\n" +
-	"\bGetBlock\x12\x1a.kvtier.v1.GetBlockRequest\x1a\x1b.kvtier.v1.GetBlockResponse\x12X\n" +
-	"\x0fListAttachments\x12!.kvtier.v1.ListAttachmentsRequest\x1a\".kvtier.v1.ListAttachmentsResponse\x12F\n" +
+	"\bGetBlock\x12\x1a.kvtier.v1.GetBlockRequest\x1a\x1b.kvtier.v1.GetBlockResponse\x12F\n" +
 	"\tListNodes\x12\x1b.kvtier.v1.ListNodesRequest\x1a\x1c.kvtier.v1.ListNodesResponse\x12L\n" +
 	"\vInitCluster\x12\x1d.kvtier.v1.InitClusterRequest\x1a\x1e.kvtier.v1.InitClusterResponse\x12I\n" +
 	"\n" +
@@ -6679,7 +6635,7 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 83)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 81)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Verdict)(0),                    // 0: kvtier.v1.Verdict
 	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
@@ -6696,217 +6652,213 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*GetBlockResponse)(nil),        // 12: kvtier.v1.GetBlockResponse
 	(*BlockInfo)(nil),               // 13: kvtier.v1.BlockInfo
 	(*PageInfo)(nil),                // 14: kvtier.v1.PageInfo
-	(*ListAttachmentsRequest)(nil),  // 15: kvtier.v1.ListAttachmentsRequest
-	(*ListAttachmentsResponse)(nil), // 16: kvtier.v1.ListAttachmentsResponse
-	(*AttachmentInfo)(nil),          // 17: kvtier.v1.AttachmentInfo
-	(*InitClusterRequest)(nil),      // 18: kvtier.v1.InitClusterRequest
-	(*InitClusterResponse)(nil),     // 19: kvtier.v1.InitClusterResponse
-	(*RemoveNodeRequest)(nil),       // 20: kvtier.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),      // 21: kvtier.v1.RemoveNodeResponse
-	(*GetHealthRequest)(nil),        // 22: kvtier.v1.GetHealthRequest
-	(*GetHealthResponse)(nil),       // 23: kvtier.v1.GetHealthResponse
-	(*ListNodesRequest)(nil),        // 24: kvtier.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 25: kvtier.v1.ListNodesResponse
-	(*NodeStatus)(nil),              // 26: kvtier.v1.NodeStatus
-	(*NodeTraffic)(nil),             // 27: kvtier.v1.NodeTraffic
-	(*LatencyBucket)(nil),           // 28: kvtier.v1.LatencyBucket
-	(*ModelUsage)(nil),              // 29: kvtier.v1.ModelUsage
-	(*CacheUsage)(nil),              // 30: kvtier.v1.CacheUsage
-	(*WaitTimes)(nil),               // 31: kvtier.v1.WaitTimes
-	(*ExplainRequest)(nil),          // 32: kvtier.v1.ExplainRequest
-	(*ExplainResponse)(nil),         // 33: kvtier.v1.ExplainResponse
-	(*BlockExplanation)(nil),        // 34: kvtier.v1.BlockExplanation
-	(*ListMissesRequest)(nil),       // 35: kvtier.v1.ListMissesRequest
-	(*ListMissesResponse)(nil),      // 36: kvtier.v1.ListMissesResponse
-	(*PromptMiss)(nil),              // 37: kvtier.v1.PromptMiss
-	(*SaveSnapshotRequest)(nil),     // 38: kvtier.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),    // 39: kvtier.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),  // 40: kvtier.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil), // 41: kvtier.v1.RestoreSnapshotResponse
-	(*PlannedStep)(nil),             // 42: kvtier.v1.PlannedStep
-	(*UnplacedData)(nil),            // 43: kvtier.v1.UnplacedData
-	(*PlanProposal)(nil),            // 44: kvtier.v1.PlanProposal
-	(*PlanProgress)(nil),            // 45: kvtier.v1.PlanProgress
-	(*PlanStatus)(nil),              // 46: kvtier.v1.PlanStatus
-	(*DrainNodeRequest)(nil),        // 47: kvtier.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),       // 48: kvtier.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),      // 49: kvtier.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),     // 50: kvtier.v1.UndrainNodeResponse
-	(*PlanRebalanceRequest)(nil),    // 51: kvtier.v1.PlanRebalanceRequest
-	(*PlanRebalanceResponse)(nil),   // 52: kvtier.v1.PlanRebalanceResponse
-	(*ApplyPlanRequest)(nil),        // 53: kvtier.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),       // 54: kvtier.v1.ApplyPlanResponse
-	(*GetPlanRequest)(nil),          // 55: kvtier.v1.GetPlanRequest
-	(*GetPlanResponse)(nil),         // 56: kvtier.v1.GetPlanResponse
-	(*ListPlansRequest)(nil),        // 57: kvtier.v1.ListPlansRequest
-	(*ListPlansResponse)(nil),       // 58: kvtier.v1.ListPlansResponse
-	(*CancelPlanRequest)(nil),       // 59: kvtier.v1.CancelPlanRequest
-	(*CancelPlanResponse)(nil),      // 60: kvtier.v1.CancelPlanResponse
-	(*ListAuditRequest)(nil),        // 61: kvtier.v1.ListAuditRequest
-	(*ListAuditResponse)(nil),       // 62: kvtier.v1.ListAuditResponse
-	(*RecordTraceRequest)(nil),      // 63: kvtier.v1.RecordTraceRequest
-	(*RecordTraceResponse)(nil),     // 64: kvtier.v1.RecordTraceResponse
-	(*TraceRequest)(nil),            // 65: kvtier.v1.TraceRequest
-	(*VerifyClaimsRequest)(nil),     // 66: kvtier.v1.VerifyClaimsRequest
-	(*VerifyClaimsResponse)(nil),    // 67: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesRequest)(nil),       // 68: kvtier.v1.ScrubPagesRequest
-	(*ScrubPagesResponse)(nil),      // 69: kvtier.v1.ScrubPagesResponse
-	(*ListNamespacesRequest)(nil),   // 70: kvtier.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 71: kvtier.v1.ListNamespacesResponse
-	(*StorageUsage)(nil),            // 72: kvtier.v1.StorageUsage
-	(*NamespaceStatus)(nil),         // 73: kvtier.v1.NamespaceStatus
-	(*ListTenantsRequest)(nil),      // 74: kvtier.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),     // 75: kvtier.v1.ListTenantsResponse
-	(*TenantStatus)(nil),            // 76: kvtier.v1.TenantStatus
-	(*PurgeRequest)(nil),            // 77: kvtier.v1.PurgeRequest
-	(*PurgeResponse)(nil),           // 78: kvtier.v1.PurgeResponse
-	(*GetPurgeStatusRequest)(nil),   // 79: kvtier.v1.GetPurgeStatusRequest
-	(*GetPurgeStatusResponse)(nil),  // 80: kvtier.v1.GetPurgeStatusResponse
-	(*NodePurgeStatus)(nil),         // 81: kvtier.v1.NodePurgeStatus
-	nil,                             // 82: kvtier.v1.GetStatusResponse.CountersEntry
-	nil,                             // 83: kvtier.v1.CacheUsage.MissedTokensEntry
-	(*timestamppb.Timestamp)(nil),   // 84: google.protobuf.Timestamp
-	(Tier)(0),                       // 85: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 86: google.protobuf.Duration
-	(*NamespaceSelector)(nil),       // 87: kvtier.v1.NamespaceSelector
-	(Reason)(0),                     // 88: kvtier.v1.Reason
-	(*PlanStep)(nil),                // 89: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 90: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 91: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 92: kvtier.v1.AuditRecord
+	(*AttachmentInfo)(nil),          // 15: kvtier.v1.AttachmentInfo
+	(*InitClusterRequest)(nil),      // 16: kvtier.v1.InitClusterRequest
+	(*InitClusterResponse)(nil),     // 17: kvtier.v1.InitClusterResponse
+	(*RemoveNodeRequest)(nil),       // 18: kvtier.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),      // 19: kvtier.v1.RemoveNodeResponse
+	(*GetHealthRequest)(nil),        // 20: kvtier.v1.GetHealthRequest
+	(*GetHealthResponse)(nil),       // 21: kvtier.v1.GetHealthResponse
+	(*ListNodesRequest)(nil),        // 22: kvtier.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 23: kvtier.v1.ListNodesResponse
+	(*NodeStatus)(nil),              // 24: kvtier.v1.NodeStatus
+	(*NodeTraffic)(nil),             // 25: kvtier.v1.NodeTraffic
+	(*LatencyBucket)(nil),           // 26: kvtier.v1.LatencyBucket
+	(*ModelUsage)(nil),              // 27: kvtier.v1.ModelUsage
+	(*CacheUsage)(nil),              // 28: kvtier.v1.CacheUsage
+	(*WaitTimes)(nil),               // 29: kvtier.v1.WaitTimes
+	(*ExplainRequest)(nil),          // 30: kvtier.v1.ExplainRequest
+	(*ExplainResponse)(nil),         // 31: kvtier.v1.ExplainResponse
+	(*BlockExplanation)(nil),        // 32: kvtier.v1.BlockExplanation
+	(*ListMissesRequest)(nil),       // 33: kvtier.v1.ListMissesRequest
+	(*ListMissesResponse)(nil),      // 34: kvtier.v1.ListMissesResponse
+	(*PromptMiss)(nil),              // 35: kvtier.v1.PromptMiss
+	(*SaveSnapshotRequest)(nil),     // 36: kvtier.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),    // 37: kvtier.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),  // 38: kvtier.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil), // 39: kvtier.v1.RestoreSnapshotResponse
+	(*PlannedStep)(nil),             // 40: kvtier.v1.PlannedStep
+	(*UnplacedData)(nil),            // 41: kvtier.v1.UnplacedData
+	(*PlanProposal)(nil),            // 42: kvtier.v1.PlanProposal
+	(*PlanProgress)(nil),            // 43: kvtier.v1.PlanProgress
+	(*PlanStatus)(nil),              // 44: kvtier.v1.PlanStatus
+	(*DrainNodeRequest)(nil),        // 45: kvtier.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),       // 46: kvtier.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),      // 47: kvtier.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),     // 48: kvtier.v1.UndrainNodeResponse
+	(*PlanRebalanceRequest)(nil),    // 49: kvtier.v1.PlanRebalanceRequest
+	(*PlanRebalanceResponse)(nil),   // 50: kvtier.v1.PlanRebalanceResponse
+	(*ApplyPlanRequest)(nil),        // 51: kvtier.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),       // 52: kvtier.v1.ApplyPlanResponse
+	(*GetPlanRequest)(nil),          // 53: kvtier.v1.GetPlanRequest
+	(*GetPlanResponse)(nil),         // 54: kvtier.v1.GetPlanResponse
+	(*ListPlansRequest)(nil),        // 55: kvtier.v1.ListPlansRequest
+	(*ListPlansResponse)(nil),       // 56: kvtier.v1.ListPlansResponse
+	(*CancelPlanRequest)(nil),       // 57: kvtier.v1.CancelPlanRequest
+	(*CancelPlanResponse)(nil),      // 58: kvtier.v1.CancelPlanResponse
+	(*ListAuditRequest)(nil),        // 59: kvtier.v1.ListAuditRequest
+	(*ListAuditResponse)(nil),       // 60: kvtier.v1.ListAuditResponse
+	(*RecordTraceRequest)(nil),      // 61: kvtier.v1.RecordTraceRequest
+	(*RecordTraceResponse)(nil),     // 62: kvtier.v1.RecordTraceResponse
+	(*TraceRequest)(nil),            // 63: kvtier.v1.TraceRequest
+	(*VerifyClaimsRequest)(nil),     // 64: kvtier.v1.VerifyClaimsRequest
+	(*VerifyClaimsResponse)(nil),    // 65: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesRequest)(nil),       // 66: kvtier.v1.ScrubPagesRequest
+	(*ScrubPagesResponse)(nil),      // 67: kvtier.v1.ScrubPagesResponse
+	(*ListNamespacesRequest)(nil),   // 68: kvtier.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 69: kvtier.v1.ListNamespacesResponse
+	(*StorageUsage)(nil),            // 70: kvtier.v1.StorageUsage
+	(*NamespaceStatus)(nil),         // 71: kvtier.v1.NamespaceStatus
+	(*ListTenantsRequest)(nil),      // 72: kvtier.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),     // 73: kvtier.v1.ListTenantsResponse
+	(*TenantStatus)(nil),            // 74: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 75: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 76: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 77: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 78: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 79: kvtier.v1.NodePurgeStatus
+	nil,                             // 80: kvtier.v1.GetStatusResponse.CountersEntry
+	nil,                             // 81: kvtier.v1.CacheUsage.MissedTokensEntry
+	(*timestamppb.Timestamp)(nil),   // 82: google.protobuf.Timestamp
+	(Tier)(0),                       // 83: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 84: google.protobuf.Duration
+	(*NamespaceSelector)(nil),       // 85: kvtier.v1.NamespaceSelector
+	(Reason)(0),                     // 86: kvtier.v1.Reason
+	(*PlanStep)(nil),                // 87: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 88: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 89: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 90: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	84,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	82,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	82,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	80,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
 	4,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
 	7,   // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
 	3,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
-	7,   // 5: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	85,  // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
-	8,   // 7: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
-	7,   // 8: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	85,  // 9: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	13,  // 10: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
-	13,  // 11: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
-	14,  // 12: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	85,  // 13: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	86,  // 14: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	86,  // 15: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	85,  // 16: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	17,  // 17: kvtier.v1.ListAttachmentsResponse.attachments:type_name -> kvtier.v1.AttachmentInfo
-	86,  // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	86,  // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	26,  // 20: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	84,  // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	15,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
+	7,   // 6: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
+	83,  // 7: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	8,   // 8: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
+	7,   // 9: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
+	83,  // 10: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	13,  // 11: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
+	13,  // 12: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
+	14,  // 13: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
+	83,  // 14: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	84,  // 15: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	84,  // 16: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	83,  // 17: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	84,  // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	84,  // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	24,  // 20: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	82,  // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
 	7,   // 22: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	86,  // 23: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
-	27,  // 24: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	30,  // 25: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
-	29,  // 26: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
-	28,  // 27: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
-	30,  // 28: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
-	83,  // 29: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
-	31,  // 30: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
-	31,  // 31: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
-	86,  // 32: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
-	86,  // 33: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
-	86,  // 34: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
-	86,  // 35: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
-	84,  // 36: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
-	34,  // 37: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	84,  // 23: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
+	25,  // 24: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	28,  // 25: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
+	27,  // 26: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
+	26,  // 27: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
+	28,  // 28: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
+	81,  // 29: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	29,  // 30: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
+	29,  // 31: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
+	84,  // 32: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	84,  // 33: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	84,  // 34: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	84,  // 35: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	82,  // 36: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
+	32,  // 37: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
 	0,   // 38: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	34,  // 39: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
-	87,  // 40: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	37,  // 41: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
-	84,  // 42: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
-	88,  // 43: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
-	89,  // 44: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	42,  // 45: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	43,  // 46: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
-	86,  // 47: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	86,  // 48: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	90,  // 49: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	45,  // 50: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	91,  // 51: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	44,  // 52: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	46,  // 53: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	91,  // 54: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	44,  // 55: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	89,  // 56: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	91,  // 57: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	46,  // 58: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	46,  // 59: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	46,  // 60: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	84,  // 61: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	92,  // 62: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	87,  // 63: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	86,  // 64: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
-	65,  // 65: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	87,  // 66: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	73,  // 67: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	72,  // 68: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	76,  // 69: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	72,  // 70: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	87,  // 71: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	81,  // 72: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	32,  // 39: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
+	85,  // 40: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	35,  // 41: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
+	82,  // 42: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
+	86,  // 43: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
+	87,  // 44: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	40,  // 45: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	41,  // 46: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
+	84,  // 47: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	84,  // 48: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	88,  // 49: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	43,  // 50: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	89,  // 51: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	42,  // 52: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	44,  // 53: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	89,  // 54: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	42,  // 55: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	87,  // 56: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	89,  // 57: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	44,  // 58: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	44,  // 59: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	44,  // 60: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	82,  // 61: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	90,  // 62: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	85,  // 63: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	84,  // 64: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	63,  // 65: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	85,  // 66: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	71,  // 67: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	70,  // 68: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	74,  // 69: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	70,  // 70: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	85,  // 71: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	79,  // 72: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
 	1,   // 73: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
 	5,   // 74: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
 	9,   // 75: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
 	11,  // 76: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	15,  // 77: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
-	24,  // 78: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	18,  // 79: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	20,  // 80: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	22,  // 81: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	32,  // 82: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	35,  // 83: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
-	38,  // 84: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	40,  // 85: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	47,  // 86: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	49,  // 87: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	51,  // 88: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	53,  // 89: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	55,  // 90: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	57,  // 91: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	59,  // 92: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	61,  // 93: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	70,  // 94: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	74,  // 95: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	77,  // 96: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	79,  // 97: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	63,  // 98: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	66,  // 99: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	68,  // 100: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	2,   // 101: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	6,   // 102: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	10,  // 103: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	12,  // 104: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	16,  // 105: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
-	25,  // 106: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	19,  // 107: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	21,  // 108: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	23,  // 109: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	33,  // 110: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	36,  // 111: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
-	39,  // 112: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	41,  // 113: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	48,  // 114: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	50,  // 115: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	52,  // 116: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	54,  // 117: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	56,  // 118: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	58,  // 119: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	60,  // 120: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	62,  // 121: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	71,  // 122: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	75,  // 123: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	78,  // 124: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	80,  // 125: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	64,  // 126: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	67,  // 127: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	69,  // 128: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	101, // [101:129] is the sub-list for method output_type
-	73,  // [73:101] is the sub-list for method input_type
+	22,  // 77: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	16,  // 78: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
+	18,  // 79: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	20,  // 80: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	30,  // 81: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	33,  // 82: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
+	36,  // 83: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	38,  // 84: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	45,  // 85: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	47,  // 86: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	49,  // 87: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	51,  // 88: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	53,  // 89: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	55,  // 90: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	57,  // 91: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	59,  // 92: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	68,  // 93: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	72,  // 94: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	75,  // 95: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	77,  // 96: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	61,  // 97: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	64,  // 98: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	66,  // 99: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	2,   // 100: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	6,   // 101: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	10,  // 102: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	12,  // 103: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	23,  // 104: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	17,  // 105: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	19,  // 106: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	21,  // 107: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	31,  // 108: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	34,  // 109: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
+	37,  // 110: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	39,  // 111: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	46,  // 112: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	48,  // 113: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	50,  // 114: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	52,  // 115: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	54,  // 116: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	56,  // 117: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	58,  // 118: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	60,  // 119: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	69,  // 120: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	73,  // 121: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	76,  // 122: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	78,  // 123: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	62,  // 124: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	65,  // 125: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	67,  // 126: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	100, // [100:127] is the sub-list for method output_type
+	73,  // [73:100] is the sub-list for method input_type
 	73,  // [73:73] is the sub-list for extension type_name
 	73,  // [73:73] is the sub-list for extension extendee
 	0,   // [0:73] is the sub-list for field type_name
@@ -6919,7 +6871,7 @@ func file_kvtier_v1_admin_proto_init() {
 	}
 	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_types_proto_init()
-	file_kvtier_v1_admin_proto_msgTypes[47].OneofWrappers = []any{
+	file_kvtier_v1_admin_proto_msgTypes[45].OneofWrappers = []any{
 		(*DrainNodeResponse_Proposal)(nil),
 		(*DrainNodeResponse_Status)(nil),
 	}
@@ -6929,7 +6881,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   83,
+			NumMessages:   81,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -26,7 +26,6 @@ const (
 	AdminService_ListTiers_FullMethodName       = "/kvtier.v1.AdminService/ListTiers"
 	AdminService_ListBlocks_FullMethodName      = "/kvtier.v1.AdminService/ListBlocks"
 	AdminService_GetBlock_FullMethodName        = "/kvtier.v1.AdminService/GetBlock"
-	AdminService_ListAttachments_FullMethodName = "/kvtier.v1.AdminService/ListAttachments"
 	AdminService_ListNodes_FullMethodName       = "/kvtier.v1.AdminService/ListNodes"
 	AdminService_InitCluster_FullMethodName     = "/kvtier.v1.AdminService/InitCluster"
 	AdminService_RemoveNode_FullMethodName      = "/kvtier.v1.AdminService/RemoveNode"
@@ -67,8 +66,6 @@ type AdminServiceClient interface {
 	ListBlocks(ctx context.Context, in *ListBlocksRequest, opts ...grpc.CallOption) (*ListBlocksResponse, error)
 	// GetBlock describes one block, identified by a prefix of its hash.
 	GetBlock(ctx context.Context, in *GetBlockRequest, opts ...grpc.CallOption) (*GetBlockResponse, error)
-	// ListAttachments lists attached and orphaned clients.
-	ListAttachments(ctx context.Context, in *ListAttachmentsRequest, opts ...grpc.CallOption) (*ListAttachmentsResponse, error)
 	// ListNodes lists the nodes of the cluster, as this node sees them.
 	ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error)
 	// InitCluster creates the cluster, unless this node or one at its join addresses belongs to one. It
@@ -169,16 +166,6 @@ func (c *adminServiceClient) GetBlock(ctx context.Context, in *GetBlockRequest, 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetBlockResponse)
 	err := c.cc.Invoke(ctx, AdminService_GetBlock_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *adminServiceClient) ListAttachments(ctx context.Context, in *ListAttachmentsRequest, opts ...grpc.CallOption) (*ListAttachmentsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ListAttachmentsResponse)
-	err := c.cc.Invoke(ctx, AdminService_ListAttachments_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -460,8 +447,6 @@ type AdminServiceServer interface {
 	ListBlocks(context.Context, *ListBlocksRequest) (*ListBlocksResponse, error)
 	// GetBlock describes one block, identified by a prefix of its hash.
 	GetBlock(context.Context, *GetBlockRequest) (*GetBlockResponse, error)
-	// ListAttachments lists attached and orphaned clients.
-	ListAttachments(context.Context, *ListAttachmentsRequest) (*ListAttachmentsResponse, error)
 	// ListNodes lists the nodes of the cluster, as this node sees them.
 	ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error)
 	// InitCluster creates the cluster, unless this node or one at its join addresses belongs to one. It
@@ -539,9 +524,6 @@ func (UnimplementedAdminServiceServer) ListBlocks(context.Context, *ListBlocksRe
 }
 func (UnimplementedAdminServiceServer) GetBlock(context.Context, *GetBlockRequest) (*GetBlockResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetBlock not implemented")
-}
-func (UnimplementedAdminServiceServer) ListAttachments(context.Context, *ListAttachmentsRequest) (*ListAttachmentsResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ListAttachments not implemented")
 }
 func (UnimplementedAdminServiceServer) ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListNodes not implemented")
@@ -701,24 +683,6 @@ func _AdminService_GetBlock_Handler(srv interface{}, ctx context.Context, dec fu
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).GetBlock(ctx, req.(*GetBlockRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _AdminService_ListAttachments_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ListAttachmentsRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(AdminServiceServer).ListAttachments(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: AdminService_ListAttachments_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServiceServer).ListAttachments(ctx, req.(*ListAttachmentsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1127,10 +1091,6 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetBlock",
 			Handler:    _AdminService_GetBlock_Handler,
-		},
-		{
-			MethodName: "ListAttachments",
-			Handler:    _AdminService_ListAttachments_Handler,
 		},
 		{
 			MethodName: "ListNodes",

@@ -124,7 +124,7 @@ type SessionInfo struct {
 	BackupName string `protobuf:"bytes,20,opt,name=backup_name,json=backupName,proto3" json:"backup_name,omitempty"`
 	// Usage on the owner, counting each block in its fastest tier. Empty: not requested, or no
 	// response.
-	AtOwner []*TierUsage `protobuf:"bytes,21,rep,name=at_owner,json=atOwner,proto3" json:"at_owner,omitempty"`
+	OwnerUsage []*TierUsage `protobuf:"bytes,21,rep,name=owner_usage,json=ownerUsage,proto3" json:"owner_usage,omitempty"`
 	// Blocks that the owner does not have now. Valid with at_owner.
 	AbsentBlocks uint64 `protobuf:"varint,22,opt,name=absent_blocks,json=absentBlocks,proto3" json:"absent_blocks,omitempty"`
 	// Progress of the running migration. Like at_owner, it is only set on request.
@@ -299,9 +299,9 @@ func (x *SessionInfo) GetBackupName() string {
 	return ""
 }
 
-func (x *SessionInfo) GetAtOwner() []*TierUsage {
+func (x *SessionInfo) GetOwnerUsage() []*TierUsage {
 	if x != nil {
-		return x.AtOwner
+		return x.OwnerUsage
 	}
 	return nil
 }
@@ -822,7 +822,7 @@ type GetSessionResponse struct {
 	// The requested block hashes, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// With placement: runs of blocks with the same locations, in order.
-	Runs          []*BlockRange `protobuf:"bytes,3,rep,name=runs,proto3" json:"runs,omitempty"`
+	Ranges        []*BlockRange `protobuf:"bytes,3,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -871,9 +871,9 @@ func (x *GetSessionResponse) GetBlockHashes() []byte {
 	return nil
 }
 
-func (x *GetSessionResponse) GetRuns() []*BlockRange {
+func (x *GetSessionResponse) GetRanges() []*BlockRange {
 	if x != nil {
-		return x.Runs
+		return x.Ranges
 	}
 	return nil
 }
@@ -1921,7 +1921,7 @@ var File_kvtier_v1_sessions_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
-	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\x9d\x06\n" +
+	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\xa3\x06\n" +
 	"\vSessionInfo\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -1947,8 +1947,9 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"migrations\x12\x19\n" +
 	"\bowner_up\x18\x13 \x01(\bR\aownerUp\x12\x1f\n" +
 	"\vbackup_name\x18\x14 \x01(\tR\n" +
-	"backupName\x12/\n" +
-	"\bat_owner\x18\x15 \x03(\v2\x14.kvtier.v1.TierUsageR\aatOwner\x12#\n" +
+	"backupName\x125\n" +
+	"\vowner_usage\x18\x15 \x03(\v2\x14.kvtier.v1.TierUsageR\n" +
+	"ownerUsage\x12#\n" +
 	"\rabsent_blocks\x18\x16 \x01(\x04R\fabsentBlocks\x12:\n" +
 	"\tmigration\x18\x17 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\x12\x16\n" +
 	"\x06pinned\x18\x18 \x01(\bR\x06pinned\"^\n" +
@@ -1990,11 +1991,11 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"from_block\x18\x03 \x01(\x04R\tfromBlock\x12\x19\n" +
 	"\bto_block\x18\x04 \x01(\x04R\atoBlock\x12\x14\n" +
 	"\x05usage\x18\x05 \x01(\bR\x05usage\x12\x1c\n" +
-	"\tplacement\x18\x06 \x01(\bR\tplacement\"\x94\x01\n" +
+	"\tplacement\x18\x06 \x01(\bR\tplacement\"\x98\x01\n" +
 	"\x12GetSessionResponse\x120\n" +
 	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12!\n" +
-	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12)\n" +
-	"\x04runs\x18\x03 \x03(\v2\x15.kvtier.v1.BlockRangeR\x04runs\"c\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12-\n" +
+	"\x06ranges\x18\x03 \x03(\v2\x15.kvtier.v1.BlockRangeR\x06ranges\"c\n" +
 	"\n" +
 	"BlockRange\x12\x1f\n" +
 	"\vfirst_block\x18\x01 \x01(\x04R\n" +
@@ -2139,14 +2140,14 @@ var file_kvtier_v1_sessions_proto_depIdxs = []int32{
 	23, // 1: kvtier.v1.SessionInfo.retention:type_name -> kvtier.v1.Retention
 	24, // 2: kvtier.v1.SessionInfo.idle:type_name -> google.protobuf.Duration
 	25, // 3: kvtier.v1.SessionInfo.opened:type_name -> google.protobuf.Timestamp
-	2,  // 4: kvtier.v1.SessionInfo.at_owner:type_name -> kvtier.v1.TierUsage
+	2,  // 4: kvtier.v1.SessionInfo.owner_usage:type_name -> kvtier.v1.TierUsage
 	19, // 5: kvtier.v1.SessionInfo.migration:type_name -> kvtier.v1.MigrationProgress
 	26, // 6: kvtier.v1.TierUsage.tier:type_name -> kvtier.v1.Tier
 	23, // 7: kvtier.v1.OpenSessionRequest.retention:type_name -> kvtier.v1.Retention
 	0,  // 8: kvtier.v1.OpenSessionRequest.elsewhere:type_name -> kvtier.v1.Elsewhere
 	1,  // 9: kvtier.v1.OpenSessionResponse.session:type_name -> kvtier.v1.SessionInfo
 	1,  // 10: kvtier.v1.GetSessionResponse.session:type_name -> kvtier.v1.SessionInfo
-	9,  // 11: kvtier.v1.GetSessionResponse.runs:type_name -> kvtier.v1.BlockRange
+	9,  // 11: kvtier.v1.GetSessionResponse.ranges:type_name -> kvtier.v1.BlockRange
 	22, // 12: kvtier.v1.ListSessionsRequest.state:type_name -> kvtier.v1.SessionState
 	24, // 13: kvtier.v1.ListSessionsRequest.idle:type_name -> google.protobuf.Duration
 	1,  // 14: kvtier.v1.ListSessionsResponse.sessions:type_name -> kvtier.v1.SessionInfo

@@ -65,7 +65,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		if reason := s.Monitor.NotReady(); reason != "" {
 			return &kvtierv1.GetHealthResponse{Nodes: 1, Problems: []string{reason}}, nil
 		}
-		return &kvtierv1.GetHealthResponse{Nodes: 1, ReadyNodes: 1}, nil
+		return &kvtierv1.GetHealthResponse{Nodes: 1, ReadyNodes: 1, Healthy: true}, nil
 	}
 
 	// Poll the voters, query the nodes and test the quorum. A dead node can make each of these wait
@@ -106,6 +106,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		out.Problems = append(out.Problems,
 			fmt.Sprintf("the block hashes of %s have only one copy", units.Count(n, "session")))
 	}
+	out.Healthy = len(out.Problems) == 0
 	return out, nil
 }
 

@@ -59,7 +59,7 @@ func callPeers[T any](
 		// out.
 		r := &peerResponse[T]{node: node, err: errNodeDown}
 		responses = append(responses, r)
-		if node.GetSeen() {
+		if node.GetInGossip() {
 			calls.Go(func() { r.value, r.err = call(ctx, s.Cluster.Node().Peer(id)) })
 		}
 	}

@@ -34,9 +34,9 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 		Voter:               raftStatus.Voter,
 		Voters:              uint32(raftStatus.Voters),
 		Replicas:            uint32(raftStatus.Replicas),
-		Applied:             raftStatus.AppliedIndex,
+		AppliedIndex:        raftStatus.AppliedIndex,
 		ApplyLag:            raftStatus.ApplyLag,
-		Stalled:             raftStatus.StallReason,
+		StallReason:         raftStatus.StallReason,
 		PendingClaims:       uint64(claims.Pending),
 		RefusedClaimBatches: uint64(claims.FullRejections),
 		PeerAddress:         s.Cluster.Node().PeerAddress(),
@@ -77,7 +77,7 @@ func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (
 			Name:        self.Name,
 			Incarnation: s.Identity.Incarnation,
 			State:       "up",
-			Seen:        true,
+			InGossip:    true,
 			Reachable:   true,
 			Self:        true,
 		}
@@ -132,7 +132,7 @@ func (s *Service) knownNodes() map[ids.NodeID]*kvtierv1.NodeStatus {
 			}
 			out[member.ID] = node
 		}
-		node.Seen = member.Seen
+		node.InGossip = member.Seen
 		if member.Seen {
 			node.PeerAddress = member.PeerAddress
 			node.RpcAddress = member.RPCAddress
@@ -153,7 +153,7 @@ func (s *Service) knownNodes() map[ids.NodeID]*kvtierv1.NodeStatus {
 		node.Leader = hasLeader && id == leader
 		node.Reachable = node.Self || s.Cluster.Node().Reachable(id)
 		if p, ok := peers[id]; ok {
-			node.Distance = durationpb.New(p.RTT)
+			node.RoundTrip = durationpb.New(p.RTT)
 		}
 	}
 	return out
@@ -186,7 +186,7 @@ func (s *Service) collectUsage(
 		if node.GetSelf() {
 			s.FillUsage(node)
 		}
-		if node.GetSelf() || !node.GetSeen() {
+		if node.GetSelf() || !node.GetInGossip() {
 			continue
 		}
 

@@ -45,10 +45,10 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 	return &kvtierv1.PurgeResponse{Generation: generation}, err
 }
 
-// GetPurgeStatus returns every node's progress in carrying out the purges.
+// GetPurgeStatus returns every node's progress in carrying out a purge.
 func (s *Service) GetPurgeStatus(
 	ctx context.Context,
-	_ *kvtierv1.GetPurgeStatusRequest,
+	req *kvtierv1.GetPurgeStatusRequest,
 ) (*kvtierv1.GetPurgeStatusResponse, error) {
 	// Without the directory, the result would omit the nodes that are down and look complete.
 	if err := s.awaitCaughtUp(ctx); err != nil {
@@ -75,10 +75,27 @@ func (s *Service) GetPurgeStatus(
 		out.Generation = max(out.GetGeneration(), status.GetGeneration())
 	}
 
+	out.Generation = cmp.Or(req.GetGeneration(), out.GetGeneration())
+	for _, n := range out.Nodes {
+		n.State = purgeState(n, out.GetGeneration())
+	}
+
 	slices.SortFunc(out.Nodes, func(a, b *kvtierv1.NodePurgeStatus) int {
 		return cmp.Compare(a.GetName(), b.GetName())
 	})
 	return out, nil
+}
+
+// purgeState returns a node's progress with one purge. A node that has applied a later purge has also
+// applied this one. A node that reports an error may not have, so it counts as pending.
+func purgeState(n *kvtierv1.NodePurgeStatus, generation uint64) string {
+	switch {
+	case n.GetError() != "" || n.GetGeneration() < generation:
+		return "pending"
+	case n.GetErasing():
+		return "erasing"
+	}
+	return "done"
 }
 
 // LocalPurges returns the purges that this node has applied, and its progress.

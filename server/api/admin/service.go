@@ -73,6 +73,7 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 		Counters:        m.Values(),
 		Tiers:           s.tierStatus(&m),
 		Cluster:         s.clusterStatus(),
+		Clients:         s.Attachments.List(),
 	}
 
 	out.State, out.Problems = s.Monitor.Health()
@@ -87,14 +88,6 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 func (s *Service) ListTiers(context.Context, *kvtierv1.ListTiersRequest) (*kvtierv1.ListTiersResponse, error) {
 	m := s.Monitor.Snapshot()
 	return &kvtierv1.ListTiersResponse{Tiers: s.tierStatus(&m)}, nil
-}
-
-// ListAttachments lists attached and quarantined engines, oldest first.
-func (s *Service) ListAttachments(
-	context.Context,
-	*kvtierv1.ListAttachmentsRequest,
-) (*kvtierv1.ListAttachmentsResponse, error) {
-	return &kvtierv1.ListAttachmentsResponse{Attachments: s.Attachments.List()}, nil
 }
 
 // Limits of ListBlocks and GetBlock.
@@ -273,7 +266,7 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 	ram.InFlightBytes += uint64(m.StagingBytes)
 	ram.Blocks = uint64(stats.RAMBlocks)
 	ram.Policy = stats.RAMPolicy
-	ram.Queue = uint64(stats.LoadQueuePages)
+	ram.QueueLength = uint64(stats.LoadQueuePages)
 
 	// The HBM tier is optional, and has an entry for each device.
 	var all []*kvtierv1.TierStatus
@@ -289,7 +282,7 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 		hbm.EvictedBlocks = uint64(stats.DeviceEvictedBlocks)
 		hbm.Blocks = uint64(stats.DeviceBlocks)
 		hbm.Policy = stats.RAMPolicy
-		hbm.Queue = uint64(stats.DeviceQueuePages)
+		hbm.QueueLength = uint64(stats.DeviceQueuePages)
 		all = append(all, hbm)
 	}
 
@@ -300,12 +293,12 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 
 	// The NVMe tier has an entry for each disk.
 	nvme := usageStatus(kvtierv1.Tier_TIER_NVME, &m.NVMe.Usage)
-	nvme.Loaded = m.NVMe.LoadedFraction
+	nvme.LoadedFraction = m.NVMe.LoadedFraction
 	nvme.HitBlocks = uint64(stats.DiskHitBlocks)
 	nvme.EvictedBlocks = uint64(stats.DiskEvictedBlocks)
 	nvme.Blocks = uint64(stats.DiskBlocks)
 	nvme.Policy = stats.DiskPolicy
-	nvme.Queue = uint64(stats.WritebackQueueBlocks)
+	nvme.QueueLength = uint64(stats.WritebackQueueBlocks)
 	nvme.CorruptPages = uint64(stats.CorruptPages + stats.WrongPages)
 	nvme.IoErrors = uint64(stats.LoadErrors + stats.StoreErrors)
 	nvme.DroppedWritebacks = uint64(stats.DroppedWritebacks)
@@ -315,7 +308,7 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 			Path:                  d.Path,
 			State:                 d.State.String(),
 			Problem:               d.Reason,
-			Loaded:                d.LoadedFraction,
+			LoadedFraction:        d.LoadedFraction,
 			BudgetBytes:           uint64(d.BudgetBytes),
 			PageBytes:             uint64(d.PageBytes),
 			Pages:                 uint64(d.Pages),
@@ -335,16 +328,16 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 // usageStatus returns the status fields that all tiers have in common.
 func usageStatus(kind kvtierv1.Tier, u *tier.Usage) *kvtierv1.TierStatus {
 	out := &kvtierv1.TierStatus{
-		Tier:          kind,
-		State:         u.State.String(),
-		Problem:       u.Reason,
-		BudgetBytes:   uint64(u.BudgetBytes),
-		CapacityBytes: uint64(u.AllocatedBytes),
-		PageBytes:     uint64(u.PageBytes),
-		InFlightBytes: uint64(u.InFlightBytes),
-		Pages:         uint64(u.Pages),
-		FreeBytes:     uint64(max(0, u.AllocatedBytes-u.PageBytes-u.InFlightBytes)),
-		Loaded:        1,
+		Tier:           kind,
+		State:          u.State.String(),
+		Problem:        u.Reason,
+		BudgetBytes:    uint64(u.BudgetBytes),
+		CapacityBytes:  uint64(u.AllocatedBytes),
+		PageBytes:      uint64(u.PageBytes),
+		InFlightBytes:  uint64(u.InFlightBytes),
+		Pages:          uint64(u.Pages),
+		FreeBytes:      uint64(max(0, u.AllocatedBytes-u.PageBytes-u.InFlightBytes)),
+		LoadedFraction: 1,
 	}
 
 	if u.State == tier.Ready && u.Growing {

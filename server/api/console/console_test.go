@@ -29,6 +29,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/api/console"
 	"github.com/kvtier/kvtier/server/auth"
 )
@@ -345,7 +346,7 @@ func TestDrainProgress(t *testing.T) {
 	defer detach()
 	const dryRun = false
 	slow := admin.PlanOptions{NodeBytesPerSecond: 256 << 10}
-	operator.Drain(ctx, "n2", slow, dryRun, func(_ *admin.Proposal, s *admin.PlanStatus) {
+	operator.Drain(ctx, "n2", slow, dryRun, func(_ *kvtierv1.PlanProposal, s *kvtierv1.PlanStatus) {
 		if s != nil {
 			detach()
 		}
@@ -360,7 +361,7 @@ func TestDrainProgress(t *testing.T) {
 
 	// Raising the rate finishes the same drain.
 	fast := admin.PlanOptions{NodeBytesPerSecond: 1 << 30}
-	must(operator.Drain(t.Context(), "n2", fast, dryRun, func(*admin.Proposal, *admin.PlanStatus) {}))
+	must(operator.Drain(t.Context(), "n2", fast, dryRun, func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {}))
 	ui.waitForText(`n2 \w* ?drained`)
 	ui.open("migrations")
 	ui.waitForText(`Drain n2 done [\d.]+ MiB copied 1`, "No session is migrating", "session moved default/long-chat")

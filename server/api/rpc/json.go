@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/auth"
 )
 
@@ -143,7 +144,7 @@ func (g *guard) invokeJSON(r *http.Request, c *call, m readMethod) ([]byte, erro
 		return nil, err
 	}
 
-	encoded, err := protojson.MarshalOptions{EmitDefaultValues: true}.Marshal(response.(proto.Message))
+	encoded, err := wire.MarshalJSON(response.(proto.Message))
 	if err != nil {
 		return nil, fmt.Errorf("encode the response: %w", err)
 	}

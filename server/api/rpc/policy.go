@@ -66,7 +66,6 @@ var rules = map[string]rule{
 	"/kvtier.v1.AdminService/ListTiers":       {permission: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/ListBlocks":      {permission: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/GetBlock":        {permission: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/ListAttachments": {permission: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/ListNodes":       {permission: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/InitCluster":     {permission: auth.WriteAdmin},
 	"/kvtier.v1.AdminService/RemoveNode":      {permission: auth.WriteAdmin},

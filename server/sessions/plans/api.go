@@ -57,7 +57,7 @@ func proposalSteps(p *kvtierv1.PlanProposal) []*kvtierv1.PlanStep {
 
 // toProposal converts a plan to its API form, truncated to the steps that fit in a record.
 func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
-	out := &kvtierv1.PlanProposal{More: p.Truncated, Bytes: uint64(p.Bytes)}
+	out := &kvtierv1.PlanProposal{Truncated: p.Truncated, Bytes: uint64(p.Bytes)}
 	if p.ExpectedDuration > 0 {
 		out.Expected = durationpb.New(p.ExpectedDuration)
 	}
@@ -121,7 +121,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 	fit := dirstate.FitSteps(steps)
 	for _, step := range steps[fit:] {
 		out.Bytes -= min(out.Bytes, step.GetBytes())
-		out.More = true
+		out.Truncated = true
 	}
 
 	out.Steps = out.Steps[:fit]
@@ -427,7 +427,9 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 		return nil, fmt.Errorf("no such plan: %w", paging.ErrNotFound)
 	}
 
-	out.Record = p
+	// Add the current round to the totals in a copy, because the record is shared with the directory.
+	out.Record = proto.CloneOf(p)
+	out.Record.MigratedSessions, out.Record.CopiedBytes = dirstate.PlanTotals(p)
 	if dirstate.PlanEnded(p) {
 		return out, nil
 	}
@@ -464,7 +466,7 @@ func (r *Runner) DrainStatus(ctx context.Context, node ids.NodeID) (*kvtierv1.Pl
 }
 
 // List returns the running plans and, if includeEnded is set, the retained ones that have ended. They
-// are oldest first and have totals instead of steps.
+// are oldest first and have no steps.
 func (r *Runner) List(ctx context.Context, includeEnded bool) ([]*kvtierv1.PlanStatus, error) {
 	if err := r.checkReady(); err != nil {
 		return nil, err
@@ -488,12 +490,7 @@ func (r *Runner) List(ctx context.Context, includeEnded bool) ([]*kvtierv1.PlanS
 			return nil, err
 		}
 
-		// Replace the steps with their totals in a copy, because the record is shared with the
-		// directory.
-		p := proto.CloneOf(st.GetRecord())
-		p.MigratedSessions, p.CopiedBytes = dirstate.PlanTotals(p)
-		p.Steps = nil
-		st.Record = p
+		st.Record.Steps = nil
 		out = append(out, st)
 	}
 	return out, nil

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // newAudit returns the "audit" command.
@@ -39,13 +40,13 @@ takeovers, and node state changes. The cluster keeps 5,000 session records and 5
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(map[string][]admin.AuditRecord{"records": records})
+					return out.JSON(&kvtierv1.ListAuditResponse{Records: records})
 				}
 
 				var rows [][]string
 				for _, r := range records {
 					rows = append(rows,
-						[]string{r.Time.Format(time.RFC3339), r.Requester, r.Action, r.Subject, r.Outcome})
+						[]string{formatUnixMillis(r.UnixMs), r.Requester, r.Action, r.Subject, r.Outcome})
 				}
 				return out.Table([]string{"time", "actor", "action", "subject", "outcome"}, rows)
 			})

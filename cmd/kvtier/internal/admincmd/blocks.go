@@ -2,6 +2,7 @@ package admincmd
 
 import (
 	"context"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"strings"
@@ -13,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // newBlocks returns the "blocks" command, which groups list and inspect.
@@ -27,12 +29,6 @@ func newBlocks(out *cli.Output) *cobra.Command {
 	target.Bind(cmd)
 	cmd.AddCommand(newBlocksList(out, &target), newBlocksInspect(out, &target))
 	return cmd
-}
-
-// blockList is the JSON output of "blocks list".
-type blockList struct {
-	Blocks    []admin.BlockInfo `json:"blocks"`
-	Truncated bool              `json:"truncated"` // --limit left out some blocks
 }
 
 func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
@@ -79,7 +75,7 @@ func findNamespace(ctx context.Context, a *admin.Client, text string) (paging.Na
 	if text == "" {
 		return paging.NamespaceID{}, nil
 	}
-	id, err := a.Namespace(ctx, text)
+	id, err := a.Namespace(ctx, hexArgument(text))
 	if !errors.Is(err, paging.ErrInvalid) {
 		return id, err
 	}
@@ -97,7 +93,7 @@ func findNamespace(ctx context.Context, a *admin.Client, text string) (paging.Na
 			len(list.Namespaces),
 		)
 	}
-	return a.Namespace(ctx, list.Namespaces[0].Namespace)
+	return a.Namespace(ctx, hex.EncodeToString(list.Namespaces[0].NamespaceId))
 }
 
 // newBlocksRequest validates --tier and --limit, and returns a request that filters by the tier.
@@ -125,9 +121,14 @@ func newBlocksRequest(tierName string, limit int) (admin.BlocksRequest, error) {
 const blocksPerCall = 1000
 
 // listBlocks pages through the node's blocks, and returns at most limit of them, or all if limit is
-// 0.
-func listBlocks(ctx context.Context, a *admin.Client, req admin.BlocksRequest, limit int) (blockList, error) {
-	list := blockList{Blocks: []admin.BlockInfo{}}
+// 0. The result has a page token if the limit left out some blocks.
+func listBlocks(
+	ctx context.Context,
+	a *admin.Client,
+	req admin.BlocksRequest,
+	limit int,
+) (*kvtierv1.ListBlocksResponse, error) {
+	list := &kvtierv1.ListBlocksResponse{}
 	for {
 		// Never ask for more than the limit leaves, so that the last page needs no trimming.
 		req.Limit = blocksPerCall
@@ -147,19 +148,19 @@ func listBlocks(ctx context.Context, a *admin.Client, req admin.BlocksRequest, l
 			return list, nil
 		}
 		if limit > 0 && len(list.Blocks) >= limit {
-			list.Truncated = true
+			list.NextPageToken = next
 			return list, nil
 		}
 		req.PageToken = next
 	}
 }
 
-func printBlocks(out *cli.Output, list blockList) error {
+func printBlocks(out *cli.Output, list *kvtierv1.ListBlocksResponse) error {
 	var rows [][]string
 	for _, b := range list.Blocks {
 		rows = append(rows, []string{
-			b.Name[:min(16, len(b.Name))],
-			b.Namespace[:min(16, len(b.Namespace))],
+			shortHex(b.BlockHash, 16),
+			shortHex(b.NamespaceId, 16),
 			b.Tenant,
 			b.Model,
 			tierNames(b.Tiers),
@@ -168,31 +169,25 @@ func printBlocks(out *cli.Output, list blockList) error {
 			fmt.Sprint(b.Hits),
 			fmt.Sprint(b.Priority),
 			fmt.Sprint(b.Leases),
-			formatSeconds(b.IdleSeconds),
+			formatDuration(b.Idle),
 		})
 	}
 
 	header := strings.Fields("block namespace tenant model tiers position bytes hits priority leases idle")
 	err := out.Table(header, rows)
-	if list.Truncated && err == nil {
+	if list.NextPageToken != "" && err == nil {
 		_, err = fmt.Fprintln(out.W, "output truncated; use --limit 0 to list all blocks")
 	}
 	return err
 }
 
 // tierNames formats tiers as a comma-separated list.
-func tierNames(tiers []client.Tier) string {
+func tierNames(tiers []kvtierv1.Tier) string {
 	var names []string
 	for _, t := range tiers {
-		names = append(names, t.String())
+		names = append(names, enumName(t))
 	}
 	return strings.Join(names, ",")
-}
-
-// blockDetail is the JSON output of "blocks inspect".
-type blockDetail struct {
-	admin.BlockInfo
-	Pages []admin.PageInfo `json:"pages"`
 }
 
 func newBlocksInspect(out *cli.Output, target *cli.Target) *cobra.Command {
@@ -208,28 +203,28 @@ func newBlocksInspect(out *cli.Output, target *cli.Target) *cobra.Command {
 		"verify the checksums of all stored copies; drop damaged ones and exit with 1")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-			block, pages, err := a.Block(ctx, args[0], verify)
+			detail, err := a.Block(ctx, hexArgument(args[0]), verify)
 			if err != nil {
 				return err
 			}
 
 			// Print the block even if it is damaged. The exit code reports the verdict.
 			if out.IsJSON() {
-				err = out.JSON(blockDetail{block, pages})
+				err = out.JSON(detail)
 			} else {
-				err = printBlock(out, &block, pages)
+				err = printBlock(out, detail.Block, detail.Pages)
 			}
 			if err != nil {
 				return err
 			}
-			return verificationError(pages)
+			return verificationError(detail.Pages)
 		})
 	}
 	return cmd
 }
 
 // verificationError returns paging.ErrCorrupt if any page failed verification.
-func verificationError(pages []admin.PageInfo) error {
+func verificationError(pages []*kvtierv1.PageInfo) error {
 	failed := 0
 	for _, p := range pages {
 		if p.Verdict != "" && p.Verdict != "ok" {
@@ -243,18 +238,18 @@ func verificationError(pages []admin.PageInfo) error {
 }
 
 // printBlock prints a block's summary, followed by a table of its pages.
-func printBlock(out *cli.Output, b *admin.BlockInfo, pages []admin.PageInfo) error {
+func printBlock(out *cli.Output, b *kvtierv1.BlockInfo, pages []*kvtierv1.PageInfo) error {
 	err := out.Table(nil, [][]string{
-		{"hash", b.Name},
-		{"namespace", b.Namespace},
+		{"hash", hex.EncodeToString(b.BlockHash)},
+		{"namespace", hex.EncodeToString(b.NamespaceId)},
 		{"tenant", b.Tenant},
 		{"model", b.Model},
 		{"tiers", tierNames(b.Tiers)},
 		{"position", fmt.Sprintf("block %d of its chain", b.Position)},
 		{"hits", fmt.Sprint(b.Hits)},
 		{"leases", fmt.Sprint(b.Leases)},
-		{"idle", formatSeconds(b.IdleSeconds)},
-		{"retention", fmt.Sprintf("priority %d, %s left", b.Priority, formatSeconds(b.RetainedSeconds))},
+		{"idle", formatDuration(b.Idle)},
+		{"retention", fmt.Sprintf("priority %d, %s left", b.Priority, formatDuration(b.RetentionLeft))},
 	})
 	if err != nil {
 		return err
@@ -263,8 +258,11 @@ func printBlock(out *cli.Output, b *admin.BlockInfo, pages []admin.PageInfo) err
 	fmt.Fprintln(out.W)
 	var rows [][]string
 	for _, p := range pages {
-		rows = append(rows, []string{fmt.Sprint(p.Part), p.PartName, p.Tier.String(), units.FormatBytes(int64(p.Bytes)),
-			p.Checksum, p.Location, p.Verdict})
+		rows = append(
+			rows,
+			[]string{fmt.Sprint(p.Part), p.PartName, enumName(p.Tier), units.FormatBytes(int64(p.Bytes)),
+				fmt.Sprintf("%016x", p.Checksum), p.Location, p.Verdict},
+		)
 	}
 	return out.Table(strings.Fields("part name tier bytes checksum location verdict"), rows)
 }

@@ -3,6 +3,7 @@ package admincmd
 import (
 	"cmp"
 	"context"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
@@ -16,16 +17,17 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // This file implements drain and undrain, and the plan output that rebalance shares. A plan is the
 // list of steps (session migrations, and copies or drops of blocks) that the cluster runs for a
 // drain or a rebalance. A proposal is a plan that has been computed but not started.
 
-// drainOutput is the JSON output of drain. Both fields are null if the node was already drained.
-type drainOutput struct {
-	Proposal *admin.Proposal   `json:"proposal"`
-	Plan     *admin.PlanStatus `json:"plan"` // null after a dry run
+// drainOutput returns the JSON output of drain. The plan is null after a dry run, and both fields are
+// null if the node was already drained.
+func drainOutput(proposal *kvtierv1.PlanProposal, plan *kvtierv1.PlanStatus) map[string]cli.Message {
+	return map[string]cli.Message{"proposal": {Message: proposal}, "plan": {Message: plan}}
 }
 
 // planFlags holds the limits shared by drain and rebalance.
@@ -100,7 +102,7 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 				}
 
 				return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-					p, err := a.DrainStatus(ctx, args[0])
+					p, err := a.DrainStatus(ctx, hexArgument(args[0]))
 					if err != nil {
 						return err
 					}
@@ -109,7 +111,7 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 			}
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				return drain(ctx, out, stderr, a, args[0], options, dryRun)
+				return drain(ctx, out, stderr, a, hexArgument(args[0]), options, dryRun)
 			})
 		},
 	}
@@ -167,13 +169,13 @@ func drain(
 ) error {
 	// Draining a node that is already drained (its state is "left") succeeds without doing
 	// anything, so that scripts can repeat the command.
-	output := drainOutput{}
+	var proposal *kvtierv1.PlanProposal
 	started := false
 	nodes, _ := a.Nodes(ctx) // a connection error is reported by the next call
 	for _, n := range nodes {
-		if n.State == "left" && (n.Name == node || n.Node == node) {
+		if n.State == "left" && (n.Name == node || hex.EncodeToString(n.Node) == node) {
 			if out.IsJSON() {
-				return out.JSON(drainOutput{})
+				return out.JSON(drainOutput(nil, nil))
 			}
 			_, err := fmt.Fprintf(out.W,
 				"node %s is already drained and can be stopped; kvtier undrain %s returns it to service\n", n.Name,
@@ -184,9 +186,9 @@ func drain(
 
 	// The callback receives the proposal first, and then status updates.
 	line := newStatusLine(stderr)
-	finalStatus, err := a.Drain(ctx, node, options, dryRun, func(p *admin.Proposal, st *admin.PlanStatus) {
+	finalStatus, err := a.Drain(ctx, node, options, dryRun, func(p *kvtierv1.PlanProposal, st *kvtierv1.PlanStatus) {
 		if p != nil {
-			output.Proposal = p
+			proposal = p
 			if !out.IsJSON() {
 				printProposal(out, p, nodes)
 			}
@@ -207,9 +209,8 @@ func drain(
 	}
 
 	// Print the JSON output even if the drain is incomplete. The exit code reports that.
-	output.Plan = finalStatus
 	if out.IsJSON() {
-		if err := out.JSON(output); err != nil {
+		if err := out.JSON(drainOutput(proposal, finalStatus)); err != nil {
 			return err
 		}
 	}
@@ -220,46 +221,47 @@ func drain(
 }
 
 // reportPlanResult prints the summary of a completed plan, or returns errIncomplete.
-func reportPlanResult(out *cli.Output, p *admin.PlanStatus) error {
+func reportPlanResult(out *cli.Output, p *kvtierv1.PlanStatus) error {
 	if p == nil {
 		return fmt.Errorf("the plan %w, or its result is unknown", errIncomplete)
 	}
 
-	name := planName(p)
-	if p.State != "done" {
-		return fmt.Errorf("%s %w: %s", name, errIncomplete, cmp.Or(p.Reason, p.State))
+	name, record := planName(p), p.Record
+	if record.State != kvtierv1.PlanState_PLAN_STATE_DONE {
+		return fmt.Errorf("%s %w: %s", name, errIncomplete, cmp.Or(record.Reason, enumName(record.State)))
 	}
 	if !out.IsJSON() {
-		fmt.Fprintf(out.W, "%s: done in %s: %s moved, %s copied\n", name, formatSeconds(p.ElapsedSeconds),
-			units.Count(int(p.MigratedSessions), "session"), units.FormatBytes(int64(p.CopiedBytes)))
-		if p.Reason != "" {
-			fmt.Fprintln(out.W, p.Reason)
+		elapsed := time.Duration(record.EndedUnixMs-record.StartedUnixMs) * time.Millisecond
+		fmt.Fprintf(out.W, "%s: done in %s: %s moved, %s copied\n", name, elapsed.Round(time.Second),
+			units.Count(int(record.MigratedSessions), "session"), units.FormatBytes(int64(record.CopiedBytes)))
+		if record.Reason != "" {
+			fmt.Fprintln(out.W, record.Reason)
 		}
 	}
 	return nil
 }
 
 // planName describes a plan, for example as "drain of gpu-7".
-func planName(p *admin.PlanStatus) string {
-	if p.Node == "" {
-		return p.Kind
+func planName(p *kvtierv1.PlanStatus) string {
+	if p.NodeName == "" {
+		return enumName(p.Record.Kind)
 	}
-	return p.Kind + " of " + p.Node
+	return enumName(p.Record.Kind) + " of " + p.NodeName
 }
 
 // maxShownSteps limits the steps in table output. JSON output has all of them.
 const maxShownSteps = 50
 
 // printProposal prints a summary line, the steps, and the data for which no target node was found.
-func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
+func printProposal(out *cli.Output, p *kvtierv1.PlanProposal, nodes nodeList) {
 	stepsByKind := map[string]int{}
 	for _, s := range p.Steps {
-		stepsByKind[s.Kind]++
+		stepsByKind[enumName(s.Step.Kind)]++
 	}
 
 	// An entry with neither a session nor a size means that a node did not report its contents.
 	hasUnreportedNode := slices.ContainsFunc(p.Unplaced,
-		func(u admin.UnplacedData) bool { return u.Session == "" && u.Bytes == 0 })
+		func(u *kvtierv1.UnplacedData) bool { return u.Session == "" && u.Bytes == 0 })
 	switch {
 	case len(p.Steps) == 0 && hasUnreportedNode:
 		fmt.Fprintln(out.W, "plan: no known data to move")
@@ -275,19 +277,20 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 		}
 
 		fmt.Fprintf(out.W, ", %s", units.FormatBytes(int64(p.Bytes)))
-		if p.ExpectedSeconds > 0 {
-			fmt.Fprintf(out.W, ", %s", formatEstimate(p.ExpectedSeconds))
+		if p.Expected.AsDuration() > 0 {
+			fmt.Fprintf(out.W, ", %s", formatEstimate(p.Expected))
 		}
 		fmt.Fprintln(out.W)
 	}
 
 	// Steps without a session copy or drop sessionless blocks.
 	var rows [][]string
-	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
+	for _, planned := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
+		s := planned.Step
 		rows = append(
 			rows,
 			[]string{
-				s.Kind,
+				enumName(s.Kind),
 				cmp.Or(s.Session, "-"),
 				nodes.displayName(s.From),
 				nodes.displayName(s.To),
@@ -322,22 +325,17 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 }
 
 // formatPlanProgress formats a plan's progress as one line.
-func formatPlanProgress(p *admin.PlanStatus) string {
-	line := fmt.Sprintf("%s: %s moved, %s copied",
-		p.State, units.Count(int(p.MigratedSessions), "session"), units.FormatBytes(int64(p.CopiedBytes)))
-	if p.BytesPerSecond > 0 {
-		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(p.BytesPerSecond)))
+func formatPlanProgress(p *kvtierv1.PlanStatus) string {
+	line := fmt.Sprintf("%s: %s moved, %s copied", enumName(p.Record.State),
+		units.Count(int(p.Record.MigratedSessions), "session"), units.FormatBytes(int64(admin.CopiedBytes(p))))
+	if rate := p.Live.GetBytesPerSecond(); rate > 0 {
+		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(rate)))
 	}
-
-	if p.RemainingSeconds > 0 {
-		line += ", about " + formatSeconds(p.RemainingSeconds) + " left"
+	if remaining := p.Live.GetTimeRemaining(); remaining.AsDuration() > 0 {
+		line += ", about " + formatDuration(remaining) + " left"
 	}
-
-	switch {
-	case p.Activity != "":
-		line += "; " + p.Activity
-	case p.Reason != "":
-		line += "; " + p.Reason
+	if note := cmp.Or(p.Live.GetActivity(), p.Record.Reason); note != "" {
+		line += "; " + note
 	}
 	return line
 }
@@ -355,20 +353,20 @@ blocks again and accepts new sessions. Data that was already moved is not moved 
 		ValidArgsFunction: target.CompleteNodes,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				name, wasCordoned, err := a.Undrain(ctx, args[0])
+				resp, err := a.Undrain(ctx, hexArgument(args[0]))
 				if err != nil {
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(map[string]string{"undrained": name})
+					return out.JSON(resp)
 				}
-				if !wasCordoned {
-					_, err = fmt.Fprintf(out.W, "node %s was not drained; nothing changed\n", name)
+				if !resp.WasCordoned {
+					_, err = fmt.Fprintf(out.W, "node %s was not drained; nothing changed\n", resp.Name)
 					return err
 				}
 
 				nodes, _ := a.Nodes(ctx) // only refines the message
-				_, err = fmt.Fprintln(out.W, undrainMessage(name, nodes))
+				_, err = fmt.Fprintln(out.W, undrainMessage(resp.Name, nodes))
 				return err
 			})
 		},
@@ -380,7 +378,9 @@ blocks again and accepts new sessions. Data that was already moved is not moved 
 // undrainMessage describes a node's state after undrain.
 func undrainMessage(name string, nodes nodeList) string {
 	i := slices.IndexFunc(nodes,
-		func(n admin.NodeStatus) bool { return n.Name == name || strings.HasPrefix(n.Node, name) })
+		func(n *kvtierv1.NodeStatus) bool {
+			return n.Name == name || strings.HasPrefix(hex.EncodeToString(n.Node), name)
+		})
 	if i >= 0 && (!nodes[i].InGossip || nodes[i].State == "down") {
 		return fmt.Sprintf("node %s is undrained but not responding; it will rejoin when it restarts", name)
 	}

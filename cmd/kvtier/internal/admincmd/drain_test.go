@@ -2,35 +2,34 @@ package admincmd
 
 import (
 	"bytes"
-	"encoding/json"
 	"errors"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
-	"github.com/kvtier/kvtier/client/admin"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// The JSON keys of the drain output are a stable interface for scripts.
-func TestDrainJSON(t *testing.T) {
-	b, err := json.Marshal(drainOutput{
-		Proposal: &admin.Proposal{Steps: []admin.PlanStep{{}}, Unplaced: []admin.UnplacedData{{}}},
-		Plan:     &admin.PlanStatus{},
-	})
-	if err != nil {
-		t.Fatal(err)
+// planStatus returns a drain of gpu-7 that has moved three sessions.
+func planStatus(state kvtierv1.PlanState, reason string) *kvtierv1.PlanStatus {
+	record := &kvtierv1.PlanRecord{
+		Kind:             kvtierv1.PlanKind_PLAN_KIND_DRAIN,
+		State:            state,
+		Reason:           reason,
+		MigratedSessions: 3,
+		CopiedBytes:      1 << 20,
 	}
-
-	const want = `{"proposal":{"steps":[{"kind":"","session":"","epoch":0,"from":"","to":"","bytes":0,"hot":false,"rationale":"","state":"","reason":"","done_bytes":0,"hbm_bytes":0,"ram_bytes":0,"nvme_bytes":0}],` +
-		`"unplaced":[{"session":"","node":"","bytes":0,"reason":""}],"truncated":false,"bytes":0,"expected_s":0},` +
-		`"plan":{"plan":"","kind":"","node":"","state":"","reason":"","requester":"","round":0,"started":"0001-01-01T00:00:00Z","elapsed_s":0,"sessions":0,"migrated_sessions":0,"bytes":0,"copied_bytes":0,` +
-		`"bytes_per_second":0,"remaining_s":0,"remaining_sessions":0,"remaining_bytes":0,"activity":"","steps":null}}`
-	if string(b) != want {
-		t.Errorf("got\n%s\nwant\n%s", b, want)
+	if state != kvtierv1.PlanState_PLAN_STATE_RUNNING && state != kvtierv1.PlanState_PLAN_STATE_PAUSED {
+		record.EndedUnixMs = 2000
 	}
+	return &kvtierv1.PlanStatus{Record: record, NodeName: "gpu-7"}
 }
 
 // Without a terminal, only pausing and resuming are logged.
@@ -38,7 +37,8 @@ func TestPausedPlanIsLogged(t *testing.T) {
 	var b bytes.Buffer
 	l := newStatusLine(&b)
 	for _, state := range []string{"running", "paused", "paused", "running", "running", "done"} {
-		l.showPlan(&admin.PlanStatus{State: state, Activity: "doing " + state})
+		value := kvtierv1.PlanState_value["PLAN_STATE_"+strings.ToUpper(state)]
+		l.showPlan(planStatus(kvtierv1.PlanState(value), "doing "+state))
 	}
 
 	l.close()
@@ -53,43 +53,35 @@ func TestPausedPlanIsLogged(t *testing.T) {
 func TestReportPlanResult(t *testing.T) {
 	var b bytes.Buffer
 	out := &cli.Output{W: &b}
-	err := reportPlanResult(out,
-		&admin.PlanStatus{Kind: "drain", Node: "n", State: "done", MigratedSessions: 2, CopiedBytes: 1 << 20})
+	err := reportPlanResult(out, planStatus(kvtierv1.PlanState_PLAN_STATE_DONE, ""))
 	if err != nil ||
-		!strings.Contains(b.String(), "drain of n: done in 0s: 2 sessions moved, 1 MiB copied") {
+		!strings.Contains(b.String(), "drain of gpu-7: done in 2s: 3 sessions moved, 1 MiB copied") {
 		t.Errorf("got %q, %v; want a summary of the finished drain", b.String(), err)
 	}
 
-	for _, p := range []*admin.PlanStatus{
+	for _, p := range []*kvtierv1.PlanStatus{
 		nil,
-		{Kind: "drain", State: "failed", Reason: "the deadline has passed"},
-		{State: "cancelled"},
+		planStatus(kvtierv1.PlanState_PLAN_STATE_FAILED, "the deadline has passed"),
+		planStatus(kvtierv1.PlanState_PLAN_STATE_CANCELLED, ""),
 	} {
 		if err := reportPlanResult(out, p); !errors.Is(err, errIncomplete) ||
-			(p != nil && !strings.Contains(err.Error(), p.Reason)) {
+			(p != nil && !strings.Contains(err.Error(), p.Record.Reason)) {
 			t.Errorf("plan %+v: got %v, want errIncomplete with the plan's reason", p, err)
 		}
 	}
 }
 
 func TestProposalRoundTripsThroughFile(t *testing.T) {
-	sourceID := strings.Repeat("01", 16)
-	targetID := strings.Repeat("02", 16)
-	proposal := &admin.Proposal{
-		Steps: []admin.PlanStep{
-			{
-				Kind:      "move",
-				Session:   "t/s",
-				Epoch:     3,
-				From:      sourceID,
-				To:        targetID,
-				Bytes:     30,
-				RAMBytes:  10,
-				NVMeBytes: 20,
-				Rationale: "reason",
-			},
-		},
+	step := &kvtierv1.PlanStep{
+		Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
+		Session:   "t/s",
+		Epoch:     3,
+		From:      bytes.Repeat([]byte{1}, 16),
+		To:        bytes.Repeat([]byte{2}, 16),
+		Bytes:     30,
+		Rationale: "reason",
 	}
+	proposal := &kvtierv1.PlanProposal{Steps: []*kvtierv1.PlannedStep{{Step: step, RamBytes: 10, NvmeBytes: 20}}}
 
 	file := filepath.Join(t.TempDir(), "plan.yaml")
 	if err := writePlan(file, proposal, nil); err != nil {
@@ -105,10 +97,7 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 	}
 
 	got, err := parseSteps(file, text, nil)
-	want := []admin.PlanStep{
-		{Kind: "move", Session: "t/s", Epoch: 3, From: sourceID, To: targetID, Bytes: 30, Rationale: "reason"},
-	}
-	if err != nil || !slices.Equal(got, want) {
+	if err != nil || len(got) != 1 || !proto.Equal(got[0], step) {
 		t.Errorf("parseSteps = %+v, %v; want the proposal's step", got, err)
 	}
 }
@@ -119,7 +108,7 @@ func TestUndrainMessage(t *testing.T) {
 		{Name: "a", State: "up", InGossip: true},
 		{Name: "b", State: "up"},
 		{Name: "c", State: "down"},
-		{Node: "0badcafe01", State: "down"},
+		{Node: []byte{0x0b, 0xad, 0xca, 0xfe, 1}, State: "down"},
 	}
 
 	for name, inService := range map[string]bool{"a": true, "b": false, "c": false, "0badcafe": false, "new": true} {
@@ -132,12 +121,15 @@ func TestUndrainMessage(t *testing.T) {
 
 // A node that has stopped responding is shown as unresponsive, even if the directory lists it as
 // up.
-func TestUnresponsiveNode(t *testing.T) {
+func TestUnresponsiveNode(t *testing.T) { synctest.Test(t, testUnresponsiveNode) }
+
+func testUnresponsiveNode(t *testing.T) {
 	var b bytes.Buffer
-	nodes := []admin.NodeStatus{
-		{Name: "a", State: "up", InGossip: true, StateAgeSeconds: 60},
-		{Name: "b", State: "up", StateAgeSeconds: 60},
-		{Name: "c", State: "left", StateAgeSeconds: 60},
+	since := timestamppb.New(time.Now().Add(-time.Hour))
+	nodes := []*kvtierv1.NodeStatus{
+		{Name: "a", State: "up", InGossip: true, Since: since},
+		{Name: "b", State: "up", Since: since},
+		{Name: "c", State: "left", Since: since},
 	}
 
 	if err := printNodes(&cli.Output{W: &b}, nodes); err != nil {
@@ -146,7 +138,7 @@ func TestUnresponsiveNode(t *testing.T) {
 
 	// Each row starts with the name, state, time in that state, voter, version and reachability. The
 	// nodes have no IDs, so that column is empty.
-	for i, want := range []string{"a up 1m0s no - unhealthy", "b unresponsive - no", "c left 1m0s no"} {
+	for i, want := range []string{"a up 1h0m0s no - unhealthy", "b unresponsive - no", "c left 1h0m0s no"} {
 		line := strings.Join(strings.Fields(strings.Split(b.String(), "\n")[i+1]), " ")
 		if !strings.HasPrefix(line, want) {
 			t.Errorf("got row %q, want prefix %q", line, want)

@@ -16,6 +16,8 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // newExplain returns the "explain" command, which accepts a block hash or a file of token IDs.
@@ -50,7 +52,8 @@ requires --namespace, which determines the hash algorithm.`,
 		}
 
 		req.Tokens = tokens
-		if !isFile && strings.Trim(args[0], "0123456789abcdefABCDEF/") != "" {
+		block := hexArgument(args[0])
+		if !isFile && strings.Trim(block, "0123456789abcdefABCDEF/") != "" {
 			return cli.Usagef("%s is neither a file nor a hexadecimal block hash", args[0])
 		}
 
@@ -59,7 +62,7 @@ requires --namespace, which determines the hash algorithm.`,
 				return err
 			}
 			if !isFile {
-				if err := resolveBlock(ctx, a, args[0], &req); err != nil {
+				if err := resolveBlock(ctx, a, block, &req); err != nil {
 					return err
 				}
 			}
@@ -88,13 +91,13 @@ func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.
 	}
 
 	// Look for the prefix in the requested namespace first, and then in all of them.
-	var block admin.BlockInfo
+	var found *kvtierv1.GetBlockResponse
 	err := paging.ErrNotFound
 	if hasNamespace := req.Namespace != (paging.NamespaceID{}); hasNamespace && !strings.Contains(name, "/") {
-		block, _, err = a.Block(ctx, req.Namespace.String()+"/"+name, false /* verify */)
+		found, err = a.Block(ctx, req.Namespace.String()+"/"+name, false /* verify */)
 	}
 	if errors.Is(err, paging.ErrNotFound) { // the full hash may be known from another namespace
-		block, _, err = a.Block(ctx, name, false /* verify */)
+		found, err = a.Block(ctx, name, false /* verify */)
 	}
 
 	if errors.Is(err, paging.ErrNotFound) {
@@ -103,17 +106,15 @@ func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.
 		return err
 	}
 
-	full, err := hex.DecodeString(block.Name)
-	if err != nil || len(full) != len(paging.BlockHash{}) {
-		return fmt.Errorf("the node returned a malformed block hash %q: %w", block.Name, paging.ErrInvalid)
+	hash, namespace := found.GetBlock().GetBlockHash(), found.GetBlock().GetNamespaceId()
+	if len(hash) != len(paging.BlockHash{}) || len(namespace) != len(paging.NamespaceID{}) {
+		return fmt.Errorf("the node returned a malformed block %x/%x: %w", namespace, hash, paging.ErrInvalid)
 	}
-
-	req.Hashes = []paging.BlockHash{paging.BlockHash(full)}
+	req.Hashes = []paging.BlockHash{paging.BlockHash(hash)}
 
 	// A namespace given by the user takes precedence over the one in which the block was found.
-	if id, err := hex.DecodeString(block.Namespace); err == nil && len(id) == len(req.Namespace) &&
-		req.Namespace == (paging.NamespaceID{}) {
-		req.Namespace = paging.NamespaceID(id)
+	if req.Namespace == (paging.NamespaceID{}) {
+		req.Namespace = paging.NamespaceID(namespace)
 	}
 	return nil
 }
@@ -145,11 +146,11 @@ func readTokens(path string) (tokens []uint32, isFile bool, _ error) {
 	return tokens, true, nil
 }
 
-func printExplanation(out *cli.Output, explanation *admin.Explanation) error {
+func printExplanation(out *cli.Output, explanation *kvtierv1.ExplainResponse) error {
 	fmt.Fprintf(
 		out.W,
 		"namespace %s, tenant %s, model %s: %d of %d blocks could be served\n\n",
-		explanation.Namespace[:min(16, len(explanation.Namespace))],
+		shortHex(explanation.NamespaceId, 16),
 		explanation.Tenant,
 		cli.EscapeUnprintable(explanation.Model),
 		explanation.UsableBlocks,
@@ -157,8 +158,9 @@ func printExplanation(out *cli.Output, explanation *admin.Explanation) error {
 	)
 	var rows [][]string
 	for i, b := range explanation.Blocks {
+		verdict := strings.ReplaceAll(kvstatus.VerdictName(b.Verdict), "_", " ")
 		rows = append(rows,
-			[]string{fmt.Sprint(i), b.Name[:min(16, len(b.Name))], strings.ReplaceAll(b.Verdict, "_", " "), b.Text})
+			[]string{fmt.Sprint(i), shortHex(b.BlockHash, 16), verdict, b.Text})
 	}
 	return out.Table([]string{"#", "block", "verdict", "reason"}, rows)
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 var errUnhealthy = errors.New("the cluster is not healthy")
@@ -39,7 +40,7 @@ in a healthy cluster of one or two nodes.`,
 			defer cancel()
 
 			// Keep the latest report, so that it is printed even if the cluster is unhealthy.
-			var lastReport *admin.Health
+			var lastReport *kvtierv1.GetHealthResponse
 			checkHealth := func(ctx context.Context, a *admin.Client) error {
 				health, err := a.Health(ctx)
 				if err != nil {
@@ -74,7 +75,7 @@ in a healthy cluster of one or two nodes.`,
 	return cmd
 }
 
-func printHealth(out *cli.Output, h *admin.Health) error {
+func printHealth(out *cli.Output, h *kvtierv1.GetHealthResponse) error {
 	if out.IsJSON() {
 		return out.JSON(h)
 	}

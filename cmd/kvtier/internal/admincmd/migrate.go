@@ -14,14 +14,8 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
-
-// migrateOutput is the JSON output of migrate.
-type migrateOutput struct {
-	Plan     *client.MigrationPlan     `json:"plan"`
-	Progress *client.MigrationProgress `json:"migration"` // null after a dry run
-	Migrated bool                      `json:"migrated"`
-}
 
 // newMigrate returns the "migrate" command.
 func newMigrate(out *cli.Output, stderr io.Writer) *cobra.Command {
@@ -47,6 +41,7 @@ The migration continues if this command is interrupted. Use --cancel to abort it
 			if request.Tenant, request.Session, err = parseSession(args[0], request.Tenant); err != nil {
 				return err
 			}
+			request.To = hexArgument(request.To)
 			request.MaxBytesPerSecond = int64(bandwidth)
 			if request.Tier, err = parseTargetTier(tierName); err != nil {
 				return err
@@ -101,8 +96,8 @@ func cancelMigration(ctx context.Context, out *cli.Output, a *admin.Client, tena
 		return out.JSON(map[string]string{"cancelled": session})
 	}
 
-	if before.State == "active" && before.Migration == nil {
-		_, err = fmt.Fprintf(out.W, "session %s is not migrating; node %s owns it\n", session, before.OwnerName)
+	if before.Session.State == kvtierv1.SessionState_SESSION_STATE_ACTIVE && before.Session.Migration == nil {
+		_, err = fmt.Fprintf(out.W, "session %s is not migrating; node %s owns it\n", session, before.Session.OwnerName)
 		return err
 	}
 
@@ -123,18 +118,22 @@ func migrate(
 	request client.MigrateRequest,
 ) error {
 	// The callback receives the plan first, and then progress updates.
-	var plan *client.MigrationPlan
+	var plan *kvtierv1.MigrationPlan
 	line := newStatusLine(stderr)
-	finalProgress, err := a.MigrateSession(ctx, request, func(p *client.MigrationPlan, m *client.MigrationProgress) {
-		if p != nil {
-			plan = p
-			if !out.IsJSON() {
-				printMigrationPlan(out, p, request.DryRun)
+	finalProgress, err := a.MigrateSession(
+		ctx,
+		request,
+		func(p *kvtierv1.MigrationPlan, m *kvtierv1.MigrationProgress) {
+			if p != nil {
+				plan = p
+				if !out.IsJSON() {
+					printMigrationPlan(out, p, request.DryRun)
+				}
+				return
 			}
-			return
-		}
-		line.show(formatMigrationProgress(m))
-	})
+			line.show(formatMigrationProgress(m))
+		},
+	)
 
 	line.close()
 	if err != nil {
@@ -152,9 +151,14 @@ func migrate(
 	}
 
 	// Print the JSON output even if the migration failed. The exit code reports that.
+	migrated := finalProgress.GetState() == "done"
 	if out.IsJSON() {
-		moved := finalProgress != nil && finalProgress.Succeeded()
-		if err := out.JSON(migrateOutput{Plan: plan, Progress: finalProgress, Migrated: moved}); err != nil {
+		output := map[string]any{
+			"plan":      cli.Message{Message: plan},
+			"migration": cli.Message{Message: finalProgress}, // null after a dry run
+			"migrated":  migrated,
+		}
+		if err := out.JSON(output); err != nil {
 			return err
 		}
 	}
@@ -164,7 +168,7 @@ func migrate(
 	switch {
 	case request.DryRun:
 		return nil
-	case finalProgress == nil || !finalProgress.Succeeded():
+	case !migrated:
 		reason := "unknown reason"
 		if finalProgress != nil {
 			reason = finalProgress.Reason
@@ -176,7 +180,7 @@ func migrate(
 			"migrated: %s sent in %s, appends paused for %.1f ms; node %s owns it at epoch %d\n",
 			units.FormatBytes(int64(finalProgress.SentBytes)),
 			units.Count(int(finalProgress.Round), "round"),
-			finalProgress.PauseMS,
+			finalProgress.Pause.AsDuration().Seconds()*1e3,
 			plan.TargetName,
 			finalProgress.Epoch,
 		)
@@ -190,7 +194,7 @@ func migrate(
 
 // printMigrationPlan prints how much must be copied, and how that compares with recomputing the
 // blocks.
-func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
+func printMigrationPlan(out *cli.Output, p *kvtierv1.MigrationPlan, dryRun bool) {
 	verb := "copying"
 	if dryRun {
 		verb = "would copy"
@@ -199,18 +203,18 @@ func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
 	fmt.Fprintf(out.W, "session %s (%d blocks, %d tokens) from %s to %s: %s %d blocks, %s", p.Session.Session,
 		p.Session.Blocks, p.Session.Tokens, p.Session.OwnerName, p.TargetName, verb, p.MissingBlocks,
 		units.FormatBytes(int64(p.MissingBytes)))
-	if p.CopySeconds > 0 {
-		fmt.Fprintf(out.W, ", %s", formatEstimate(p.CopySeconds))
+	if p.CopyTime.AsDuration() > 0 {
+		fmt.Fprintf(out.W, ", %s", formatEstimate(p.CopyTime))
 	}
 
 	fmt.Fprintln(out.W)
 
 	// An estimate of 0 means that it is unknown.
 	switch {
-	case p.RecomputeSeconds > 0 && p.CopySeconds > 0 && p.RecomputeIsCheaper:
-		fmt.Fprintf(out.W, "recomputing would be faster: %s\n", formatEstimate(p.RecomputeSeconds))
-	case p.RecomputeSeconds > 0:
-		fmt.Fprintf(out.W, "recomputing would take %s\n", formatEstimate(p.RecomputeSeconds))
+	case p.RecomputeTime.AsDuration() > 0 && p.CopyTime.AsDuration() > 0 && p.RecomputeIsCheaper:
+		fmt.Fprintf(out.W, "recomputing would be faster: %s\n", formatEstimate(p.RecomputeTime))
+	case p.RecomputeTime.AsDuration() > 0:
+		fmt.Fprintf(out.W, "recomputing would take %s\n", formatEstimate(p.RecomputeTime))
 	case dryRun:
 		fmt.Fprintln(out.W, "recompute time is unknown: no engine has reported its prefill rate")
 	}
@@ -221,7 +225,7 @@ func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
 }
 
 // formatMigrationProgress formats a migration's progress as one line.
-func formatMigrationProgress(m *client.MigrationProgress) string {
+func formatMigrationProgress(m *kvtierv1.MigrationProgress) string {
 	line := m.State
 	if m.Round > 0 {
 		line += fmt.Sprintf(", round %d", m.Round)
@@ -231,8 +235,8 @@ func formatMigrationProgress(m *client.MigrationProgress) string {
 	if m.BytesPerSecond > 0 {
 		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(m.BytesPerSecond)))
 	}
-	if m.RemainingSeconds > 0 {
-		line += ", " + formatSeconds(m.RemainingSeconds) + " left"
+	if m.TimeRemaining.AsDuration() > 0 {
+		line += ", " + formatDuration(m.TimeRemaining) + " left"
 	}
 	return line
 }

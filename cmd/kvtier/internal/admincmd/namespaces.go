@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // selectorFlags holds the flags that select namespaces. A namespace is the set of blocks that one
@@ -77,20 +78,23 @@ and KV layout. Usage is summed over all nodes, so a block on two nodes counts tw
 // usageHeader names the columns that usageCells fills.
 var usageHeader = []string{"blocks", "hbm", "ram", "nvme", "sessions"}
 
-func usageCells(u admin.StorageUsage) []string {
+func usageCells(u *kvtierv1.StorageUsage) []string {
 	return []string{
-		fmt.Sprint(u.Blocks),
-		units.FormatBytes(int64(u.HBMBytes)),
-		units.FormatBytes(int64(u.RAMBytes)),
-		units.FormatBytes(int64(u.NVMeBytes)),
-		fmt.Sprint(u.Sessions),
+		fmt.Sprint(u.GetBlocks()),
+		units.FormatBytes(int64(u.GetHbmBytes())),
+		units.FormatBytes(int64(u.GetRamBytes())),
+		units.FormatBytes(int64(u.GetNvmeBytes())),
+		fmt.Sprint(u.GetSessions()),
 	}
 }
 
-func printNamespaces(out *cli.Output, stderr io.Writer, list *admin.NamespaceList) error {
+func printNamespaces(out *cli.Output, stderr io.Writer, list *kvtierv1.ListNamespacesResponse) error {
 	var rows [][]string
 	for _, ns := range list.Namespaces {
-		rows = append(rows, append([]string{ns.Namespace[:16], ns.Tenant, ns.Model}, usageCells(ns.StorageUsage)...))
+		rows = append(
+			rows,
+			append([]string{shortHex(ns.NamespaceId, 16), ns.Tenant, ns.Model}, usageCells(ns.Usage)...),
+		)
 	}
 	err := out.Table(append([]string{"namespace", "tenant", "model"}, usageHeader...), rows)
 
@@ -129,7 +133,7 @@ Quotas apply to each node, and are shown as configured on the connected one.`,
 
 				var rows [][]string
 				for _, t := range list.Tenants {
-					rows = append(rows, append(append([]string{t.Name}, usageCells(t.StorageUsage)...), quotaCell(&t)))
+					rows = append(rows, append(append([]string{t.Name}, usageCells(t.Usage)...), quotaCell(t)))
 				}
 
 				// The warning is deferred so that it appears below the table.
@@ -144,13 +148,13 @@ Quotas apply to each node, and are shown as configured on the connected one.`,
 }
 
 // quotaCell formats a tenant's non-zero quotas.
-func quotaCell(t *admin.TenantStatus) string {
+func quotaCell(t *kvtierv1.TenantStatus) string {
 	if !t.Configured {
 		return "not configured"
 	}
 
 	var quotas []string
-	for i, bytes := range []uint64{t.HBMQuotaBytes, t.RAMQuotaBytes, t.NVMeQuotaBytes} {
+	for i, bytes := range []uint64{t.HbmQuotaBytes, t.RamQuotaBytes, t.NvmeQuotaBytes} {
 		if bytes > 0 {
 			quotas = append(quotas, []string{"hbm ", "ram ", "nvme "}[i]+units.FormatBytes(int64(bytes)))
 		}

@@ -1,41 +1,42 @@
 package admincmd
 
 import (
+	"bytes"
+	"encoding/hex"
 	"fmt"
 	"slices"
 	"strings"
 
-	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // nodeList translates between node IDs and names. An empty list falls back to IDs.
-type nodeList []admin.NodeStatus
+type nodeList []*kvtierv1.NodeStatus
 
 // displayName returns a node's name, or its abbreviated ID.
-func (nodes nodeList) displayName(id string) string {
-	if id == "" {
+func (nodes nodeList) displayName(id []byte) string {
+	if len(id) == 0 {
 		return "-"
 	}
-	i := slices.IndexFunc(nodes, func(n admin.NodeStatus) bool { return n.Node == id })
+	i := slices.IndexFunc(nodes, func(n *kvtierv1.NodeStatus) bool { return bytes.Equal(n.Node, id) })
 	if i >= 0 && nodes[i].Name != "" {
 		return nodes[i].Name
 	}
-	return id[:min(8, len(id))]
+	return shortHex(id, 8)
 }
 
 // label returns the text that identifies a node in a plan file: its name if that is unambiguous,
 // and otherwise its full ID.
 func (nodes nodeList) label(id ids.NodeID) string {
-	text := id.String()
-	i := slices.IndexFunc(nodes, func(n admin.NodeStatus) bool { return n.Node == text })
+	i := slices.IndexFunc(nodes, func(n *kvtierv1.NodeStatus) bool { return bytes.Equal(n.Node, id[:]) })
 	if i >= 0 && nodes[i].Name != "" {
 		if found, err := nodes.find(nodes[i].Name); err == nil && found == id {
 			return nodes[i].Name
 		}
 	}
-	return text
+	return id.String()
 }
 
 // minIDDigits is the shortest accepted node ID prefix.
@@ -43,15 +44,16 @@ const minIDDigits = 4
 
 // find resolves a node name or ID prefix, or returns paging.ErrInvalid.
 func (nodes nodeList) find(text string) (ids.NodeID, error) {
-	if id, err := ids.ParseNodeID(text); err == nil {
+	if id, err := ids.ParseNodeID(hexArgument(text)); err == nil {
 		return id, nil
 	}
 
 	var matchingIDs, names []string
 	for _, n := range nodes {
 		names = append(names, n.Name)
-		if n.Name == text || (len(text) >= minIDDigits && strings.HasPrefix(n.Node, strings.ToLower(text))) {
-			matchingIDs = append(matchingIDs, n.Node)
+		id := hex.EncodeToString(n.Node)
+		if n.Name == text || (len(text) >= minIDDigits && strings.HasPrefix(id, strings.ToLower(text))) {
+			matchingIDs = append(matchingIDs, id)
 		}
 	}
 

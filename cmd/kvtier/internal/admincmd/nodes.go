@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 func newNodes(out *cli.Output) *cobra.Command {
@@ -33,7 +34,7 @@ unknown (seen by gossip, but not yet in the directory).`,
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(map[string][]admin.NodeStatus{"nodes": nodes})
+					return out.JSON(&kvtierv1.ListNodesResponse{Nodes: nodes})
 				}
 				return printNodes(out, nodes)
 			})
@@ -65,14 +66,14 @@ To retire a running node, drain and stop it first.`,
 			defer cancel()
 
 			return target.Run(ctx, func(ctx context.Context, a *admin.Client) error {
-				name, err := a.RemoveNode(ctx, args[0])
+				removed, err := a.RemoveNode(ctx, hexArgument(args[0]))
 				if err != nil {
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(map[string]string{"removed": name})
+					return out.JSON(removed)
 				}
-				_, err = fmt.Fprintf(out.W, "removed node %s\n", name)
+				_, err = fmt.Fprintf(out.W, "removed node %s\n", removed.Name)
 				return err
 			})
 		},
@@ -80,14 +81,13 @@ To retire a running node, drain and stop it first.`,
 }
 
 // printNodes prints one row per node, followed by the nodes' problems.
-func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
+func printNodes(out *cli.Output, nodes []*kvtierv1.NodeStatus) error {
 	var rows [][]string
-	for i := range nodes {
-		n := &nodes[i]
+	for _, n := range nodes {
 		state := displayState(n)
-		since := formatSeconds(n.StateAgeSeconds)
+		since := formatSince(n.Since.AsTime())
 		note := ""
-		if state != n.State { // StateAgeSeconds refers to the directory's state
+		if state != n.State || n.Since == nil { // Since refers to the directory's state
 			since = "-"
 		}
 		if n.Leader {
@@ -100,7 +100,7 @@ func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 
 		rows = append(rows, []string{
 			n.Name,
-			n.Node[:min(8, len(n.Node))],
+			shortHex(n.Node, 8),
 			state,
 			since,
 			yesNo(n.Voter),
@@ -130,7 +130,7 @@ func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 }
 
 // collectProblems returns the problems of all nodes, without duplicates.
-func collectProblems(nodes []admin.NodeStatus) []string {
+func collectProblems(nodes []*kvtierv1.NodeStatus) []string {
 	out := []string{}
 	seen := map[string]bool{}
 	for i := range nodes {
@@ -147,7 +147,7 @@ func collectProblems(nodes []admin.NodeStatus) []string {
 // displayState returns a node's state as recorded in the cluster directory, or "unresponsive" if
 // gossip no longer sees the node. The directory records a failure only after a delay, and not at
 // all without a quorum.
-func displayState(n *admin.NodeStatus) string {
+func displayState(n *kvtierv1.NodeStatus) string {
 	if !n.InGossip && (n.State == "up" || n.State == "draining") {
 		return "unresponsive"
 	}
@@ -155,7 +155,7 @@ func displayState(n *admin.NodeStatus) string {
 }
 
 // reachability formats the REACHABLE column.
-func reachability(n *admin.NodeStatus) string {
+func reachability(n *kvtierv1.NodeStatus) string {
 	switch {
 	case !n.InGossip:
 		return "no"
@@ -173,17 +173,17 @@ func yesNo(b bool) string {
 }
 
 // formatRTT formats the round-trip time to a node, or "-" if it is unknown.
-func formatRTT(n *admin.NodeStatus) string {
-	if n.RoundTripUS == 0 {
+func formatRTT(n *kvtierv1.NodeStatus) string {
+	if n.RoundTrip.AsDuration() == 0 {
 		return "-"
 	}
-	return fmt.Sprintf("%.0f us", n.RoundTripUS)
+	return fmt.Sprintf("%d us", n.RoundTrip.AsDuration().Microseconds())
 }
 
 // tierUsage formats a node's usage of one tier.
-func tierUsage(n *admin.NodeStatus, tier string) string {
+func tierUsage(n *kvtierv1.NodeStatus, tier string) string {
 	for _, t := range n.Tiers {
-		if t.Tier == tier {
+		if enumName(t.Tier) == tier {
 			return units.FormatBytes(int64(t.PageBytes)) + " of " + units.FormatBytes(int64(t.BudgetBytes))
 		}
 	}
@@ -191,14 +191,14 @@ func tierUsage(n *admin.NodeStatus, tier string) string {
 }
 
 // clusterRows returns the cluster section of "status".
-func clusterRows(c *admin.ClusterStatus) [][]string {
+func clusterRows(c *kvtierv1.ClusterStatus) [][]string {
 	if c == nil {
 		return [][]string{{"cluster", "none (standalone)"}}
 	}
 
 	leader := "no leader is known"
-	if c.Leader != "" {
-		leader = "leader " + c.Leader[:min(8, len(c.Leader))]
+	if len(c.Leader) > 0 {
+		leader = "leader " + shortHex(c.Leader, 8)
 	}
 
 	role := c.Role

@@ -96,10 +96,10 @@ func TestPlanFileNamesNodes(t *testing.T) {
 	twin1 := ids.NodeID{0xc3, 1}
 	twin2 := ids.NodeID{0xc3, 2}
 	nodes := nodeList{
-		{Node: gpu7.String(), Name: "gpu-7"},
-		{Node: namedTrue.String(), Name: "true"},
-		{Node: twin1.String(), Name: "twin"},
-		{Node: twin2.String(), Name: "twin"},
+		{Node: gpu7[:], Name: "gpu-7"},
+		{Node: namedTrue[:], Name: "true"},
+		{Node: twin1[:], Name: "twin"},
+		{Node: twin2[:], Name: "twin"},
 	}
 
 	plan := &placement.Plan{

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 const (
@@ -22,12 +23,6 @@ const (
 	// pendingNodeTimeout is how long purge waits for a node that has not applied the purge.
 	pendingNodeTimeout = 10 * time.Second
 )
-
-// purgeOutput is the JSON output of purge.
-type purgeOutput struct {
-	Matched *admin.NamespaceList `json:"matched"` // usage before the purge; null with --status
-	Purge   *admin.PurgeStatus   `json:"purge"`   // null after a dry run
-}
 
 // purgeCommand holds the flags and outputs of one "purge" invocation.
 type purgeCommand struct {
@@ -98,7 +93,7 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 		if err != nil {
 			return err
 		}
-		return p.report(purgeOutput{Purge: status})
+		return p.report(nil, status)
 	}
 
 	// Show what matches before asking for confirmation. A selector that matches nothing is probably
@@ -121,7 +116,7 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 		}
 	}
 	if p.dryRun {
-		return p.report(purgeOutput{Matched: matched})
+		return p.report(matched, nil)
 	}
 	if err := p.confirm(ctx, selector); err != nil {
 		return err
@@ -136,7 +131,7 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 	if err != nil {
 		return fmt.Errorf("%w\nthe purge continues in the background; see kvtier purge --status", err)
 	}
-	return p.report(purgeOutput{Matched: matched, Purge: status})
+	return p.report(matched, status)
 }
 
 // confirm returns nil if --yes was given or the user confirms at the terminal.
@@ -170,7 +165,11 @@ func (p *purgeCommand) confirm(ctx context.Context, selector paging.Selector) er
 
 // awaitPurge polls the purge with the given generation (its sequence number) until every node is
 // done, or until the wait for the remaining nodes times out.
-func (p *purgeCommand) awaitPurge(ctx context.Context, a *admin.Client, generation uint64) (*admin.PurgeStatus, error) {
+func (p *purgeCommand) awaitPurge(
+	ctx context.Context,
+	a *admin.Client,
+	generation uint64,
+) (*kvtierv1.GetPurgeStatusResponse, error) {
 	line := newStatusLine(p.stderr)
 	defer line.close()
 
@@ -204,14 +203,14 @@ func (p *purgeCommand) awaitPurge(ctx context.Context, a *admin.Client, generati
 	}
 }
 
-// report prints the result, and returns an error unless every node is done.
-func (p *purgeCommand) report(result purgeOutput) error {
+// report prints the result, and returns an error unless every node is done. matched is the usage
+// before the purge, and nil with --status. status is nil after a dry run.
+func (p *purgeCommand) report(matched *kvtierv1.ListNamespacesResponse, status *kvtierv1.GetPurgeStatusResponse) error {
 	// Each unfinished node becomes an error, so that scripts do not mistake a partial purge for a
 	// complete one.
 	var rows [][]string
 	var errs []error
-	for i := 0; result.Purge != nil && i < len(result.Purge.Nodes); i++ {
-		n := &result.Purge.Nodes[i]
+	for _, n := range status.GetNodes() {
 		note := n.Error
 		if len(n.OfflineDisks) > 0 {
 			note = "offline disks are erased when they return: " + strings.Join(n.OfflineDisks, ", ")
@@ -229,17 +228,17 @@ func (p *purgeCommand) report(result purgeOutput) error {
 	var err error
 	switch {
 	case p.out.IsJSON():
-		err = p.out.JSON(result)
-	case result.Purge == nil:
+		err = p.out.JSON(map[string]cli.Message{"matched": {Message: matched}, "purge": {Message: status}})
+	case status == nil:
 		_, err = fmt.Fprintln(p.out.W, "dry run: nothing was purged")
-	case result.Purge.Generation == 0:
+	case status.Generation == 0:
 		_, err = fmt.Fprintln(p.out.W, "nothing has been purged")
 	default:
 		err = p.out.Table([]string{"node", "purge", "note"}, rows)
 	}
 
 	// Generation 0 means that there has never been a purge, so no node can be behind.
-	if result.Purge != nil && result.Purge.Generation == 0 {
+	if status != nil && status.Generation == 0 {
 		return err
 	}
 	return errors.Join(append(errs, err)...)

@@ -3,6 +3,7 @@ package admincmd
 import (
 	"cmp"
 	"context"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
@@ -16,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
@@ -111,32 +113,36 @@ bytes, recently used sessions or hit traffic.`,
 }
 
 // proposalToPlan converts a proposal for encodePlan.
-func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
+func proposalToPlan(p *kvtierv1.PlanProposal) (*placement.Plan, error) {
 	out := &placement.Plan{
 		Truncated:        p.Truncated,
 		Bytes:            int64(p.Bytes),
-		ExpectedDuration: time.Duration(p.ExpectedSeconds * float64(time.Second)),
+		ExpectedDuration: p.Expected.AsDuration(),
 	}
 
 	// Collect the errors of all node IDs, so that the conversions below need no checks.
 	var errs []error
-	parseNodeID := func(text string) ids.NodeID {
-		id, err := ids.ParseNodeID(text)
+	parseNodeID := func(b []byte) ids.NodeID {
+		id, err := ids.ParseNodeID(hex.EncodeToString(b))
 		errs = append(errs, err)
 		return id
 	}
 
-	for _, s := range p.Steps {
+	for _, planned := range p.Steps {
 		// A rebalance consists of migrations only.
-		if s.Kind == "move" {
+		if s := planned.Step; s.Kind == kvtierv1.StepKind_STEP_KIND_MOVE {
 			out.Migrations = append(out.Migrations, placement.Migration{
 				Session: ids.SessionID(s.Session),
 				From:    parseNodeID(s.From),
 				To:      parseNodeID(s.To),
 				Epoch:   ids.Epoch(s.Epoch),
 				Bytes:   int64(s.Bytes),
-				Tiers:   placement.TierBytes{int64(s.HBMBytes), int64(s.RAMBytes), int64(s.NVMeBytes)},
-				Reason:  s.Rationale,
+				Tiers: placement.TierBytes{
+					int64(planned.HbmBytes),
+					int64(planned.RamBytes),
+					int64(planned.NvmeBytes),
+				},
+				Reason: s.Rationale,
 			})
 		}
 	}
@@ -153,7 +159,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 }
 
 // writePlan saves a proposal to a new YAML file.
-func writePlan(file string, p *admin.Proposal, nodes nodeList) error {
+func writePlan(file string, p *kvtierv1.PlanProposal, nodes nodeList) error {
 	plan, err := proposalToPlan(p)
 	if err != nil {
 		return err
@@ -172,7 +178,7 @@ func writePlan(file string, p *admin.Proposal, nodes nodeList) error {
 }
 
 // parseSteps returns the migrations in a plan file.
-func parseSteps(file string, text []byte, nodes nodeList) ([]admin.PlanStep, error) {
+func parseSteps(file string, text []byte, nodes nodeList) ([]*kvtierv1.PlanStep, error) {
 	p, err := decodePlan(text, nodes)
 	if err != nil {
 		return nil, &cli.UsageError{Err: fmt.Errorf("%s: %w", file, err)}
@@ -183,14 +189,14 @@ func parseSteps(file string, text []byte, nodes nodeList) ([]admin.PlanStep, err
 		return nil, cli.Usagef("%s: rebalance only migrates sessions; use kvtier drain to copy or drop blocks", file)
 	}
 
-	var steps []admin.PlanStep
+	var steps []*kvtierv1.PlanStep
 	for _, m := range p.Migrations {
-		steps = append(steps, admin.PlanStep{
-			Kind:      "move",
+		steps = append(steps, &kvtierv1.PlanStep{
+			Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
 			Session:   string(m.Session),
 			Epoch:     uint64(m.Epoch),
-			From:      m.From.String(),
-			To:        m.To.String(),
+			From:      m.From[:],
+			To:        m.To[:],
 			Bytes:     uint64(m.Bytes),
 			Rationale: m.Reason,
 		})
@@ -250,7 +256,7 @@ skipped. The plan continues if this command is interrupted; see "rebalance statu
 const planPollInterval = 500 * time.Millisecond
 
 // followPlan shows a plan's progress until it ends.
-func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Client, id string) error {
+func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Client, id []byte) error {
 	line := newStatusLine(stderr)
 	defer line.close()
 
@@ -265,7 +271,7 @@ func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin
 				"kvtier rebalance cancel")
 		}
 
-		if p.Ended() {
+		if admin.PlanEnded(p) {
 			// End the progress line before printing the result.
 			line.close()
 			if out.IsJSON() {
@@ -288,19 +294,21 @@ func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin
 
 func newRebalanceStatus(out *cli.Output) *cobra.Command {
 	return newPlanCommand(out, "status", "Show the current or last rebalance",
-		func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) { return a.Plan(ctx, "") })
+		func(ctx context.Context, a *admin.Client) (*kvtierv1.PlanStatus, error) { return a.Plan(ctx, nil) })
 }
 
 func newRebalanceCancel(out *cli.Output) *cobra.Command {
 	return newPlanCommand(out, "cancel", "Cancel the rebalance and abort its running migrations",
-		func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) { return a.CancelPlan(ctx, "") })
+		func(ctx context.Context, a *admin.Client) (*kvtierv1.PlanStatus, error) {
+			return a.CancelPlan(ctx, nil)
+		})
 }
 
 // newPlanCommand returns a command that calls getPlan and prints the resulting plan status.
 func newPlanCommand(
 	out *cli.Output,
 	verb, short string,
-	getPlan func(context.Context, *admin.Client) (*admin.PlanStatus, error),
+	getPlan func(context.Context, *admin.Client) (*kvtierv1.PlanStatus, error),
 ) *cobra.Command {
 	var target cli.Target
 	cmd := &cobra.Command{
@@ -319,7 +327,7 @@ func newPlanCommand(
 
 				// Cancelling a plan that has already ended is not an error, so say that nothing was
 				// cancelled.
-				if verb == "cancel" && p.State != "cancelled" && !out.IsJSON() {
+				if verb == "cancel" && p.Record.State != kvtierv1.PlanState_PLAN_STATE_CANCELLED && !out.IsJSON() {
 					fmt.Fprintln(out.W, "no rebalance is running; the last one was:")
 				}
 				return showPlan(ctx, out, a, p)
@@ -331,23 +339,24 @@ func newPlanCommand(
 }
 
 // showPlan prints a plan's progress and its steps.
-func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *admin.PlanStatus) error {
+func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *kvtierv1.PlanStatus) error {
 	if out.IsJSON() {
 		return out.JSON(p)
 	}
 
 	all, _ := a.Nodes(ctx) // on error, IDs are shown instead of names
 	nodes := nodeList(all)
-	fmt.Fprintf(out.W, "%s, started by %s %s ago\n%s\n", planName(p), p.Requester,
-		formatSeconds(time.Since(p.Started).Seconds()), formatPlanProgress(p))
+	fmt.Fprintf(out.W, "%s, started by %s %s ago\n%s\n", planName(p), p.Record.Requester,
+		formatSince(time.UnixMilli(p.Record.StartedUnixMs)), formatPlanProgress(p))
 	var rows [][]string
-	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
+	steps := p.Record.Steps
+	for _, s := range steps[:min(len(steps), maxShownSteps)] {
 		rows = append(rows, []string{
 			cmp.Or(s.Session, "-"),
 			nodes.displayName(s.From),
 			nodes.displayName(s.To),
 			units.FormatBytes(int64(s.Bytes)),
-			s.State,
+			enumName(s.State),
 			s.Reason,
 		})
 	}
@@ -355,7 +364,7 @@ func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *admin.Pl
 	if err := out.Table([]string{"session", "from", "to", "bytes", "state", "reason"}, rows); err != nil {
 		return err
 	}
-	if n := len(p.Steps) - maxShownSteps; n > 0 {
+	if n := len(steps) - maxShownSteps; n > 0 {
 		fmt.Fprintf(out.W, "and %d more steps\n", n)
 	}
 	return nil

@@ -1,6 +1,7 @@
 package admincmd
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -17,6 +18,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // newSessions returns "sessions", which is also short for "sessions list".
@@ -43,13 +45,14 @@ priority, state (active, migrating or frozen) and idle time.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			// The table has a column for each tier, so request the per-tier usage.
 			filter.Usage = true
+			filter.Node = hexArgument(filter.Node)
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				sessions, truncated, err := a.Sessions(ctx, filter)
 				if err != nil {
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(map[string]any{"sessions": sessions, "truncated": truncated})
+					return out.JSON(map[string]any{"sessions": cli.Messages(sessions), "truncated": truncated})
 				}
 				return printSessions(out, sessions, truncated)
 			})
@@ -79,16 +82,15 @@ func parseSession(text, tenantFlag string) (tenant, name string, err error) {
 	return tenant, name, nil
 }
 
-func printSessions(out *cli.Output, sessions []client.SessionInfo, truncated bool) error {
+func printSessions(out *cli.Output, sessions []*kvtierv1.SessionInfo, truncated bool) error {
 	if len(sessions) == 0 {
 		fmt.Fprintln(out.W, "no sessions")
 		return nil
 	}
 
 	var rows [][]string
-	for i := range sessions {
-		s := &sessions[i]
-		state := s.State
+	for _, s := range sessions {
+		state := enumName(s.State)
 		if s.TargetName != "" {
 			state += " to " + s.TargetName
 		}
@@ -108,9 +110,9 @@ func printSessions(out *cli.Output, sessions []client.SessionInfo, truncated boo
 			bytesInTier(s, "hbm"),
 			bytesInTier(s, "ram"),
 			bytesInTier(s, "nvme"),
-			fmt.Sprint(s.Priority),
+			fmt.Sprint(s.Retention.GetPriority()),
 			state,
-			formatSeconds(s.IdleSeconds),
+			formatDuration(s.Idle),
 		})
 	}
 
@@ -125,27 +127,21 @@ func printSessions(out *cli.Output, sessions []client.SessionInfo, truncated boo
 }
 
 // bytesInTier formats a session's size in one tier of its owner.
-func bytesInTier(s *client.SessionInfo, tier string) string {
+func bytesInTier(s *kvtierv1.SessionInfo, tier string) string {
 	for _, t := range s.OwnerUsage {
-		if t.Tier == tier {
+		if enumName(t.Tier) == tier {
 			return units.FormatBytes(int64(t.Bytes))
 		}
 	}
 	return "-"
 }
 
-// sessionOutput is the JSON output of "sessions show".
-type sessionOutput struct {
-	*client.SessionDetail
-	History []admin.AuditRecord `json:"history"` // migrations and takeovers from the audit log
-}
-
 // maxAuditRecords is the number of recent audit records that are searched for a session's history.
 const maxAuditRecords = 10_000
 
 // sessionHistory returns a session's audit records, or none if the caller may not read the log.
-func sessionHistory(ctx context.Context, a *admin.Client, session string) ([]admin.AuditRecord, error) {
-	out := []admin.AuditRecord{}
+func sessionHistory(ctx context.Context, a *admin.Client, session string) ([]*kvtierv1.AuditRecord, error) {
+	var out []*kvtierv1.AuditRecord
 	records, err := a.Audit(ctx, time.Time{}, maxAuditRecords)
 	if errors.Is(err, paging.ErrDenied) {
 		return out, nil
@@ -172,23 +168,26 @@ func newSessionsShow(target *cli.Target, out *cli.Output) *cobra.Command {
 			}
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				s, err := a.Session(ctx, tenant, name)
+				detail, err := a.Session(ctx, tenant, name)
 				if err != nil {
 					return err
 				}
 
-				detail := sessionOutput{SessionDetail: s}
-
 				// The audit log identifies a session as "tenant/name". Use the tenant from the
 				// response, because the command line may have omitted it.
-				if detail.History, err = sessionHistory(ctx, a, s.Tenant+"/"+s.Session); err != nil {
+				history, err := sessionHistory(ctx, a, detail.Session.Tenant+"/"+detail.Session.Session)
+				if err != nil {
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(detail)
+					return out.JSON(map[string]any{
+						"session": cli.Message{Message: detail.Session},
+						"ranges":  cli.Messages(detail.Ranges),
+						"history": cli.Messages(history),
+					})
 				}
 				nodes, _ := a.Nodes(ctx) // only refines the backup status
-				return printSession(out, &detail, nodes)
+				return printSession(out, detail, history, nodes)
 			})
 		},
 	}
@@ -197,9 +196,9 @@ func newSessionsShow(target *cli.Target, out *cli.Output) *cobra.Command {
 }
 
 // backupStatus describes where the session's block hashes are backed up.
-func backupStatus(s *sessionOutput, nodes nodeList) string {
-	otherNodeUp := slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool {
-		return n.Node != s.Owner && n.State == "up"
+func backupStatus(s *kvtierv1.SessionInfo, nodes nodeList) string {
+	otherNodeUp := slices.ContainsFunc(nodes, func(n *kvtierv1.NodeStatus) bool {
+		return !bytes.Equal(n.Node, s.Owner) && n.State == "up"
 	})
 	switch {
 	case s.Blocks == 0:
@@ -216,8 +215,14 @@ func backupStatus(s *sessionOutput, nodes nodeList) string {
 
 // printSession prints a session's summary, its ownership history, and where each range of its
 // blocks is cached.
-func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
-	state := s.State
+func printSession(
+	out *cli.Output,
+	detail *kvtierv1.GetSessionResponse,
+	history []*kvtierv1.AuditRecord,
+	nodes nodeList,
+) error {
+	s := detail.Session
+	state := enumName(s.State)
 	if s.TargetName != "" {
 		state += " to " + s.TargetName
 	}
@@ -233,14 +238,14 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 		{"session", s.Session},
 		{"tenant", s.Tenant},
 		{"model", cmp.Or(s.Model, "unknown on this node")},
-		{"namespace", s.Namespace[:min(16, len(s.Namespace))]},
+		{"namespace", shortHex(s.NamespaceId, 16)},
 		{"owner", owner},
 		{"epoch", fmt.Sprintf("%d, after %s", s.Epoch, units.Count(int(s.Migrations), "ownership change"))},
 		{"state", state},
 		{"chain", fmt.Sprintf("%d blocks, %d tokens; %s", s.Blocks, s.Tokens, backupStatus(s, nodes))},
 		{"retention", retentionText(s)},
-		{"used", formatSeconds(s.IdleSeconds) + " ago"},
-		{"opened", s.Opened.Format(time.RFC3339)},
+		{"used", formatDuration(s.Idle) + " ago"},
+		{"opened", s.Opened.AsTime().Format(time.RFC3339)},
 	}
 
 	if s.Migration != nil {
@@ -248,8 +253,13 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	}
 
 	for _, t := range s.OwnerUsage {
-		rows = append(rows,
-			[]string{"on owner", fmt.Sprintf("%s: %d blocks, %s", t.Tier, t.Blocks, units.FormatBytes(int64(t.Bytes)))})
+		rows = append(
+			rows,
+			[]string{
+				"on owner",
+				fmt.Sprintf("%s: %d blocks, %s", enumName(t.Tier), t.Blocks, units.FormatBytes(int64(t.Bytes))),
+			},
+		)
 	}
 
 	if s.AbsentBlocks > 0 {
@@ -258,13 +268,13 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	if err := out.Table(nil, rows); err != nil {
 		return err
 	}
-	if err := printHistory(out, s.History); err != nil || len(s.Ranges) == 0 {
+	if err := printHistory(out, history); err != nil || len(detail.Ranges) == 0 {
 		return err
 	}
 
 	fmt.Fprintln(out.W)
 	var locations [][]string
-	for _, r := range s.Ranges {
+	for _, r := range detail.Ranges {
 		where := strings.Join(r.Locations, ", ")
 		if where == "" {
 			where = "not cached"
@@ -278,23 +288,23 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	return out.Table([]string{"blocks", "count", "where"}, locations)
 }
 
-func printHistory(out *cli.Output, history []admin.AuditRecord) error {
+func printHistory(out *cli.Output, history []*kvtierv1.AuditRecord) error {
 	if len(history) == 0 {
 		return nil
 	}
 	fmt.Fprintln(out.W)
 	var rows [][]string
 	for _, r := range history {
-		rows = append(rows, []string{r.Time.Format(time.RFC3339), r.Action, r.Outcome, r.Requester})
+		rows = append(rows, []string{formatUnixMillis(r.UnixMs), r.Action, r.Outcome, r.Requester})
 	}
 	return out.Table([]string{"time", "action", "outcome", "actor"}, rows)
 }
 
 // retentionText formats a session's retention priority and TTL.
-func retentionText(s *sessionOutput) string {
-	text := fmt.Sprintf("priority %d", s.Priority)
-	if s.TTLSeconds > 0 {
-		return text + ", for " + formatSeconds(s.TTLSeconds) + " after its last use"
+func retentionText(s *kvtierv1.SessionInfo) string {
+	text := fmt.Sprintf("priority %d", s.Retention.GetPriority())
+	if ttl := s.Retention.GetTtl(); ttl.AsDuration() > 0 {
+		return text + ", for " + formatDuration(ttl) + " after its last use"
 	}
 	return text + ", no expiry"
 }

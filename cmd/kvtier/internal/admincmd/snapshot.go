@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -15,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/units"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 )
 
@@ -114,7 +114,7 @@ func printSnapshot(out *cli.Output, file string, s *dirstate.Summary, complete b
 
 	for i := range s.Nodes {
 		n := &s.Nodes[i]
-		state := strings.ToLower(strings.TrimPrefix(n.State.String(), "NODE_STATE_"))
+		state := enumName(n.State)
 		output.Nodes = append(output.Nodes,
 			snapshotNode{n.ID.String(), n.Name, uint64(n.Incarnation), n.PeerAddress, state, n.MissedBatch, n.Claims})
 	}
@@ -254,17 +254,17 @@ otherwise "kvtier cluster recover" loses less. If other nodes are running, --for
 					}
 				}
 
-				nodes, claims, err := a.RestoreSnapshot(ctx, f)
+				restored, err := a.RestoreSnapshot(ctx, f)
 				if err != nil {
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(map[string]any{"nodes": nodes, "claims": claims})
+					return out.JSON(restored)
 				}
 
 				_, err = fmt.Fprintf(out.W,
-					"restored: %d nodes, %d claims; later session changes and audit records were discarded\n", nodes,
-					claims)
+					"restored: %d nodes, %d claims; later session changes and audit records were discarded\n",
+					restored.Nodes, restored.Claims)
 				return err
 			})
 		},
@@ -276,7 +276,7 @@ otherwise "kvtier cluster recover" loses less. If other nodes are running, --for
 }
 
 // checkRestorable refuses to overwrite the directory of a live cluster.
-func checkRestorable(c *admin.ClusterStatus) error {
+func checkRestorable(c *kvtierv1.ClusterStatus) error {
 	if c == nil || c.NodesSeen <= 1 {
 		return nil
 	}

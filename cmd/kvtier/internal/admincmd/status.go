@@ -12,13 +12,8 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
-
-// statusOutput is the JSON output of "status".
-type statusOutput struct {
-	*admin.Status
-	AttachmentList []admin.AttachmentInfo `json:"attachment_list"`
-}
 
 func newStatus(out *cli.Output) *cobra.Command {
 	var target cli.Target
@@ -39,14 +34,10 @@ quorum. To check the whole cluster, use "kvtier health".`,
 					return err
 				}
 
-				attachments, err := a.Attachments(ctx)
-				if err != nil {
-					return err
-				}
 				if out.IsJSON() {
-					err = out.JSON(statusOutput{s, attachments})
+					err = out.JSON(s)
 				} else {
-					err = printStatus(out, s, attachments)
+					err = printStatus(out, s)
 				}
 
 				// The status is printed even without a leader. Only the exit code reports the
@@ -66,13 +57,13 @@ quorum. To check the whole cluster, use "kvtier health".`,
 const electionWait = 2 * time.Second
 
 // lacksLeader reports whether the node knows the cluster's voters, but no leader among them.
-func lacksLeader(s *admin.Status) bool {
-	return s.Cluster != nil && s.Cluster.Voters > 0 && s.Cluster.Leader == ""
+func lacksLeader(s *kvtierv1.GetStatusResponse) bool {
+	return s.Cluster != nil && s.Cluster.Voters > 0 && len(s.Cluster.Leader) == 0
 }
 
 // statusWithLeader returns the node's status, after waiting up to electionWait for a leader to be
 // elected.
-func statusWithLeader(ctx context.Context, a *admin.Client) (*admin.Status, error) {
+func statusWithLeader(ctx context.Context, a *admin.Client) (*kvtierv1.GetStatusResponse, error) {
 	for deadline := time.Now().Add(electionWait); ; time.Sleep(electionWait / 20) {
 		s, err := a.Status(ctx)
 		if err != nil || !lacksLeader(s) || time.Now().After(deadline) {
@@ -82,12 +73,12 @@ func statusWithLeader(ctx context.Context, a *admin.Client) (*admin.Status, erro
 }
 
 // printStatus prints the node's summary, its tiers and its attached engines.
-func printStatus(out *cli.Output, s *admin.Status, attachments []admin.AttachmentInfo) error {
+func printStatus(out *cli.Output, s *kvtierv1.GetStatusResponse) error {
 	rows := [][]string{
 		{"state", s.State},
-		{"node", fmt.Sprintf("%s, incarnation %d", s.Node, s.Incarnation)},
+		{"node", fmt.Sprintf("%x, incarnation %d", s.Node, s.Incarnation)},
 		{"version", s.Version},
-		{"up", time.Since(s.Started).Round(time.Second).String()},
+		{"up", formatSince(s.Started.AsTime())},
 		{"leases", fmt.Sprintf("%d, %d overdue", s.Leases, s.OverdueLeases)},
 		{"writes", fmt.Sprintf("%d in progress", s.Reservations)},
 		{"attachments", fmt.Sprintf("%d, plus %d orphaned", s.Attachments, s.OrphanedClients)},
@@ -117,19 +108,19 @@ func printStatus(out *cli.Output, s *admin.Status, attachments []admin.Attachmen
 	}
 
 	fmt.Fprintln(out.W)
-	if err := printTiers(out, s.Tiers); err != nil || len(attachments) == 0 {
+	if err := printTiers(out, s.Tiers); err != nil || len(s.Clients) == 0 {
 		return err
 	}
 
 	fmt.Fprintln(out.W)
 	rows = rows[:0]
-	for _, a := range attachments {
+	for _, a := range s.Clients {
 		pid := ""
-		if a.PID != 0 {
-			pid = fmt.Sprint(a.PID)
+		if a.Pid != 0 {
+			pid = fmt.Sprint(a.Pid)
 		}
 		rows = append(rows, []string{
-			a.ID,
+			a.Id,
 			a.Engine,
 			a.Tenant,
 			pid,
@@ -137,17 +128,12 @@ func printStatus(out *cli.Output, s *admin.Status, attachments []admin.Attachmen
 			fmt.Sprint(a.Leases),
 			units.FormatBytes(int64(a.LeasedBytes)),
 			units.FormatBytes(int64(a.StagingBytes)),
-			formatSeconds(a.AgeSeconds),
+			formatDuration(a.Age),
 		})
 	}
 
 	return out.Table([]string{"attachment", "engine", "tenant", "pid", "state", "leases", "leased", "staging", "age"},
 		rows)
-}
-
-// formatSeconds formats a duration given in seconds, rounded to whole seconds.
-func formatSeconds(s float64) string {
-	return time.Duration(s * float64(time.Second)).Round(time.Second).String()
 }
 
 func newTiers(out *cli.Output) *cobra.Command {
@@ -164,7 +150,7 @@ func newTiers(out *cli.Output) *cobra.Command {
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(map[string][]admin.TierStatus{"tiers": tiers})
+					return out.JSON(&kvtierv1.ListTiersResponse{Tiers: tiers})
 				}
 				return printTiers(out, tiers)
 			})
@@ -175,11 +161,11 @@ func newTiers(out *cli.Output) *cobra.Command {
 }
 
 // printTiers prints one row per tier, followed by each tier's problem, devices and disks.
-func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
+func printTiers(out *cli.Output, tiers []*kvtierv1.TierStatus) error {
 	formatSize := func(n uint64) string { return units.FormatBytes(int64(n)) }
 	var rows [][]string
 	for _, t := range tiers {
-		name := t.Tier
+		name := enumName(t.Tier)
 		if t.Device != "" {
 			name += " (" + t.Device + ")"
 		}
@@ -197,7 +183,7 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 			fmt.Sprint(t.EvictedBlocks),
 			fmt.Sprint(t.QueueLength),
 			fmt.Sprint(t.CorruptPages),
-			fmt.Sprint(t.IOErrors),
+			fmt.Sprint(t.IoErrors),
 			t.Policy,
 		})
 	}
@@ -207,7 +193,7 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 	err := out.Table(strings.Fields(columns), rows)
 	for _, t := range tiers {
 		if t.Problem != "" && err == nil {
-			_, err = fmt.Fprintf(out.W, "%s: %s\n", t.Tier, t.Problem)
+			_, err = fmt.Fprintf(out.W, "%s: %s\n", enumName(t.Tier), t.Problem)
 		}
 
 		// A single device would only repeat the tier's row.
@@ -223,7 +209,7 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 	return err
 }
 
-func printDevices(out *cli.Output, devices []admin.TierStatus) error {
+func printDevices(out *cli.Output, devices []*kvtierv1.TierStatus) error {
 	var rows [][]string
 	for _, d := range devices {
 		budget, pages := units.FormatBytes(int64(d.BudgetBytes)), units.FormatBytes(int64(d.PageBytes))
@@ -232,7 +218,7 @@ func printDevices(out *cli.Output, devices []admin.TierStatus) error {
 	return out.Table(strings.Fields("device state budget pages"), rows)
 }
 
-func printDisks(out *cli.Output, disks []admin.DiskStatus) error {
+func printDisks(out *cli.Output, disks []*kvtierv1.DiskStatus) error {
 	formatSize := func(n uint64) string { return units.FormatBytes(int64(n)) }
 	var rows [][]string
 	for _, d := range disks {
@@ -249,7 +235,7 @@ func printDisks(out *cli.Output, disks []admin.DiskStatus) error {
 			formatSize(d.ReadBytes),
 			formatSize(d.WrittenBytes),
 			writeBudget,
-			fmt.Sprint(d.IOErrors),
+			fmt.Sprint(d.IoErrors),
 			fmt.Sprint(d.Failures),
 			fmt.Sprint(d.Resets),
 		})
@@ -271,12 +257,4 @@ func formatState(state string, loaded float64) string {
 		return fmt.Sprintf("%s %.0f %%", state, 100*loaded)
 	}
 	return state
-}
-
-// formatEstimate formats an estimated duration given in seconds.
-func formatEstimate(s float64) string {
-	if s < 1 {
-		return "less than a second"
-	}
-	return "about " + formatSeconds(s)
 }

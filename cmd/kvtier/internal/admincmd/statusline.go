@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // statusLine is a progress line that updates in place on a terminal. Without a terminal, it writes
@@ -28,9 +29,10 @@ func newStatusLine(w io.Writer) *statusLine {
 }
 
 // showPlan displays a plan's progress. Without a terminal, it logs when the plan pauses or resumes.
-func (l *statusLine) showPlan(p *admin.PlanStatus) {
+func (l *statusLine) showPlan(p *kvtierv1.PlanStatus) {
 	l.show(formatPlanProgress(p))
-	if paused := p.State == "paused"; paused != l.paused && !p.Ended() {
+	if paused := p.GetRecord().GetState() == kvtierv1.PlanState_PLAN_STATE_PAUSED; paused != l.paused &&
+		!admin.PlanEnded(p) {
 		l.paused = paused
 		if l.terminal == nil {
 			fmt.Fprintln(l.log, formatPlanProgress(p))

@@ -1,7 +1,9 @@
 package admincmd
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"os"
@@ -10,34 +12,51 @@ import (
 
 	"github.com/charmbracelet/x/ansi"
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// topOutput is one sample of the "top" command, and its JSON output.
+// topOutput is one sample of the "top" command.
 type topOutput struct {
-	Nodes      []topNode            `json:"nodes"`
-	Traffic    topTraffic           `json:"traffic"`    // summed over responding nodes
-	Migrations []client.SessionInfo `json:"migrations"` // migrating sessions
-	Plans      []admin.PlanStatus   `json:"plans"`      // running drains and rebalances
-	Problems   []string             `json:"problems"`
+	Nodes      []topNode
+	Traffic    topTraffic              // summed over responding nodes
+	Migrations []*kvtierv1.SessionInfo // migrating sessions
+	Plans      []*kvtierv1.PlanStatus  // running drains and rebalances
+	Problems   []string
+}
+
+// MarshalJSON implements json.Marshaler.
+func (t *topOutput) MarshalJSON() ([]byte, error) {
+	nodes := make([]map[string]any, len(t.Nodes))
+	for i, n := range t.Nodes {
+		nodes[i] = map[string]any{"status": cli.Message{Message: n.NodeStatus}, "current": n.Current}
+	}
+	return json.Marshal(map[string]any{
+		"nodes":      nodes,
+		"traffic":    t.Traffic,
+		"migrations": cli.Messages(t.Migrations),
+		"plans":      cli.Messages(t.Plans),
+		"problems":   t.Problems,
+	})
 }
 
 // topNode is a node's status with its current traffic.
 type topNode struct {
-	admin.NodeStatus
-	Current topTraffic `json:"current"`
+	*kvtierv1.NodeStatus
+	Current topTraffic
 }
 
 // topTraffic holds current gauges and the rates since the previous sample.
 type topTraffic struct {
-	FetchesPerSecond     float64 `json:"fetches_per_s"`
-	HitBlocksPerSecond   float64 `json:"hit_blocks_per_s"`
-	HitRate              float64 `json:"hit_rate"` // fraction of requested blocks
-	RemoteBytesPerSecond float64 `json:"remote_bytes_per_s"`
+	FetchesPerSecond     float64 `json:"fetchesPerSecond"`
+	HitBlocksPerSecond   float64 `json:"hitBlocksPerSecond"`
+	HitRate              float64 `json:"hitRate"` // fraction of requested blocks
+	RemoteBytesPerSecond float64 `json:"remoteBytesPerSecond"`
 	Leases               uint64  `json:"leases"`
 	Attachments          uint32  `json:"attachments"`
 }
@@ -102,7 +121,7 @@ func top(ctx context.Context, out *cli.Output, a *admin.Client, interval time.Du
 // topSampler turns the nodes' counters into rates.
 type topSampler struct {
 	client    *admin.Client
-	previous  []admin.NodeStatus // the nodes as of sampledAt
+	previous  []*kvtierv1.NodeStatus // the nodes as of sampledAt
 	sampledAt time.Time
 }
 
@@ -123,11 +142,7 @@ func (s *topSampler) next(ctx context.Context, interval time.Duration) (*topOutp
 		return nil, err
 	}
 
-	sample := &topOutput{
-		Problems:   collectProblems(nodes),
-		Migrations: []client.SessionInfo{},
-		Plans:      []admin.PlanStatus{},
-	}
+	sample := &topOutput{Problems: collectProblems(nodes)}
 
 	// Use the measured time between samples, which also includes the calls above.
 	sample.Nodes, sample.Traffic = computeTraffic(s.previous, nodes, time.Since(s.sampledAt))
@@ -155,22 +170,22 @@ func (t *topOutput) addOperations(ctx context.Context, a *admin.Client) (err err
 
 // computeTraffic returns per-node and total rates between two samples. A node that restarted or
 // missed a sample has zero rates.
-func computeTraffic(before, now []admin.NodeStatus, elapsed time.Duration) (out []topNode, total topTraffic) {
+func computeTraffic(before, now []*kvtierv1.NodeStatus, elapsed time.Duration) (out []topNode, total topTraffic) {
 	// A restart resets a node's counters, so samples are matched by both node and incarnation, which
 	// counts the node's starts.
-	previous := map[string]admin.NodeTraffic{}
+	previous := map[string]*kvtierv1.NodeTraffic{}
 	for _, n := range before {
 		previous[fmt.Sprint(n.Node, n.Incarnation)] = n.Traffic
 	}
 
-	var sum admin.NodeTraffic
+	sum := &kvtierv1.NodeTraffic{}
 	for _, n := range now {
-		t := n.Traffic
+		t := proto.CloneOf(cmp.Or(n.Traffic, &kvtierv1.NodeTraffic{}))
 		baseline := previous[fmt.Sprint(n.Node, n.Incarnation)]
 
-		// Zero counters mean that the node is new or did not respond. Subtracting them would report
+		// Missing counters mean that the node is new or did not respond. Subtracting zero would report
 		// its lifetime total as one interval's traffic, or underflow.
-		if baseline == (admin.NodeTraffic{}) || t == (admin.NodeTraffic{}) {
+		if baseline == nil || n.Traffic == nil {
 			baseline = t
 		}
 
@@ -190,7 +205,7 @@ func computeTraffic(before, now []admin.NodeStatus, elapsed time.Duration) (out 
 }
 
 // ratesOf converts counter increments over the elapsed time to rates.
-func ratesOf(t admin.NodeTraffic, elapsed time.Duration) topTraffic {
+func ratesOf(t *kvtierv1.NodeTraffic, elapsed time.Duration) topTraffic {
 	hits := float64(t.RequestedBlocks - t.MissedBlocks)
 	return topTraffic{
 		FetchesPerSecond:     float64(t.Fetches) / elapsed.Seconds(),
@@ -226,19 +241,19 @@ func printTop(out *cli.Output, sample *topOutput) error {
 		if n.Leader {
 			name += "*"
 		}
-		state := displayState(&n.NodeStatus)
+		state := displayState(n.NodeStatus)
 
 		// There is no room for a REACHABLE column, so the state shows an unhealthy node instead.
 		if n.InGossip && !n.Reachable {
-			state = reachability(&n.NodeStatus)
+			state = reachability(n.NodeStatus)
 		}
 
 		rows = append(rows, []string{
 			name,
 			state,
-			tierPercent(&n.NodeStatus, "hbm"),
-			tierPercent(&n.NodeStatus, "ram"),
-			tierPercent(&n.NodeStatus, "nvme"),
+			tierPercent(n.NodeStatus, "hbm"),
+			tierPercent(n.NodeStatus, "ram"),
+			tierPercent(n.NodeStatus, "nvme"),
 			fmt.Sprint(n.Current.Attachments),
 			fmt.Sprintf("%.0f", n.Current.FetchesPerSecond),
 			fmt.Sprintf("%.0f%%", 100*n.Current.HitRate),
@@ -263,14 +278,12 @@ func printOperations(w io.Writer, sample *topOutput) error {
 		fmt.Fprintln(w)
 	}
 
-	for i := range sample.Plans {
-		p := &sample.Plans[i]
+	for _, p := range sample.Plans {
 		fmt.Fprintf(w, "%s, %s\n", planName(p), formatPlanProgress(p))
 	}
 
-	for i := range sample.Migrations {
-		s := &sample.Migrations[i]
-		progress := s.State
+	for _, s := range sample.Migrations {
+		progress := enumName(s.State)
 		if s.Migration != nil {
 			progress = formatMigrationProgress(s.Migration)
 		}
@@ -287,9 +300,9 @@ func printOperations(w io.Writer, sample *topOutput) error {
 }
 
 // tierPercent formats how full a tier is.
-func tierPercent(n *admin.NodeStatus, tier string) string {
+func tierPercent(n *kvtierv1.NodeStatus, tier string) string {
 	for _, t := range n.Tiers {
-		if t.Tier == tier && t.BudgetBytes > 0 {
+		if enumName(t.Tier) == tier && t.BudgetBytes > 0 {
 			return fmt.Sprintf("%d%%", 100*t.PageBytes/t.BudgetBytes)
 		}
 	}

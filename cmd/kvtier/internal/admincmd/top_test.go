@@ -6,8 +6,8 @@ import (
 
 	tea "charm.land/bubbletea/v2"
 
-	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 func TestTopFitsTheTerminalAndQuits(t *testing.T) {
@@ -20,13 +20,13 @@ func TestTopFitsTheTerminalAndQuits(t *testing.T) {
 		Leases:               1e7,
 		Attachments:          9999,
 	}
-	node := topNode{Current: heavyTraffic, NodeStatus: admin.NodeStatus{
+	node := topNode{Current: heavyTraffic, NodeStatus: &kvtierv1.NodeStatus{
 		Name:   "ip-10-120-33-17.us-west-2.compute.internal",
 		State:  "up",
 		Leader: true,
-		Tiers: []admin.TierStatus{
-			{Tier: "hbm", BudgetBytes: 1, PageBytes: 1},
-			{Tier: "ram", BudgetBytes: 1, PageBytes: 1},
+		Tiers: []*kvtierv1.TierStatus{
+			{Tier: kvtierv1.Tier_TIER_HBM, BudgetBytes: 1, PageBytes: 1},
+			{Tier: kvtierv1.Tier_TIER_RAM, BudgetBytes: 1, PageBytes: 1},
 		},
 	}}
 	longProblem := strings.Repeat("a problem ", 30)

@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // newTrace returns the "trace" command with its subcommand "record".
@@ -80,7 +81,7 @@ or is a prefix of another, within two seconds. The exit code is 1 if nothing was
 func checkTraceSelector(ctx context.Context, a *admin.Client, selector paging.Selector, stderr io.Writer) error {
 	if selector.Tenant != "" {
 		list, err := a.Tenants(ctx)
-		selected := func(t admin.TenantStatus) bool { return t.Name == selector.Tenant }
+		selected := func(t *kvtierv1.TenantStatus) bool { return t.Name == selector.Tenant }
 		if err != nil {
 			fmt.Fprintln(stderr, "warning: cannot check --tenant:", err)
 		} else if !slices.ContainsFunc(list.Tenants, selected) {

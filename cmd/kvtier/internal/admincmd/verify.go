@@ -1,6 +1,7 @@
 package admincmd
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -14,13 +15,14 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 const defaultScrubBandwidth = 256 << 20
 
 // nodeVerification is one row of the output of verify.
 type nodeVerification struct {
-	Node string `json:"node"` // id, hex
+	Node []byte `json:"node"`
 	Name string `json:"name"`
 	admin.Verification
 	Error string `json:"error"` // why the node could not be verified completely
@@ -89,13 +91,13 @@ func nodesToVerify(ctx context.Context, a *admin.Client, name string) ([]nodeVer
 	}
 
 	if name == "" {
-		nodes = slices.DeleteFunc(nodes, func(n admin.NodeStatus) bool { return n.State == "left" && !n.InGossip })
+		nodes = slices.DeleteFunc(nodes, func(n *kvtierv1.NodeStatus) bool { return n.State == "left" && !n.InGossip })
 	} else {
 		id, err := nodeList(nodes).find(name)
 		if err != nil {
 			return nil, err
 		}
-		i := slices.IndexFunc(nodes, func(n admin.NodeStatus) bool { return n.Node == id.String() })
+		i := slices.IndexFunc(nodes, func(n *kvtierv1.NodeStatus) bool { return bytes.Equal(n.Node, id[:]) })
 		if i < 0 {
 			return nil, fmt.Errorf("node %s is not in the cluster", id)
 		}

@@ -11,7 +11,10 @@ import (
 	"unicode"
 
 	"golang.org/x/sys/unix"
+	"google.golang.org/protobuf/proto"
 	"sigs.k8s.io/yaml"
+
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // Format is the value of the --output flag.
@@ -47,9 +50,32 @@ type Output struct {
 // IsJSON reports whether JSON or YAML was requested.
 func (o *Output) IsJSON() bool { return o.Format == "json" || o.Format == "yaml" }
 
+// Message makes a protobuf message part of a larger JSON value. A nil message encodes as null.
+type Message struct{ proto.Message }
+
+// MarshalJSON implements json.Marshaler.
+func (m Message) MarshalJSON() ([]byte, error) {
+	if !m.ProtoReflect().IsValid() {
+		return []byte("null"), nil
+	}
+	return wire.MarshalJSON(m.Message)
+}
+
+// Messages wraps each element of a list in a Message.
+func Messages[M proto.Message](list []M) []Message {
+	out := make([]Message, len(list))
+	for i, m := range list {
+		out[i] = Message{m}
+	}
+	return out
+}
+
 // JSON prints v as YAML if that was requested, and otherwise as indented JSON. Both use the JSON
-// field names.
+// field names. A protobuf message is printed as the console receives it.
 func (o *Output) JSON(v any) error {
+	if m, ok := v.(proto.Message); ok {
+		v = Message{m}
+	}
 	if o.Format == "yaml" {
 		text, err := yaml.Marshal(v)
 		if err == nil {

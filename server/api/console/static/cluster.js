@@ -46,7 +46,7 @@ export const isStandalone = () =>
 /** Returns a word for the node's state, and its tone. */
 export function nodeState(node) {
   if (isDown(node)) {
-    return [node.seen && node.state !== "down" ? "no response" : "down", "bad"];
+    return [node.inGossip && node.state !== "down" ? "no response" : "down", "bad"];
   }
   if (node.drained) {
     return ["drained", ""];

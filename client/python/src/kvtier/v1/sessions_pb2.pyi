@@ -24,7 +24,7 @@ ELSEWHERE_REFUSE: Elsewhere
 ELSEWHERE_MIGRATE: Elsewhere
 
 class SessionInfo(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "migrations", "owner_up", "backup_name", "at_owner", "absent_blocks", "migration", "pinned")
+    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "migrations", "owner_up", "backup_name", "owner_usage", "absent_blocks", "migration", "pinned")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -44,7 +44,7 @@ class SessionInfo(_message.Message):
     MIGRATIONS_FIELD_NUMBER: _ClassVar[int]
     OWNER_UP_FIELD_NUMBER: _ClassVar[int]
     BACKUP_NAME_FIELD_NUMBER: _ClassVar[int]
-    AT_OWNER_FIELD_NUMBER: _ClassVar[int]
+    OWNER_USAGE_FIELD_NUMBER: _ClassVar[int]
     ABSENT_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     MIGRATION_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
@@ -67,11 +67,11 @@ class SessionInfo(_message.Message):
     migrations: int
     owner_up: bool
     backup_name: str
-    at_owner: _containers.RepeatedCompositeFieldContainer[TierUsage]
+    owner_usage: _containers.RepeatedCompositeFieldContainer[TierUsage]
     absent_blocks: int
     migration: MigrationProgress
     pinned: bool
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ...) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., owner_usage: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ...) -> None: ...
 
 class TierUsage(_message.Message):
     __slots__ = ("tier", "blocks", "bytes")
@@ -156,14 +156,14 @@ class GetSessionRequest(_message.Message):
     def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., from_block: _Optional[int] = ..., to_block: _Optional[int] = ..., usage: bool = ..., placement: bool = ...) -> None: ...
 
 class GetSessionResponse(_message.Message):
-    __slots__ = ("session", "block_hashes", "runs")
+    __slots__ = ("session", "block_hashes", "ranges")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
-    RUNS_FIELD_NUMBER: _ClassVar[int]
+    RANGES_FIELD_NUMBER: _ClassVar[int]
     session: SessionInfo
     block_hashes: bytes
-    runs: _containers.RepeatedCompositeFieldContainer[BlockRange]
-    def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., runs: _Optional[_Iterable[_Union[BlockRange, _Mapping]]] = ...) -> None: ...
+    ranges: _containers.RepeatedCompositeFieldContainer[BlockRange]
+    def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., ranges: _Optional[_Iterable[_Union[BlockRange, _Mapping]]] = ...) -> None: ...
 
 class BlockRange(_message.Message):
     __slots__ = ("first_block", "blocks", "locations")

@@ -17,7 +17,7 @@ export const role = (node) => (node.leader ? "leader" : node.voter ? "voter" : "
 
 /** Shows the state of a tier, device or disk, with its loading progress and any problem. */
 function stateCell({ usage }) {
-  const progress = usage.state === "loading" ? ` ${Math.round(100 * usage.loaded)}%` : "";
+  const progress = usage.state === "loading" ? ` ${Math.round(100 * usage.loadedFraction)}%` : "";
   return [badge(usage.state + progress, STATE_TONES[usage.state]), usage.problem && el("div.muted", usage.problem)];
 }
 
@@ -26,7 +26,7 @@ function tierDetails(tier) {
     `${count(tier.hitBlocks)} hits`,
     `${count(tier.evictedBlocks)} evictions`,
     tier.leasedBytes > 0 && `${bytes(tier.leasedBytes)} leased`,
-    tier.queue > 0 && `${count(tier.queue)} queued`,
+    tier.queueLength > 0 && `${count(tier.queueLength)} queued`,
     tier.droppedWritebacks > 0 && `${plural(tier.droppedWritebacks, "write-back")} dropped`,
     tier.corruptPages > 0 && plural(tier.corruptPages, "corrupt page"),
   ];

@@ -44,16 +44,16 @@ export const ownerText = (s) => (s.targetName ? `${s.ownerName} → ${s.targetNa
 
 /** Shows which of the owner's tiers hold the session's blocks. */
 function placement(s) {
-  const blocks = sum(s.atOwner, (amount) => amount.blocks) + Number(s.absentBlocks);
+  const blocks = sum(s.ownerUsage, (amount) => amount.blocks) + Number(s.absentBlocks);
   if (blocks === 0) {
     return muted(s.blocks > 0 ? "unknown" : "empty");
   }
 
-  const parts = s.atOwner.map((amount) => `${TIER_NAMES[amount.tier]} ${bytes(amount.bytes)}`);
+  const parts = s.ownerUsage.map((amount) => `${TIER_NAMES[amount.tier]} ${bytes(amount.bytes)}`);
   if (s.absentBlocks > 0) {
     parts.push(`${count(s.absentBlocks)} of ${count(blocks)} blocks absent`);
   }
-  return meter(parts.join(" · "), ...s.atOwner.map((amount) => [amount.blocks / blocks, amount.tier]));
+  return meter(parts.join(" · "), ...s.ownerUsage.map((amount) => [amount.blocks / blocks, amount.tier]));
 }
 
 export function migrationMeter({ migration: m }) {
