@@ -53,8 +53,6 @@ type Client struct {
 	previousLink         *link         // that attachment's link, until its last view is closed
 	closed               bool
 	closeErr             error
-
-	deferred []deferredAction // actions that wait for a fence; see runWhenReady
 }
 
 // newReconnectBackoff returns delays that grow from at most 50 ms to at most 2 s. The jitter keeps

@@ -52,10 +52,7 @@ type Config struct {
 	// Device is the GPU that the engine runs on: its UUID, or the node's name for it, such as "cuda:3".
 	// By default, the node's devices are assigned to the ranks in order.
 	Device string
-	// DeviceStagingBytes is the size of the writable device memory used by reservations with TierHBM.
-	DeviceStagingBytes int64
-	// Fences requests shared counters that order device work with the node's memory accesses. See
-	// Client.Fences.
+	// Fences requests shared counters that can cancel commits. See Client.Fences.
 	Fences bool
 
 	// StagingBytes is the size of the memory for uncommitted pages. The default is chosen by the
@@ -152,8 +149,8 @@ func (c *Config) validate() error {
 		addError("GroupSecret requires Group")
 	}
 
-	if c.StagingBytes < 0 || c.ReadBufferBytes < 0 || c.DeviceStagingBytes < 0 {
-		addError("StagingBytes, ReadBufferBytes and DeviceStagingBytes must not be negative")
+	if c.StagingBytes < 0 || c.ReadBufferBytes < 0 {
+		addError("StagingBytes and ReadBufferBytes must not be negative")
 	}
 	if c.PrefillRate != 0 && (!(c.PrefillRate >= 1) || math.IsInf(c.PrefillRate, 0)) { // also rejects NaN
 		addError("PrefillRate is %v, want at least 1 token per second, or 0 if unknown", c.PrefillRate)

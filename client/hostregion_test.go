@@ -2,7 +2,6 @@ package client_test
 
 import (
 	"errors"
-	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -10,18 +9,16 @@ import (
 	"sync"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
 // hostPool simulates an engine's KV cache in host memory: a shared-memory file with one row per
-// block. The page of part 0 is split in two, with one piece at the start of each half of the row.
-// The page of part 1 follows the first piece.
+// block. The page of part 1 follows that of part 0.
 type hostPool struct {
 	*os.File
 	t testing.TB
@@ -54,24 +51,13 @@ func (pool hostPool) regionRequest(ns paging.NamespaceID) client.RegionRequest {
 	return client.RegionRequest{
 		Namespace: ns,
 		File:      pool.File,
-		Host:      true,
 		Bytes:     hostBlocks * hostRowBytes,
 		Blocks:    hostBlocks,
 		Parts: []client.RegionPart{
-			{Part: 0, BlockStride: hostRowBytes, Pieces: 2, PieceStride: hostRowBytes / 2},
-			{Part: 1, Offset: kvPageBytes / 2, BlockStride: hostRowBytes},
+			{Part: 0, BlockStride: hostRowBytes},
+			{Part: 1, Offset: kvPageBytes, BlockStride: hostRowBytes},
 		},
 	}
-}
-
-// pieces returns the sections of the file that hold a page.
-func (pool hostPool) pieces(row, part int) []*io.SectionReader {
-	offset := int64(row * hostRowBytes)
-	if part == 1 {
-		return []*io.SectionReader{io.NewSectionReader(pool, offset+kvPageBytes/2, indexPageBytes)}
-	}
-	return []*io.SectionReader{io.NewSectionReader(pool, offset, kvPageBytes/2),
-		io.NewSectionReader(pool, offset+hostRowBytes/2, kvPageBytes/2)}
 }
 
 // fillRow writes the expected pages of a block into a row.
@@ -80,30 +66,8 @@ func (pool hostPool) fillRow(row int, hash paging.BlockHash) {
 	for part, size := range []int{kvPageBytes, indexPageBytes} {
 		page := make([]byte, size)
 		fillPage(hash, part, page)
-		for _, piece := range pool.pieces(row, part) {
-			_, offset, n := piece.Outer()
-			if _, err := pool.WriteAt(page[:n], offset); err != nil {
-				pool.t.Fatal(err)
-			}
-			page = page[n:]
-		}
-	}
-}
-
-// checkRow fails the test unless a row holds the expected pages of a block.
-func (pool hostPool) checkRow(row int, hash paging.BlockHash) {
-	pool.t.Helper()
-	for part := range 2 {
-		var page []byte
-		for _, piece := range pool.pieces(row, part) {
-			b, err := io.ReadAll(piece)
-			if err != nil {
-				pool.t.Fatal(err)
-			}
-			page = append(page, b...)
-		}
-		if err := checkPage(hash, part, page); err != nil {
-			pool.t.Errorf("row %d: %v", row, err)
+		if _, err := pool.WriteAt(page, int64(row*hostRowBytes+part*kvPageBytes)); err != nil {
+			pool.t.Fatal(err)
 		}
 	}
 }
@@ -131,7 +95,7 @@ func (pool hostPool) commitRows(
 	return out
 }
 
-// A node without a device copies rows directly into and out of a host pool.
+// The node stores rows directly from a host pool.
 func TestHostRegion(t *testing.T) {
 	t.Parallel()
 
@@ -157,36 +121,7 @@ func TestHostRegion(t *testing.T) {
 		t.Fatalf("Commit = %v, want all committed", out)
 	}
 
-	lease := mustFetch(t, c, ns, hashes)
-	readErr := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
-	if readErr != nil || lease.UsableBlocks != 6 {
-		t.Errorf("got %d usable blocks, want 6; error: %v", lease.UsableBlocks, readErr)
-	}
-
-	// Fetch seven blocks, of which six are stored, into other rows.
-	dstRows := []int{4, 5, 6, 9, 10, 2, 0}
-	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{
-		Namespace: ns,
-		Hashes:    chain(1, 7),
-		Region:    region,
-		Blocks:    dstRows,
-		Timeout:   20 * time.Second,
-	})
-	if err != nil || got.UsableBlocks != 6 || len(got.Misses) != 1 {
-		t.Fatalf("FetchInto = %+v, %v; want 6 blocks and one miss range", got, err)
-	}
-
-	for i, hash := range hashes {
-		pool.checkRow(dstRows[i], hash)
-	}
-
-	pool.checkRow(0, hashes[1]) // a missing block leaves its row untouched
-
-	_, err = c.FetchInto(t.Context(),
-		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:3], Region: region, Blocks: []int{5, 2, 5}})
-	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("duplicate destination row: got %v, want ErrInvalid", err)
-	}
+	checkStored(t, c, ns, hashes)
 
 	// Rows cancelled through the abort fence are not stored.
 	fences, err := c.Fences(t.Context())
@@ -215,24 +150,12 @@ func TestHostRegion(t *testing.T) {
 		t.Errorf("Lookup of the cancelled rows = %+v, %v; want no blocks", p, err)
 	}
 
-	// Truncating the file fails only the affected rows, and the node must not extend it.
+	// Truncating the file fails only the affected rows.
 	const truncatedSize = 6 * hostRowBytes
 	if err := pool.Truncate(truncatedSize); err != nil {
 		t.Fatal(err)
 	}
 
-	got, err = c.FetchInto(t.Context(),
-		client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: dstRows[:6]})
-	wantMisses := []client.MissRange{{Block: 2, Count: 4, Reason: client.ReasonIO}}
-	if err != nil || got.UsableBlocks != 2 || len(got.Tiers) != 2 || !slices.Equal(got.Misses, wantMisses) {
-		t.Errorf("FetchInto a truncated file = %+v, %v; want 2 blocks, then I/O misses", got, err)
-	}
-
-	pool.checkRow(dstRows[0], hashes[0])
-	pool.checkRow(dstRows[1], hashes[1])
-	if st, err := pool.Stat(); err != nil || st.Size() != truncatedSize {
-		t.Errorf("the file has %d bytes after the fetch, want %d: %v", st.Size(), truncatedSize, err)
-	}
 	out = pool.commitRows(c, ns, region, chain(4, 2), []int{1, 9}, client.CommitOptions{})
 	if out[0] != client.OutcomeCommitted || out[1] != client.OutcomeNotReached {
 		t.Errorf("commit with a row past the end of the file = %v, want committed and not reached", out)
@@ -246,17 +169,12 @@ func TestHostRegion(t *testing.T) {
 	}
 }
 
-// After a restart, rows load from disk into the newly registered region.
+// A region does not survive a restart of the node, and can be registered again.
 func TestHostRegionAfterARestart(t *testing.T) {
 	t.Parallel()
 
 	var cfg config.Config
-	node := startDaemon(t, func(initial *config.Config) {
-		initial.Dir = filepath.Join(filepath.Dir(initial.Socket), "data")
-		initial.NVMeBytes = 64 << 20
-		cfg = *initial
-	})
-
+	node := startDaemon(t, func(initial *config.Config) { cfg = *initial })
 	c := openClient(t, localDaemonConfig(node))
 	ns, pool := registerNamespace(t, c), newHostPool(t)
 	region, err := c.RegisterRegion(t.Context(), pool.regionRequest(ns))
@@ -266,14 +184,8 @@ func TestHostRegionAfterARestart(t *testing.T) {
 
 	hashes := chain(1, 3)
 	rows := []int{0, 1, 2}
-	dstRows := []int{7, 9, 8}
 	for i, hash := range hashes {
 		pool.fillRow(rows[i], hash)
-	}
-
-	out := pool.commitRows(c, ns, region, hashes, rows, client.CommitOptions{Durable: true})
-	if out[0] != client.OutcomeCommitted || out[2] != client.OutcomeCommitted {
-		t.Fatalf("Commit = %v, want all committed", out)
 	}
 
 	if err := node.Stop(); err != nil {
@@ -285,27 +197,55 @@ func TestHostRegionAfterARestart(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	request := client.FetchIntoRequest{
-		Namespace: ns,
-		Hashes:    hashes,
-		Region:    region,
-		Blocks:    dstRows,
-		Timeout:   20 * time.Second,
-	}
-
-	if _, err := c.FetchInto(t.Context(), request); err == nil {
+	request := client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows}
+	if _, err := c.Reserve(t.Context(), request); err == nil {
 		t.Error("a region survived the restart")
 	}
-	if request.Region, err = c.RegisterRegion(t.Context(), pool.regionRequest(ns)); err != nil {
+	testutil.Eventually(t, "the region to be registered again", func() bool {
+		region, err = c.RegisterRegion(t.Context(), pool.regionRequest(ns))
+		return err == nil
+	})
+	pool.commitRows(c, ns, region, hashes, rows, client.CommitOptions{})
+	checkStored(t, c, ns, hashes)
+}
+
+// WriteBlocks reads the right region block for each row when it splits a request into batches.
+func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
+	t.Parallel()
+
+	c := openClient(t, localDaemonConfig(startDaemon(t, nil)))
+	ns, pool := registerNamespace(t, c), newHostPool(t)
+	region, err := c.RegisterRegion(t.Context(), pool.regionRequest(ns))
+	if err != nil {
 		t.Fatal(err)
 	}
-	got, err := c.FetchInto(t.Context(), request)
-	if err != nil || got.UsableBlocks != 3 || got.Tiers[0] != client.TierNVMe {
-		t.Fatalf("FetchInto = %+v, %v; want 3 blocks from NVMe", got, err)
+
+	hashes := chain(1, 2)
+	for row, hash := range hashes {
+		pool.fillRow(row, hash)
 	}
 
-	for i, hash := range hashes {
-		pool.checkRow(dstRows[i], hash)
+	// Repeating the first block pushes the second one into a later batch.
+	const repeats = 2000
+	request := client.ReserveRequest{
+		Namespace: ns,
+		Hashes:    append(slices.Repeat(hashes[:1], repeats), hashes[1]),
+		Region:    region,
+		Blocks:    append(make([]int, repeats), 1),
+	}
+	if _, err := c.WriteBlocks(t.Context(), request, client.CommitOptions{}, nil); err != nil {
+		t.Fatal(err)
+	}
+	checkStored(t, c, ns, hashes)
+}
+
+// checkStored fails the test unless the node has the expected pages of all the blocks.
+func checkStored(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
+	t.Helper()
+	lease := mustFetch(t, c, ns, hashes)
+	err := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
+	if err != nil || lease.UsableBlocks != len(hashes) {
+		t.Errorf("got %d usable blocks, want %d; error: %v", lease.UsableBlocks, len(hashes), err)
 	}
 }
 
@@ -322,13 +262,8 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	hashes := chain(1, 8)
-	rows := []int{0, 1, 2, 3, 4, 5, 6, 7}
-	mustWrite(t, c, ns, hashes)
-	request := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows}
 	truncateAndRestore := func() {
-		err := errors.Join(pool.Truncate(0), pool.Truncate(hostBlocks*hostRowBytes),
-			shm.Allocate(t.Context(), pool.File, hostBlocks*hostRowBytes))
+		err := errors.Join(pool.Truncate(0), pool.Truncate(hostBlocks*hostRowBytes))
 		if err != nil {
 			t.Error(err)
 		}
@@ -347,32 +282,21 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 		}
 	})
 
-	partialCopies := 0
 	for i := range 200 {
-		got, err := c.FetchInto(t.Context(), request)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if got.UsableBlocks < len(hashes) {
-			partialCopies++
-		}
 		pool.commitRows(c, ns, region, chain(2+i, 2), []int{10, 11}, client.CommitOptions{})
 	}
 
 	close(stop)
 	truncator.Wait()
-	truncateAndRestore()
-	if got, err := c.FetchInto(t.Context(), request); err != nil || got.UsableBlocks != len(hashes) {
-		t.Errorf("FetchInto after restoring the file = %+v, %v; want all blocks", got, err)
-	}
 
-	for i, hash := range hashes {
-		pool.checkRow(rows[i], hash)
-	}
-	t.Logf("%d of 200 copies hit a truncated file", partialCopies)
+	// The region still works once the file is left alone.
+	hashes := chain(1, 1)
+	pool.fillRow(0, hashes[0])
+	pool.commitRows(c, ns, region, hashes, []int{0}, client.CommitOptions{})
+	checkStored(t, c, ns, hashes)
 }
 
-// A host region must be a writable shared-memory file that is large enough for its blocks.
+// A host region must be a readable shared-memory file that is large enough for its blocks.
 func TestHostRegionRefused(t *testing.T) {
 	t.Parallel()
 
@@ -397,23 +321,16 @@ func TestHostRegionRefused(t *testing.T) {
 	defer pipeWriter.Close()
 
 	fdPath := "/proc/self/fd/" + strconv.Itoa(int(pool.Fd()))
-	readOnly, err := os.Open(fdPath)
+	writeOnly, err := os.OpenFile(fdPath, os.O_WRONLY, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer readOnly.Close()
-
-	appendOnly, err := os.OpenFile(fdPath, os.O_RDWR|os.O_APPEND, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer appendOnly.Close()
+	defer writeOnly.Close()
 
 	for name, mutate := range map[string]func(r *client.RegionRequest){
 		"file on disk":    func(r *client.RegionRequest) { r.File = diskFile },
 		"pipe":            func(r *client.RegionRequest) { r.File = pipe },
-		"read-only":       func(r *client.RegionRequest) { r.File = readOnly },
-		"append mode":     func(r *client.RegionRequest) { r.File = appendOnly },
+		"write-only":      func(r *client.RegionRequest) { r.File = writeOnly },
 		"wrong length":    func(r *client.RegionRequest) { r.Bytes += hostRowBytes },
 		"too many blocks": func(r *client.RegionRequest) { r.Blocks++ },
 	} {
@@ -428,24 +345,5 @@ func TestHostRegionRefused(t *testing.T) {
 		if !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrIncompatible) {
 			t.Errorf("%s: got %v, want ErrInvalid or ErrIncompatible", name, err)
 		}
-	}
-
-	region, err := c.RegisterRegion(t.Context(), pool.regionRequest(ns))
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, err = c.Reserve(t.Context(), client.ReserveRequest{
-		Namespace: ns,
-		Hashes:    chain(1, 1),
-		Region:    region,
-		Blocks:    []int{1},
-		Tier:      client.TierHBM,
-	})
-	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("HBM reservation from a host region: got %v, want ErrInvalid", err)
-	}
-
-	if err := region.Unregister(t.Context()); err != nil { // the rejected Reserve holds no reference
-		t.Error(err)
 	}
 }

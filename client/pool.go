@@ -13,9 +13,8 @@ import (
 // Pool describes the node's device pool, which holds the pages of leases fetched with TierHBM.
 //
 // The pool is one address range. It has MaxExtents extents (separate allocations) of ExtentBytes
-// each, followed by the staging area in which the engine writes new pages. Offset returns a page's
-// position in the range. Offsets are multiples of UnitBytes, so an attention kernel's block table
-// can store them divided by UnitBytes.
+// each. Offset returns a page's position in the range. Offsets are multiples of UnitBytes, so an
+// attention kernel's block table can store them divided by UnitBytes.
 type Pool struct {
 	shmmap.PoolInfo
 

@@ -179,17 +179,16 @@ func (t *shmTransport) attachError(err error) error {
 // which lets the node free its leases immediately.
 func (c *Client) hello() *kvtierv1.Hello {
 	h := &kvtierv1.Hello{
-		ProtocolVersion:    wire.ProtocolVersion,
-		Engine:             c.cfg.Engine,
-		EngineVersion:      c.cfg.EngineVersion,
-		GroupId:            c.cfg.Group,
-		GroupSecret:        c.cfg.GroupSecret,
-		StagingBytes:       uint64(c.cfg.StagingBytes),
-		Ranks:              c.cfg.Ranks,
-		DevicePool:         c.cfg.DevicePool,
-		Device:             c.cfg.Device,
-		DeviceStagingBytes: uint64(c.cfg.DeviceStagingBytes),
-		Fences:             c.cfg.Fences,
+		ProtocolVersion: wire.ProtocolVersion,
+		Engine:          c.cfg.Engine,
+		EngineVersion:   c.cfg.EngineVersion,
+		GroupId:         c.cfg.Group,
+		GroupSecret:     c.cfg.GroupSecret,
+		StagingBytes:    uint64(c.cfg.StagingBytes),
+		Ranks:           c.cfg.Ranks,
+		DevicePool:      c.cfg.DevicePool,
+		Device:          c.cfg.Device,
+		Fences:          c.cfg.Fences,
 	}
 
 	c.mu.Lock()
@@ -276,8 +275,7 @@ func (t *shmTransport) shutdown() {
 }
 
 // closeFDConn closes the fd socket once nothing is mapped. With a device pool, it first tells the
-// node that no device work is unaccounted for: each lease was either released after the device had
-// read it, or released with a fence that the node waits for.
+// node that no device work is unaccounted for: each lease was released after the device had read it.
 func closeFDConn(fdConn *shm.FDConn, hasDevicePool bool) {
 	if !hasDevicePool {
 		_ = fdConn.Close() // fails only if already closed

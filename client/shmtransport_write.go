@@ -25,7 +25,7 @@ func (t *shmTransport) reserve(ctx context.Context, res *Reservation, r *Reserve
 	req := &kvtierv1.ReserveRequest{
 		Attachment: t.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.FirstBlock),
 		Parts: r.Parts.Words(), Ttl: conn.EncodeDuration(r.TTL), Timeout: conn.EncodeDuration(r.Timeout),
-		Reservation: make([]byte, wire.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
+		Reservation: make([]byte, wire.AttachmentBytes), Durable: r.Durable,
 	}
 
 	if r.Region != nil {
@@ -114,7 +114,7 @@ func (t *shmTransport) commit(
 	ctx context.Context,
 	res *Reservation,
 	rows []int,
-	o *CommitOptions,
+	_ *CommitOptions,
 	req *kvtierv1.CommitRequest,
 ) ([]byte, error) {
 	req.Attachment = t.id
@@ -122,12 +122,11 @@ func (t *shmTransport) commit(
 	req.Rows = packIndexes(rows)
 
 	var outcomes []byte
-	err := t.Unary(ctx, "commit", o.Wait.waitTimeout()+t.client.cfg.CallTimeout, func(ctx context.Context) error {
+	err := t.Unary(ctx, "commit", t.client.cfg.CallTimeout, func(ctx context.Context) error {
 		resp, err := t.Pages.Commit(ctx, req)
 		outcomes = resp.GetOutcomes()
 		return err
 	})
-	t.client.ensureSignal(o.Signal, err)
 	return outcomes, err
 }
 

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
@@ -83,79 +82,4 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 		defer node.mu.Unlock()
 		return node.fdConnsClosed == 1
 	})
-}
-
-// ReleaseAfter still works on a revoked lease, because a device may have kernels queued that read
-// its pages.
-func TestFenceAfterRevocation(t *testing.T) {
-	t.Parallel()
-
-	node := startDaemonWithHBM(t)
-	cfg := localDaemonConfig(node)
-	cfg.DevicePool = true
-	cfg.Fences = true
-	cfg.MaxLeaseDuration = time.Nanosecond // disables automatic renewal
-	c := openClient(t, cfg)
-	ns := registerNamespace(t, c)
-	hashes := chain(1, 4)
-	mustWrite(t, c, ns, hashes)
-	fences, err := c.Fences(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	lease := fetchToHBM(t, c, ns, hashes)
-	if _, ok := lease.Slot(0, 0); !ok {
-		t.Fatal("Slot returned no slot for a leased page")
-	}
-	if err := c.Renew(t.Context(), time.Millisecond, lease); err != nil { // makes the lease expire at once
-		t.Fatal(err)
-	}
-
-	testutil.Eventually(t, "the revocation", func() bool { return c.Metrics().RevokedLeases == 1 })
-	if err := lease.ReleaseAfter(t.Context(), fences.At(engineDone, 1)); err != nil {
-		t.Fatal(err)
-	}
-	if m := node.Metrics(); m.FencedLeases != 1 || m.Leases != 1 {
-		t.Errorf("%d leases are held, %d wait for a fence; want 1, 1", m.Leases, m.FencedLeases)
-	}
-
-	fences.Signal(engineDone, 1)
-	testutil.Eventually(t, "the pages to be released", func() bool { return node.Metrics().Leases == 0 })
-	if err := fences.Close(); err != nil {
-		t.Error(err)
-	}
-}
-
-// A fence also protects RAM pages, even for an engine without a device pool.
-func TestFencedRAMPagesOutliveClient(t *testing.T) {
-	t.Parallel()
-
-	n := startDaemon(t, nil)
-	cfg := localDaemonConfig(n)
-	cfg.Fences = true
-	c := openClient(t, cfg)
-	ns := registerNamespace(t, c)
-	hashes := chain(1, 4)
-	mustWrite(t, c, ns, hashes)
-	fences, err := c.Fences(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	lease := mustFetch(t, c, ns, hashes)
-	if err := errors.Join(lease.ReleaseAfter(t.Context(), fences.At(engineDone, 1)), c.Close()); err != nil {
-		t.Fatal(err)
-	}
-
-	testutil.Eventually(t, "the client to detach", func() bool { return n.Metrics().Attachments == 0 })
-	if m := n.Metrics(); m.FencedLeases != 1 || m.Leases != 1 {
-		t.Errorf("%d leases are held, %d wait for a fence; want 1, 1", m.Leases, m.FencedLeases)
-	}
-
-	fences.Signal(engineDone, 1)
-	testutil.Eventually(t, "the pages to be released", func() bool { return n.Metrics().Leases == 0 })
-	if err := fences.Close(); err != nil {
-		t.Error(err)
-	}
 }

@@ -25,28 +25,19 @@ type ReserveRequest struct {
 	// OutcomeExists only if it reaches the disk within Timeout, and OutcomeNotDurable otherwise.
 	// WriteBlocks copies it from CommitOptions.
 	Durable bool
-	// Tier selects the staging area, where the caller writes the pages before committing them. It
-	// is host memory by default, or device memory for TierHBM (see Config.DeviceStagingBytes).
-	Tier Tier
 	// Region, if set, already contains the pages, at one entry of Blocks per hash. The reservation
 	// then has no memory to fill.
 	Region *Region
 	Blocks []int
 }
 
-// CommitOptions configures a commit. The fences are optional.
+// CommitOptions configures a commit.
 type CommitOptions struct {
 	Rows      []int      // nil means all open rows
 	Durable   bool       // wait until the pages are on disk
 	Retention *Retention // nil uses the namespace's default
-	// Wait delays the commit until the device has written the pages. If it times out, Commit
-	// returns ErrExpired and the rows stay open.
-	Wait *Fence
-	// Signal is raised when the node has stopped reading the pages, even on failure. It is not
-	// raised if the client rejects the commit without calling the node.
-	Signal *Fence
-	// AbortFence cancels the commit. Once it is reached the pages may be overwritten, and rows that the
-	// node had not finished reading are OutcomeNotReached. Without it, the pages must not change
+	// AbortFence, if set, cancels the commit. Once it is reached the pages may be overwritten, and rows
+	// that the node had not finished reading are OutcomeNotReached. Without it, the pages must not change
 	// until Commit returns.
 	AbortFence *Fence
 }
@@ -174,23 +165,12 @@ func (res *Reservation) Page(row, part int) []byte {
 	return nil
 }
 
-// Slot returns the location of a page's memory, for use by a device. It returns false if there is
-// no such page or the client is remote.
-func (res *Reservation) Slot(row, part int) (paging.Slot, bool) {
-	if row < 0 || row >= len(res.blocks) || !res.Parts.Has(part) || res.staged != nil {
-		return paging.Slot{}, false
-	}
-	index := row*res.cols + res.Parts.Column(part)
-	s, err := paging.DecodeSlot(res.slots[index*paging.SlotBytes:])
-	return s, err == nil && s.Bytes != 0
-}
-
 // Commit publishes filled rows, which makes their pages immutable and visible in the namespace. It
 // returns one Outcome per row, in the order given, or ErrClosed if a row is not open.
 //
-// After a failure, the rows can be committed again only if the client is remote, o.Wait timed out
-// (ErrExpired), or the node was overloaded (ErrUnavailable with kvstatus.RetryAfter). In all other
-// cases the node may have committed them and reassigned their memory: call Abort and reserve the
+// After a failure, the rows can be committed again only if the client is remote, or the node was
+// overloaded (ErrUnavailable with kvstatus.RetryAfter). In all other cases the node
+// may have committed them and reassigned their memory: call Abort and reserve the
 // missing blocks again.
 func (res *Reservation) Commit(ctx context.Context, o CommitOptions) ([]Outcome, error) {
 	req, err := o.encode(res.link.transport)
@@ -219,12 +199,6 @@ func (res *Reservation) Commit(ctx context.Context, o CommitOptions) ([]Outcome,
 func (o *CommitOptions) encode(transport pageTransport) (req *kvtierv1.CommitRequest, err error) {
 	req = &kvtierv1.CommitRequest{Durable: o.Durable}
 	if req.Retention, err = encodeRetention(o.Retention); err != nil {
-		return nil, err
-	}
-	if req.Wait, err = o.Wait.encode(transport); err != nil {
-		return nil, err
-	}
-	if req.Signal, err = o.Signal.encode(transport); err != nil {
 		return nil, err
 	}
 
@@ -282,8 +256,7 @@ func (res *Reservation) endCommit(rows []int, outcomes []byte, err error) {
 	res.activeCommits--
 
 	// Rows can be reopened only if the node certainly has not reassigned their memory.
-	refused := errors.Is(err, paging.ErrExpired) ||
-		(errors.Is(err, paging.ErrUnavailable) && kvstatus.RetryAfter(err) > 0)
+	refused := errors.Is(err, paging.ErrUnavailable) && kvstatus.RetryAfter(err) > 0
 	canRetry := res.staged != nil || (refused && kvstatus.FromNode(err))
 	for i, row := range rows {
 		switch {

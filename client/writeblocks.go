@@ -15,8 +15,7 @@ const stagingPollInterval = 20 * time.Millisecond
 // WriteBlocks reserves, fills and commits blocks in batches that fit the staging area, the memory
 // that holds pages until they are committed. It calls fill serially for each page that the node
 // lacks, with the block's index in r.Hashes. fill must write all of dst and must not retain it. An
-// error from fill aborts the batch and is returned. o.Rows is ignored, and o.Signal must be nil:
-// one fence cannot cover several commits.
+// error from fill aborts the batch and is returned. o.Rows is ignored.
 //
 // The result has one Outcome per block, even on error. OutcomeExists, OutcomeInFlight and
 // OutcomeRepeated mean that no write was needed. OutcomeNoSpace and OutcomeOverQuota stop the write
@@ -29,11 +28,7 @@ func (c *Client) WriteBlocks(
 	fill func(row, part int, dst []byte) error,
 ) ([]Outcome, error) {
 	outcomes := make([]Outcome, len(r.Hashes))
-	switch {
-	case o.Signal != nil:
-		return outcomes, fmt.Errorf("write blocks: CommitOptions.Signal needs Reserve and Commit: %w",
-			paging.ErrInvalid)
-	case r.Region != nil && len(r.Blocks) != len(r.Hashes):
+	if r.Region != nil && len(r.Blocks) != len(r.Hashes) {
 		return outcomes, fmt.Errorf("write blocks: %d region blocks for %d hashes: %w",
 			len(r.Blocks), len(r.Hashes), paging.ErrInvalid)
 	}

@@ -18,18 +18,6 @@ const (
 	// Pool memory can be exported. Importers may only read it; where Info.ReadOnlyPools is true the
 	// system enforces that.
 	Pool
-	// Shared memory can be exported and written by importers. It holds timeline slots (see
-	// Stream.Signal) and the staging buffers in which engines prepare pages.
-	Shared
-)
-
-// Access is the protection of an imported mapping.
-type Access uint8
-
-// Access modes.
-const (
-	ReadOnly Access = iota
-	ReadWrite
 )
 
 // Info is constant for the life of a device.
@@ -39,7 +27,7 @@ type Info struct {
 	Arch          string   // instruction set of the kernels in use, such as "amd64" or "sm_90"
 	UUID          [16]byte // identifies the device across processes, unlike its ordinal
 	TotalBytes    int64    // total device memory
-	GranuleBytes  int64    // Pool and Shared sizes are rounded up to a multiple of this
+	GranuleBytes  int64    // Pool sizes are rounded up to a multiple of this
 	ComputeUnits  int      // multiprocessors or CPU threads
 	ReadOnlyPools bool     // an importer of a Pool cannot get a writable mapping
 	Kernels       []string // names that Launch accepts
@@ -50,9 +38,8 @@ type Stats struct {
 	Allocations    int   // allocations and imports not freed
 	AllocatedBytes int64 // their bytes; never above Info.TotalBytes for allocations
 	Registered     int   // host ranges registered
-	Spaces         int   // spaces not freed
 	Streams        int   // streams not closed
-	UnfinishedWork int   // copies, fills, kernels, signals and waits queued and not known to be done
+	UnfinishedWork int   // copies, fills and kernels queued and not known to be done
 }
 
 // Device is one accelerator, or the host acting as one.
@@ -60,18 +47,14 @@ type Device interface {
 	Info() Info
 	Stats() Stats
 
-	// Alloc allocates device memory, aligned to at least 256 bytes. Pool and Shared memory is
+	// Alloc allocates device memory, aligned to at least 256 bytes. Pool memory is
 	// zeroed and rounded up to Info.GranuleBytes. Private memory is uninitialized. It returns
 	// ErrNoMemory if the device is full.
 	Alloc(size int64, kind AllocKind) (Mem, error)
 
-	// Import maps memory that another process exported. size must be the exporter's Mem.Size. The
+	// Import maps a pool that another process exported, read-only. size must be the exporter's Mem.Size. The
 	// caller keeps f, and the memory outlives its exporter.
-	Import(f *os.File, size int64, access Access) (Mem, error)
-
-	// Reserve reserves an unmapped address range. size must be a multiple of Info.GranuleBytes. It
-	// returns ErrUnsupported if the driver cannot map at fixed addresses.
-	Reserve(size int64) (Space, error)
+	Import(f *os.File, size int64) (Mem, error)
 
 	// Register page-locks host memory for copies until Free. b must be page-aligned mmap memory, not
 	// Go heap, and all its pages must stay mapped until then. Mem.Addr may differ from b's address.
@@ -93,34 +76,11 @@ type Mem interface {
 	// Accessing it while queued work writes is a data race.
 	Bytes() []byte
 	// Export returns a descriptor for another process, which the caller must close. It returns
-	// ErrUnsupported unless the memory is Pool or Shared.
+	// ErrUnsupported unless the memory is a Pool.
 	Export() (*os.File, error)
 	// Free releases the memory. It returns ErrBusy while queued work uses it, and ErrClosed if it
 	// was already freed.
 	Free() error
-}
-
-// Space is a device address range into which imports are mapped at fixed offsets. One block table
-// can then address several allocations, such as those of a pool and an engine's staging memory.
-type Space interface {
-	Addr() Addr
-	// Import is like Device.Import, but maps at Addr() + at, a multiple of Info.GranuleBytes.
-	// Overlapping another mapping returns ErrArgument.
-	Import(f *os.File, at, size int64, access Access) (Mem, error)
-	// Free releases the range. It returns ErrBusy while it has mappings, and ErrClosed if it was
-	// already freed.
-	Free() error
-}
-
-// ValidateMapping checks the alignment and bounds of a Space.Import. Device implementations call it.
-func ValidateMapping(spaceBytes, at, size, granule int64) error {
-	if size <= 0 || size%granule != 0 {
-		return &ArgError{Op: "import", Arg: "size", Got: size, Want: "the exporter's Mem.Size"}
-	}
-	if at < 0 || at%granule != 0 || at > spaceBytes-size {
-		return &ArgError{Op: "import", Arg: "at", Got: at, Want: "a multiple of Info.GranuleBytes inside the space"}
-	}
-	return nil
 }
 
 // Copy describes one copy between non-overlapping device or registered memory. Host-to-host copies
@@ -160,21 +120,6 @@ func ValidateCopies(batch []Copy) error {
 	return nil
 }
 
-// ValidateSlot checks the arguments of Signal and Await. Device implementations call it. Hardware
-// compares slots with wraparound, so values must stay below 2^63.
-func ValidateSlot(op string, slot Addr, value uint64) error {
-	switch {
-	case slot%8 != 0:
-		return &ArgError{Op: op, Arg: "slot", Got: int64(slot), Want: "a multiple of 8", Err: ErrAlign}
-	case value > MaxSlotValue:
-		return &ArgError{Op: op, Arg: "value", Got: int64(value), Want: "less than 2^63"}
-	}
-	return nil
-}
-
-// MaxSlotValue is the highest value of a timeline slot.
-const MaxSlotValue = 1<<63 - 1
-
 // Stream is a queue of work that the device runs in order. The queue is bounded: a call blocks
 // while it is full.
 type Stream interface {
@@ -187,19 +132,9 @@ type Stream interface {
 	// return.
 	Launch(k Kernel) error
 
-	// Signal sets the 8-byte timeline slot to value, below 2^63, once all earlier work on the
-	// stream is complete and visible.
-	Signal(slot Addr, value uint64) error
-	// Await delays later work on the stream until the slot reaches value. Any process or stream
-	// that can write the slot may signal it.
-	Await(slot Addr, value uint64) error
-
 	// Record returns a fence that is done when all work queued so far is done. Fences need no
 	// release.
 	Record() (Fence, error)
-	// Wait delays later work on this stream until f completes. f may come from any stream of the
-	// device. The call does not block.
-	Wait(f Fence) error
 
 	// Close releases the stream. It returns ErrBusy while work is pending, and is idempotent.
 	Close() error

@@ -6,10 +6,8 @@
 //
 // # Ordering
 //
-// Work on one [Stream] runs in order. Streams are unordered relative to each other unless one waits
-// for a [Fence] ([Stream.Wait]) or a timeline slot ([Stream.Await]). A timeline slot is an 8-byte
-// counter in memory that works like a timeline semaphore, also across processes. The host may only
-// read results after [Fence.Wait] or [Sync].
+// Work on one [Stream] runs in order. Streams are unordered relative to each other. The host may
+// only read results after [Fence.Wait] or [Sync].
 //
 // # Lifetimes
 //

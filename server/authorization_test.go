@@ -97,7 +97,6 @@ var allowedCallers = map[string]roles{
 	"PagesService.WritePages.chunk":  engines,
 	"PagesService.RegisterRegion":    engines,
 	"PagesService.DropRegion":        engines,
-	"PagesService.FetchInto":         engines,
 
 	"ClusterService.Locate": tenantReaders,
 
@@ -460,7 +459,7 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 		}
 		region = must(e.pages.RegisterRegion(e.ctx, &kvtierv1.RegisterRegionRequest{
 			Attachment: e.id, Handle: handle + 1, NamespaceId: ns, Blocks: 4,
-			Parts: []*kvtierv1.RegionPart{{BlockStride: 4096, Pieces: 1}},
+			Parts: []*kvtierv1.RegionPart{{BlockStride: 4096}},
 		})).GetRegionId()
 	}
 

@@ -71,10 +71,7 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	detached := make(chan struct{}, 2)
-	for _, kind := range []shm.Kind{
-		shm.KindRegion, // rejected on arrival, because there is no device
-		shm.KindFile,   // closed when the engine detaches
-	} {
+	for _, rejected := range []bool{true, false} { // closed on arrival, or when the engine detaches
 		attachment, _, err := n.Server.Attachments().Attach(t.Context(),
 			auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true},
 			&kvtierv1.Hello{StagingBytes: 4096})
@@ -84,8 +81,14 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 
 		fd := lingeringFD(t)
 		go func() {
-			attachment.ReceiveRegionFD(shm.Extent{ID: 1, Kind: kind, Bytes: 4096, FD: fd})
-			attachment.Detach()
+			extent := shm.Extent{ID: 1, Kind: shm.KindFile, Bytes: 4096, FD: fd}
+			if rejected {
+				attachment.Detach()
+				attachment.ReceiveRegionFD(extent)
+			} else {
+				attachment.ReceiveRegionFD(extent)
+				attachment.Detach()
+			}
 			detached <- struct{}{}
 		}()
 	}

@@ -1,9 +1,6 @@
 package server_test
 
 import (
-	"errors"
-
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -162,42 +159,5 @@ func TestCallMetricsHaveCodesAndNoUnusedMethods(t *testing.T) {
 		if strings.Contains(series, `method="Purge"`) {
 			t.Fatalf("%s exists although the method was never called", series)
 		}
-	}
-}
-
-// FetchInto, which copies pages into the engine's own memory, counts each token once.
-func TestFetchIntoCountsTokensOnce(t *testing.T) {
-	t.Parallel()
-	node := startNode(t, servertest.Config(t))
-	engine := node.client(t, client.Config{})
-	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(4096, onePart))
-	if err != nil {
-		t.Fatal(err)
-	}
-	hashes := blockHashes(0, 3)
-	write(t, engine, ns, hashes[:2])
-
-	memoryFile, err := os.CreateTemp("/dev/shm", "kvtier-counted")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer memoryFile.Close()
-	if err := errors.Join(os.Remove(memoryFile.Name()), memoryFile.Truncate(3*4096)); err != nil {
-		t.Fatal(err)
-	}
-	region, err := engine.RegisterRegion(t.Context(), client.RegionRequest{
-		Namespace: ns, File: memoryFile, Host: true, Bytes: 3 * 4096, Blocks: 3,
-		Parts: []client.RegionPart{{BlockStride: 4096}},
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	req := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: []int{0, 1, 2}}
-	if _, err := engine.FetchInto(t.Context(), req); err != nil {
-		t.Fatal(err)
-	}
-	if got := node.Metrics().Traffic[0]; got.Hits() != 2*16 || got.Requested() != 3*16 || got.ReadBytes != 2*4096 {
-		t.Errorf("%d of %d tokens hit in %d bytes, want 32 of 48 in 8192", got.Hits(), got.Requested(), got.ReadBytes)
 	}
 }

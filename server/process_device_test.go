@@ -21,7 +21,6 @@ import (
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/api/metrics"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -256,36 +255,23 @@ func runDecodingEngine(socket string) error {
 	}
 }
 
-// runLeaseHolder keeps a process alive with a lease that the node must not release yet. In mode
-// "fenced", the release waits for a fence (a signal that the device has finished reading), which
-// never fires. In mode "disconnected", the process has shut down its sockets but has not exited.
-func runLeaseHolder(mode, socket string) error {
+// runLeaseHolder keeps a process alive with a lease that the node must not release yet. The
+// process has shut down its sockets but has not exited.
+func runLeaseHolder(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
-	cfg := client.Config{Socket: socket, Engine: mode, StagingBytes: 1 << 20, DevicePool: true, Fences: true}
+	cfg := client.Config{Socket: socket, Engine: "disconnected", StagingBytes: 1 << 20, DevicePool: true}
 	c, err := client.Open(ctx, withLongTimeouts(cfg))
 	if err != nil {
 		return err
 	}
 	defer c.Close()
 
-	leased, err := leaseInHBM(ctx, c, blockHashes(0, decodeBlocks))
-	if err != nil {
+	if _, err := leaseInHBM(ctx, c, blockHashes(0, decodeBlocks)); err != nil {
 		return err
 	}
-	if mode == "disconnected" {
-		err = shutDownSockets()
-	} else {
-		for _, v := range leased.views {
-			err = errors.Join(err, v.Close())
-		}
-		fences, fencesErr := c.Fences(ctx)
-		if err = errors.Join(err, fencesErr); err == nil {
-			err = leased.lease.ReleaseAfter(ctx, fences.At(0, 1))
-		}
-	}
-	if err != nil {
+	if err := shutDownSockets(); err != nil {
 		return err
 	}
 
@@ -469,30 +455,22 @@ func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for mode, isWaiting := range map[string]func(m *metrics.Snapshot) bool{
-		"disconnected": func(m *metrics.Snapshot) bool { return m.OrphanedClients == 1 },
-		"fenced":       func(m *metrics.Snapshot) bool { return m.FencedLeases == 1 },
-	} {
-		engine := node.startEngine(t, mode)
-		testutil.Eventually(t, mode+": the release is deferred", func() bool {
-			stats := node.Metrics()
-			return isWaiting(&stats)
-		})
-		hashes := blockHashes(1000, 256)
-		for range 5 { // give a premature release time to happen
-			if err := writeKV(t.Context(), writer, ns, hashes); err != nil {
-				t.Fatal(err)
-			}
+	engine := node.startEngine(t, "disconnected")
+	testutil.Eventually(t, "the release is deferred", func() bool { return node.Metrics().OrphanedClients == 1 })
+	hashes := blockHashes(1000, 256)
+	for range 5 { // give a premature release time to happen
+		if err := writeKV(t.Context(), writer, ns, hashes); err != nil {
+			t.Fatal(err)
 		}
-
-		if stats := node.Metrics(); stats.Leases != 1 || !isWaiting(&stats) {
-			t.Errorf("%s: %d leases while the process is alive, want 1 whose release is deferred", mode, stats.Leases)
-		}
-
-		engine.signal(t, syscall.SIGKILL)
-		testutil.Eventually(t, mode+": its lease ends", func() bool {
-			stats := node.Metrics()
-			return stats.Leases == 0 && stats.Attachments == 1 && stats.OrphanedClients == 0
-		})
 	}
+
+	if stats := node.Metrics(); stats.Leases != 1 || stats.OrphanedClients != 1 {
+		t.Errorf("%d leases while the process is alive, want 1 whose release is deferred", stats.Leases)
+	}
+
+	engine.signal(t, syscall.SIGKILL)
+	testutil.Eventually(t, "its lease ends", func() bool {
+		stats := node.Metrics()
+		return stats.Leases == 0 && stats.Attachments == 1 && stats.OrphanedClients == 0
+	})
 }

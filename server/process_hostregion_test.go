@@ -5,7 +5,6 @@ package server_test
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -15,7 +14,6 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -23,7 +21,7 @@ import (
 const regionFileName = "kvtier-test-region"
 
 // startRegionCopies registers a memory file as a region, which is engine memory that the node
-// copies pages to and from. It then keeps the node copying in both directions until the process is
+// reads pages from. It then keeps the node copying until the process is
 // killed.
 func startRegionCopies(ctx context.Context, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) error {
 	f, err := os.CreateTemp("/dev/shm", regionFileName)
@@ -37,7 +35,6 @@ func startRegionCopies(ctx context.Context, c *client.Client, ns paging.Namespac
 	region, err := c.RegisterRegion(ctx, client.RegionRequest{
 		Namespace: ns,
 		File:      f,
-		Host:      true,
 		Bytes:     int64(len(hashes) * enginePageBytes),
 		Blocks:    len(hashes),
 		Parts:     []client.RegionPart{{BlockStride: enginePageBytes}},
@@ -51,15 +48,8 @@ func startRegionCopies(ctx context.Context, c *client.Client, ns paging.Namespac
 		blocks[i] = i
 	}
 
-	// copyOnce fetches the blocks into the region, and then stores the region's contents as new
-	// blocks.
+	// copyOnce stores the region's contents as new blocks.
 	copyOnce := func(round int) error {
-		got, err := c.FetchInto(ctx,
-			client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: blocks})
-		if err != nil || got.UsableBlocks != len(hashes) {
-			return fmt.Errorf("copied %+v: %w", got, err)
-		}
-
 		reservation, err := c.Reserve(
 			ctx,
 			client.ReserveRequest{
@@ -108,9 +98,6 @@ func countRegionFDs(t *testing.T) (n int) {
 // Killing an engine during a region copy frees all its resources, including its memory file.
 func TestEngineKilledDuringRegionCopy(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(enginePageBytes, onePart)
-	e.put(ns, blockHashes(0, 16))
 	for range testRounds(t, 5) {
 		c := n.startEngine(t, "copying")
 		if countRegionFDs(t) != 1 {
@@ -123,7 +110,7 @@ func TestEngineKilledDuringRegionCopy(t *testing.T) {
 		c.signal(t, syscall.SIGKILL)
 		testutil.Eventually(t, "all resources are released", func() bool {
 			m := n.Metrics()
-			return m.Attachments == 1 && m.OrphanedClients == 0 && m.Reservations == 0 &&
+			return m.Attachments == 0 && m.OrphanedClients == 0 && m.Reservations == 0 &&
 				m.Hierarchy.Reservations == 0 &&
 				m.Hierarchy.LeasedBytes == 0 &&
 				countRegionFDs(t) == 0

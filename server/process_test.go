@@ -113,10 +113,8 @@ func runChild(spec string) error {
 		return runNode(socket, devicePoolBytes)
 	case "decoding":
 		return runDecodingEngine(socket)
-	case "region":
-		return runRegionEngine(socket)
-	case "fenced", "disconnected":
-		return runLeaseHolder(mode, socket)
+	case "disconnected":
+		return runLeaseHolder(socket)
 	}
 
 	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)

@@ -267,28 +267,6 @@ func TestTenantCannotTakeAllRecords(t *testing.T) {
 	}
 }
 
-// Device staging is GPU memory in which an engine prepares pages. One tenant cannot take all of it.
-func TestTenantCannotTakeAllDeviceStaging(t *testing.T) {
-	t.Parallel()
-	cfg := configWithQuotas(t, 32<<20, 0, 0)
-	cfg.HBMBytes = 16 << 20
-	n := startNode(t, cfg)
-	hello := func() *kvtierv1.Hello {
-		return &kvtierv1.Hello{StagingBytes: 4096, DevicePool: true, DeviceStagingBytes: 1 << 30}
-	}
-
-	var err error
-	for err == nil {
-		err = n.tryAttach(t, tokenOf(0), hello())
-	}
-	if !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("attach beyond the tenant's share: got %v, want ErrNoSpace", err)
-	}
-	if err := n.tryAttach(t, tokenOf(1), hello()); err != nil {
-		t.Errorf("attach by the other tenant: %v", err)
-	}
-}
-
 // The node recalls memory from each of two tenants in turn, while both read their pages in shared
 // memory. Every read must be correct.
 func TestRecallUnderLoad(t *testing.T) {

@@ -5,11 +5,8 @@ import (
 	"context"
 	"errors"
 	"strings"
-	"sync"
 	"testing"
 	"time"
-
-	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
@@ -251,44 +248,22 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 	}
 }
 
-// One tenant's blocked calls cannot use up max-calls-in-flight. The test blocks commits by making
-// them wait for a fence (a signal from the engine's device) that never fires.
+// One tenant's blocked calls cannot use up max-calls-in-flight. The test blocks uploads by never
+// sending their header.
 func TestTenantCannotTakeAllCalls(t *testing.T) {
 	t.Parallel()
 	cfg := twoTenantsConfig(t)
 	cfg.MaxCallsInFlight = 12
 	node := startNode(t, cfg)
-	engineA := node.attachRaw(t, tokenA, &kvtierv1.Hello{Fences: true})
+	engineA := node.attachRaw(t, tokenA, &kvtierv1.Hello{})
 	engineB := node.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	nsA := engineA.register(4096, onePart)
 	nsB := engineB.register(4096, onePart)
 
-	// A commit of an unknown reservation fails without waiting for its fence.
-	unsignalled := &kvtierv1.Fence{Value: 1, Timeout: durationpb.New(time.Minute)}
-	_, err := engineA.pages.Commit(engineA.ctx,
-		&kvtierv1.CommitRequest{Attachment: engineA.id, Reservation: make([]byte, 16), Wait: unsignalled})
-	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) { // waiting would give ErrExpired
-		t.Errorf("fenced commit of an unknown reservation: got %v, want ErrNotFound", err)
-	}
-
-	reservation := engineA.reserve(nsA, blockHashes(0, 1), time.Minute).GetReservation()
+	// Each of these uploads is either refused or blocks until the test ends.
 	ctx, cancel := context.WithCancel(t.Context())
-	var calls sync.WaitGroup
-	defer calls.Wait()
 	defer cancel()
-
-	// Each of these commits is either refused or blocks until the test ends.
 	for range 2 * cfg.MaxCallsInFlight {
-		calls.Go(func() {
-			_, _ = engineA.pages.Commit(
-				ctx,
-				&kvtierv1.CommitRequest{
-					Attachment:  engineA.id,
-					Reservation: reservation,
-					Wait:        unsignalled,
-				},
-			)
-		})
+		must(engineA.pages.WritePages(ctx))
 	}
 
 	testutil.Eventually(t, "tenant A reaches its call limit", func() bool { return node.Metrics().RPC.Refused > 0 })

@@ -34,7 +34,6 @@ func (res *Reservation) Commit(ctx context.Context, rows []CommitRow, opt Commit
 
 	// Copy without the lock. Rows in the copying state cannot be freed by an abort or expiry.
 	res.copyRows(rows, out)
-	res.gatherRows(ctx, rows, out)
 	if opt.SourceUnchanged != nil && !opt.SourceUnchanged() {
 		res.reopen(rows, out)
 	}
@@ -43,11 +42,7 @@ func (res *Reservation) Commit(ctx context.Context, rows []CommitRow, opt Commit
 
 	// Compare repeated commits with the bytes that were stored the first time.
 	for i, r := range rows {
-		switch {
-		case out[i] != paging.OutcomeDuplicate:
-		case r.Device != nil:
-			out[i] = res.compareDevice(r)
-		default:
+		if out[i] == paging.OutcomeDuplicate {
 			out[i] = res.compareRow(r)
 		}
 	}
@@ -65,18 +60,6 @@ func (res *Reservation) checkRowsLocked(rows []CommitRow) error {
 			return fmt.Errorf("row %d of %d: %w", r.Row, len(res.rows), paging.ErrInvalid)
 		}
 
-		// Rows in device memory have their own checks. All other rows are copied from the host.
-		if r.Device != nil {
-			if err := res.checkDeviceLocked(r); err != nil {
-				return err
-			}
-			continue
-		}
-
-		if res.onDevice {
-			return fmt.Errorf("row %d was reserved on the device and must be committed from it: %w",
-				r.Row, paging.ErrInvalid)
-		}
 		if n := max(len(r.Src), len(r.From)); n != res.parts.Len() {
 			return fmt.Errorf("row %d with %d pages, want %d: %w", r.Row, n, res.parts.Len(), paging.ErrInvalid)
 		}
@@ -133,10 +116,10 @@ func (res *Reservation) markRowsCopying(rows []CommitRow, out []paging.Outcome, 
 // microseconds.
 const parallelCopyBytes = 2 << 20
 
-// copyRows copies the granted rows whose source is not on the device.
+// copyRows copies the granted rows.
 func (res *Reservation) copyRows(rows []CommitRow, out []paging.Outcome) {
 	res.h.copiers.run(len(rows), res.grantedBytes(rows, out), func(i int) {
-		if out[i] == paging.OutcomeGranted && rows[i].Device == nil && res.copyRow(rows[i]) != nil {
+		if out[i] == paging.OutcomeGranted && res.copyRow(rows[i]) != nil {
 			res.reopen(rows[i:i+1], out[i:i+1])
 		}
 	})
@@ -196,9 +179,6 @@ func (res *Reservation) reopen(rows []CommitRow, out []paging.Outcome) {
 		row := &res.rows[r.Row]
 		out[i], row.state = paging.OutcomeNotReached, rowOpen
 		res.h.metrics.GatherErrors++
-		if !res.onDevice {
-			res.releaseDeviceSlotsLocked(row) // a retry from host memory would not fill them
-		}
 		if res.ended { // an abort during the copy skipped this row
 			res.freeRowLocked(row)
 		}
@@ -338,12 +318,8 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 	// releaseSlotsLocked from freeing them.
 	for i, part := range row.parts.All() {
 		catalog.publish(catalog.ram, blk, part, row.ramSlots[i], row.sums[i])
-		if row.deviceSlots != nil {
-			catalog.publish(res.device, blk, part, row.deviceSlots[i], row.sums[i])
-		}
 	}
 	clear(row.ramSlots)
-	clear(row.deviceSlots)
 
 	h.countCommitLocked(res.ns, blk, row, now)
 	h.metrics.CommittedBlocks++

@@ -10,7 +10,6 @@ import (
 
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/hbm"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -21,8 +20,8 @@ import (
 // prepares pages for a commit, and a row is one block of a request. A lease is a fetch result that
 // has not been released.
 
-// openDevice opens an HBM arena on an emulated device. Half of budget is a single extent for pages,
-// and the other half is available for staging.
+// openDevice opens an HBM arena on an emulated device. It has a single extent of just over half of
+// budget, which allows pools below the tier's minimum budget.
 func openDevice(t testing.TB, budget int64) *hbm.Arena {
 	t.Helper()
 	device, err := host.Open(host.Config{MemoryBytes: budget + mib, PageSum: paging.Checksum, Strict: true})
@@ -34,9 +33,8 @@ func openDevice(t testing.TB, budget int64) *hbm.Arena {
 	arena, err := hbm.Open(t.Context(), hbm.Config{
 		Device:       device,
 		BudgetBytes:  budget,
-		StagingBytes: budget/2 - budget/2%4096,
 		MaxPageBytes: 4096,
-		ExtentBytes:  budget / 2,
+		ExtentBytes:  budget/2 + 4096,
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -58,7 +56,7 @@ const devicePageBytes = 16384
 
 // The tiers of most HBM tests hold 32 pages in HBM and 64 in RAM.
 const (
-	deviceBudget       = 2 * 32 * devicePageBytes // half of it is staging
+	deviceBudget       = 2 * 32 * devicePageBytes // half of it holds pages
 	deviceTestRAMBytes = mib + devicePageBytes
 )
 
@@ -96,100 +94,6 @@ func (cache *testCache) checkServedFrom(pinned *tier.PinnedPages, want paging.Ti
 		if got != want {
 			cache.t.Fatalf("row %d was served from %v, want %v", i, got, want)
 		}
-	}
-}
-
-// pendingGatherDevice is a device whose Gather reports failure while its I/O is still pending.
-type pendingGatherDevice struct {
-	*hbm.Arena
-	done     chan struct{} // closed by the test to complete the I/O
-	gathered []tier.Ref    // slots passed to Gather
-	freed    []tier.Ref    // slots passed to Free
-}
-
-func (d *pendingGatherDevice) Gather(
-	pages []tier.Page,
-	from [][]tier.Span,
-	refs []tier.Ref,
-	host [][]byte,
-	errs []error,
-) {
-	d.gathered = append(d.gathered, refs...)
-	for i := range errs {
-		errs[i] = paging.WithPendingIO(paging.ErrUnavailable, d.done)
-	}
-}
-
-func (d *pendingGatherDevice) Free(refs ...tier.Ref) {
-	d.freed = append(d.freed, refs...)
-	d.Arena.Free(refs...)
-}
-
-// A row with pending device I/O is neither reopened nor freed until that I/O ends, even at
-// shutdown.
-func TestGatherWithPendingIO(t *testing.T) {
-	for _, shutdown := range []bool{false, true} {
-		synctest.Test(t, func(t *testing.T) {
-			device := &pendingGatherDevice{Arena: openDevice(t, deviceBudget), done: make(chan struct{})}
-			cfg := tier.Config{Devices: []tier.Device{device}}
-			cache := openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg)
-			cache.expectLeakedSlots = shutdown // quarantined slots stay allocated
-			before := cache.ram.Usage().UsedBytes
-			hashes := promptHashes(1, 2)
-			reservation, _, _, err := cache.Reserve(t.Context(), tier.ReserveRequest{
-				Namespace: cache.nsID,
-				Hashes:    hashes,
-				Deadline:  time.Now().Add(time.Minute),
-				Target:    paging.TierHBM,
-			})
-			if err != nil {
-				t.Fatal(err)
-			}
-
-			// Commit row 1 in the background. The call blocks on the pending I/O.
-			rows := []tier.CommitRow{{Row: 1, Device: [][]tier.Span{{{Addr: 4096, Bytes: devicePageBytes}}}}}
-			outcome := make(chan paging.Outcome, 1)
-			go func() {
-				out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
-				if err != nil {
-					t.Error(err)
-				}
-				outcome <- out[0]
-			}()
-
-			synctest.Wait()
-			reservation.Abort() // frees only the other row
-			select {
-			case o := <-outcome:
-				t.Fatalf("Commit returned %v while the device was still writing", o)
-			default:
-			}
-
-			if len(device.gathered) != 1 || slices.Contains(device.freed, device.gathered[0]) {
-				t.Errorf("slots passed to Gather: %v, freed: %v; want one slot that is not freed",
-					device.gathered, device.freed)
-			}
-
-			// Commit returns on shutdown or when the I/O ends. Only the latter frees the slots.
-			if shutdown {
-				ctx, cancel := context.WithCancel(t.Context())
-				cancel()
-				_ = cache.Close(ctx)
-			} else {
-				close(device.done)
-			}
-
-			if o := <-outcome; o != paging.OutcomeNotReached {
-				t.Errorf("got outcome %v, want OutcomeNotReached", o)
-			}
-			if freed := slices.Contains(device.freed, device.gathered[0]); freed == shutdown {
-				t.Errorf("shutdown = %v: HBM slot freed = %v, want it freed only without a shutdown", shutdown, freed)
-			}
-			if used := cache.ram.Usage().UsedBytes - before; (used == devicePageBytes) != shutdown {
-				t.Errorf("shutdown = %v: %d bytes of RAM stay in use, want one page only after a shutdown",
-					shutdown, used)
-			}
-		})
 	}
 }
 
@@ -394,278 +298,6 @@ func TestDeviceDropUnderLease(t *testing.T) {
 		if u := device.Usage(); u.Pages != 0 {
 			t.Errorf("got %d pages in HBM after the release, want 0", u.Pages)
 		}
-	})
-}
-
-// A commit from device memory stores pages in both HBM and RAM. A row with an invalid address fails
-// alone.
-func TestCommitFromTheDevice(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
-		staging, err := device.NewStaging(8 * devicePageBytes)
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		memory := cache.mapStaging(staging)
-		hashes := promptHashes(1, 5)
-		reservation, _, _, err := cache.Reserve(t.Context(),
-			tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer reservation.Abort()
-
-		var rows []tier.CommitRow
-		for i, hash := range hashes {
-			// Stage each page as two spans, with its halves swapped in memory.
-			page := cache.expectedPage(hash, 0)
-			half := len(page) / 2
-			offset := i * devicePageBytes
-			copy(memory[offset+half:], page[:half])
-			copy(memory[offset:], page[half:])
-			base := staging.Addr() + uint64(offset)
-			spans := []tier.Span{{Addr: base + uint64(half), Bytes: int64(half)}, {Addr: base, Bytes: int64(half)}}
-			rows = append(rows, tier.CommitRow{Row: i, Device: [][]tier.Span{spans}})
-		}
-
-		// Row 3 has an unmapped address. It fails alone, and succeeds once the address is corrected.
-		rows[3].Device[0][0].Addr = unmappedAddr
-		out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
-		if err != nil || out[0] != paging.OutcomeCommitted || out[3] != paging.OutcomeNotReached ||
-			out[4] != paging.OutcomeCommitted {
-			t.Fatalf("Commit = %v, %v; want only row 3 to fail", out, err)
-		}
-
-		rows[3].Device[0][0].Addr = staging.Addr() + 3*devicePageBytes + devicePageBytes/2
-		out, err = reservation.Commit(t.Context(), rows[3:4], tier.CommitOptions{})
-		if err != nil || out[0] != paging.OutcomeCommitted {
-			t.Fatalf("retried Commit = %v, %v; want OutcomeCommitted", out, err)
-		}
-
-		// Both tiers now have their own copies, independent of staging.
-		clear(memory)
-		if cache.fetchPrefixLen(hashes) != 5 {
-			t.Error("not all blocks are in RAM")
-		}
-
-		pinned := cache.fetchToHBM(hashes)
-		cache.checkServedFrom(pinned, paging.TierHBM)
-		pinned.Release()
-		if m := cache.Metrics(); m.PromotedPages != 0 || m.DeviceBlocks != 5 {
-			t.Errorf("got %d promoted pages and %d blocks in HBM, want 0 and 5", m.PromotedPages, m.DeviceBlocks)
-		}
-		_, err = reservation.Commit(
-			t.Context(),
-			[]tier.CommitRow{{Row: 0, Device: [][]tier.Span{{{Addr: staging.Addr(), Bytes: 100}}}}},
-			tier.CommitOptions{},
-		)
-		if !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("commit of a page with the wrong length: got %v, want ErrInvalid", err)
-		}
-
-		cache.checkScatter(device, staging, memory)
-		if err := staging.Close(); err != nil {
-			t.Error(err)
-		}
-	})
-}
-
-// checkScatter copies block 0 of prompt 1 from HBM, and block 1 from RAM, into staging and verifies
-// the result. memory is the mapping of staging.
-func (cache *testCache) checkScatter(device *hbm.Arena, staging tier.SharedMemory, memory []byte) {
-	cache.t.Helper()
-	hashes := promptHashes(1, 2)
-	inHBM := cache.fetchToHBM(hashes[:1])
-	inRAM := cache.fetch(cache.t.Context(), tier.FetchRequest{Hashes: hashes[1:], FirstBlock: 1})
-	defer inHBM.Release()
-	defer inRAM.Release()
-
-	errs := make([]error, 2)
-	to := [][]tier.Span{
-		{{Addr: staging.Addr(), Bytes: devicePageBytes}},
-		{
-			{Addr: staging.Addr() + devicePageBytes, Bytes: 100},
-			{Addr: staging.Addr() + 4*devicePageBytes, Bytes: devicePageBytes - 100},
-		},
-	}
-
-	pages := []tier.Page{
-		{Bytes: devicePageBytes, Checksum: inHBM.Slots[0].Checksum},
-		{Bytes: devicePageBytes, Checksum: inRAM.Slots[0].Checksum},
-	}
-	device.Scatter(pages, []tier.Ref{inHBM.Ref(0, 0), 0}, [][]byte{nil, inRAM.Page(0, 0)}, to, errs)
-	if errs[0] != nil || errs[1] != nil {
-		cache.t.Fatal(errs)
-	}
-
-	want := cache.expectedPage(hashes[1], 0)
-	fromHBM := memory[:devicePageBytes]
-	fromRAM := slices.Concat(memory[devicePageBytes:][:100], memory[4*devicePageBytes:][:devicePageBytes-100])
-	if !slices.Equal(fromHBM, cache.expectedPage(hashes[0], 0)) || !slices.Equal(fromRAM, want) {
-		cache.t.Error("wrong bytes in the engine's memory")
-	}
-}
-
-// mapStaging maps device staging as an engine would.
-func (cache *testCache) mapStaging(s tier.SharedMemory) []byte {
-	cache.t.Helper()
-	m, err := shm.MapReadWrite(s.FD(), s.Bytes())
-	if err != nil {
-		cache.t.Fatal(err)
-	}
-	cache.t.Cleanup(func() { m.Close() })
-	return m.Bytes()
-}
-
-// stageRows writes the blocks' pages consecutively to memory, the mapping of staging, and returns
-// commit rows for them. The last byte of each page is XORed with flipMask, so a non-zero mask
-// produces divergent pages.
-func (cache *testCache) stageRows(
-	staging tier.SharedMemory,
-	memory []byte,
-	hashes []paging.BlockHash,
-	flipMask byte,
-) (rows []tier.CommitRow) {
-	for i, hash := range hashes {
-		page := cache.expectedPage(hash, 0)
-		lastByte := copy(memory[i*devicePageBytes:], page) - 1 + i*devicePageBytes
-		memory[lastByte] ^= flipMask
-		span := tier.Span{Addr: staging.Addr() + uint64(i*devicePageBytes), Bytes: devicePageBytes}
-		rows = append(rows, tier.CommitRow{Row: i, Device: [][]tier.Span{{span}}})
-	}
-	return rows
-}
-
-// reserveOnDevice reserves HBM slots for blocks. The reservation expires after ttl.
-func (cache *testCache) reserveOnDevice(
-	hashes []paging.BlockHash,
-	ttl time.Duration,
-) (*tier.Reservation, []paging.Outcome) {
-	cache.t.Helper()
-	reservation, out, _, err := cache.Reserve(cache.t.Context(),
-		tier.ReserveRequest{
-			Namespace: cache.nsID,
-			Hashes:    hashes,
-			Target:    paging.TierHBM,
-			Deadline:  time.Now().Add(ttl),
-		})
-	if err != nil {
-		cache.t.Fatal(err)
-	}
-	return reservation, out
-}
-
-// Reserve allocates HBM up front, so Commit cannot run out of space. Uncommitted slots are freed on
-// abort or expiry.
-func TestReserveOnTheDevice(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
-		staging, err := device.NewStaging(8 * devicePageBytes)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer staging.Close()
-
-		memory := cache.mapStaging(staging)
-		before := device.Usage().UsedBytes
-		hashes := promptHashes(1, 5)
-		reservation, out := cache.reserveOnDevice(hashes, time.Minute)
-		if out[4] != paging.OutcomeGranted || device.Usage().UsedBytes != before+5*devicePageBytes ||
-			cache.Metrics().DeviceInFlight != 5*devicePageBytes {
-			t.Fatalf("got outcomes %v and %d HBM bytes reserved, want 5 pages granted",
-				out, device.Usage().UsedBytes-before)
-		}
-
-		// With the rest of HBM leased, a new reservation fails.
-		others := promptHashes(2, 40)
-		cache.putPrefix(others)
-		filler := cache.fetchToHBM(others) // lease the rest of HBM
-		if filler.UsableBlocks != 32-5 {
-			t.Errorf("got %d usable blocks, want the 27 that fit in HBM", filler.UsableBlocks)
-		}
-		refused, out := cache.reserveOnDevice(promptHashes(3, 1), time.Minute)
-		if refused != nil || out[0] != paging.OutcomeNoSpace {
-			t.Errorf("Reserve on a full device = %v, want OutcomeNoSpace", out)
-		}
-
-		// The existing reservation still commits, but only from valid device addresses.
-		rows := cache.stageRows(staging, memory, hashes, 0 /* flipMask */)
-		hostRows := []tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePageBytes]}}}
-		_, err = reservation.Commit(t.Context(), hostRows, tier.CommitOptions{})
-		if !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("commit of a host page to an HBM reservation: got %v, want ErrInvalid", err)
-		}
-
-		validAddr := rows[1].Device[0][0].Addr
-		rows[1].Device[0][0].Addr = unmappedAddr
-		out, err = reservation.Commit(t.Context(), rows[:3], tier.CommitOptions{})
-		if err != nil || out[0] != paging.OutcomeCommitted || out[1] != paging.OutcomeNotReached {
-			t.Fatalf("Commit = %v, %v; want row 0 committed and row 1 not reached", out, err)
-		}
-
-		rows[1].Device[0][0].Addr = validAddr
-		out, err = reservation.Commit(t.Context(), rows[1:2], tier.CommitOptions{})
-		if err != nil || out[0] != paging.OutcomeCommitted {
-			t.Fatalf("retry of the failed row: got %v, %v; want OutcomeCommitted", out, err)
-		}
-
-		// The committed rows are in HBM without a promotion, and Abort frees the other two.
-		pinned := cache.fetchToHBM(hashes[:3])
-		cache.checkServedFrom(pinned, paging.TierHBM)
-		pinned.Release()
-		filler.Release()
-		reservation.Abort()
-		if m := cache.Metrics(); m.DeviceInFlight != 0 || m.PromotedPages != 27 {
-			t.Errorf("got %d bytes still reserved and %d pages promoted, want 0 and 27",
-				m.DeviceInFlight, m.PromotedPages)
-		}
-
-		// An expired reservation frees its slots too.
-		expired, _ := cache.reserveOnDevice(promptHashes(4, 2), time.Second)
-		time.Sleep(2 * time.Second)
-		rows = cache.stageRows(staging, memory, promptHashes(4, 2), 0 /* flipMask */)
-		out, err = expired.Commit(t.Context(), rows, tier.CommitOptions{})
-		if err != nil || out[0] != paging.OutcomeExpired {
-			t.Errorf("Commit after the deadline = %v, %v; want OutcomeExpired", out, err)
-		}
-
-		if m := cache.Metrics(); m.DeviceInFlight != 0 {
-			t.Errorf("%d bytes still reserved after the deadline", m.DeviceInFlight)
-		}
-	})
-}
-
-// A row on the device that is committed twice is compared with what is stored.
-func TestDuplicateFromTheDevice(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
-		staging, err := device.NewStaging(8 * devicePageBytes)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer staging.Close()
-
-		memory := cache.mapStaging(staging)
-		hashes := promptHashes(1, 2)
-		reservation, _ := cache.reserveOnDevice(hashes, time.Minute)
-		defer reservation.Abort()
-
-		// The first two commits have the same bytes. The third differs in one bit.
-		wants := []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent}
-		for i, want := range wants {
-			flipMask := byte(i / 2) // non-zero only for the third commit
-			rows := cache.stageRows(staging, memory, hashes, flipMask)
-			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
-			if err != nil || out[0] != want || out[1] != want {
-				t.Errorf("commit %d: %v, %v, want %v", i, out, err, want)
-			}
-		}
-
-		if m := cache.Metrics(); m.DivergentBlocks != 2 || m.DuplicateBlocks != 2 {
-			t.Errorf("got %d divergent and %d duplicate blocks, want 2 of each", m.DivergentBlocks, m.DuplicateBlocks)
-		}
-
-		pinned := cache.fetchToHBM(hashes)
-		cache.verifyPages(pinned, hashes) // the first commit's bytes are kept
-		pinned.Release()
 	})
 }
 

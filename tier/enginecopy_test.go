@@ -1,32 +1,25 @@
 package tier_test
 
 import (
-	"context"
-	"errors"
 	"io"
-	"slices"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// These tests cover copies between the cache and an engine's host memory. A row is one block of a
+// These tests cover commits from an engine's host memory. A row is one block of a
 // request, which here consists of a single page.
 
 // rowBytes is the size of a row of engine memory, which holds one page.
 const rowBytes = 12 << 10
 
-// engineMemory is fake engine memory with one page per row. Its hooks run before each read or write.
+// engineMemory is fake engine memory with one page per row. Its hook runs before each read.
 type engineMemory struct {
-	data        []byte
-	beforeRead  func(row int)
-	beforeWrite func(row int) error
-	writes      atomic.Int64 // number of WriteAt calls
+	data       []byte
+	beforeRead func(row int)
 }
 
 // engineRow is one row of engine memory.
@@ -46,21 +39,8 @@ func (r engineRow) ReadAt(p []byte, off int64) (int, error) {
 	return n, nil
 }
 
-func (r engineRow) WriteAt(p []byte, off int64) (int, error) {
-	r.writes.Add(1)
-	if r.beforeWrite != nil {
-		if err := r.beforeWrite(r.row); err != nil {
-			return 0, err
-		}
-	}
-	return copy(r.data[r.row*rowBytes+int(off):], p), nil
-}
-
 // page returns the bytes of a row.
 func (memory *engineMemory) page(row int) []byte { return memory.data[row*rowBytes:][:rowBytes] }
-
-// rowWriter returns the destination of a row, in the form that PinnedPages.WriteTo expects.
-func (memory *engineMemory) rowWriter(row, _ int) io.WriterAt { return engineRow{memory, row} }
 
 // reserveRows reserves the blocks and returns commit rows that read block i from row i of the
 // engine's memory.
@@ -148,80 +128,4 @@ func TestCommitDiscardsReadsAfterDeadline(t *testing.T) {
 			t.Errorf("rewriting the expired blocks: got %v, want all committed", out)
 		}
 	})
-}
-
-// WriteTo copies pinned pages into engine memory, and reports failures per row.
-func TestWriteToEngine(t *testing.T) {
-	cache := openCache(t, singlePartNamespace(rowBytes), 4*mib, tier.Config{})
-	hashes := promptHashes(1, 8)
-	cache.putPrefix(hashes)
-	memory := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
-	pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
-	defer pinned.Release()
-
-	if reason := pinned.WriteTo(t.Context(), memory.rowWriter); slices.Max(reason) != paging.ReasonNone {
-		t.Errorf("WriteTo = %v, want no failures", reason)
-	}
-
-	for i, hash := range hashes {
-		if string(memory.page(i)) != string(cache.expectedPage(hash, 0)) {
-			t.Errorf("row %d has wrong bytes", i)
-		}
-	}
-
-	// A failed write affects only its own row.
-	memory.beforeWrite = func(row int) error {
-		if row == 5 {
-			return errors.New("injected failure")
-		}
-		return nil
-	}
-
-	for i, reason := range pinned.WriteTo(t.Context(), memory.rowWriter) {
-		if (reason == paging.ReasonIO) != (i == 5) {
-			t.Errorf("row %d: got %v, want ReasonIO for row 5 only", i, reason)
-		}
-	}
-
-	// After a cancellation, nothing is written once WriteTo has returned.
-	ctx, cancel := context.WithCancel(t.Context())
-	memory.beforeWrite = func(row int) error {
-		if row == 3 {
-			cancel()
-		}
-		return nil
-	}
-
-	reason := pinned.WriteTo(ctx, memory.rowWriter)
-	writes := memory.writes.Load()
-	clear(memory.data) // the engine owns the memory again
-	if reason[0] != paging.ReasonNone || reason[7] != paging.ReasonCancelled {
-		t.Errorf("WriteTo cancelled at row 3 = %v, want row 0 written and row 7 cancelled", reason)
-	}
-
-	pinned.Release()
-	if memory.writes.Load() != writes || slices.Max(memory.data) != 0 {
-		t.Error("engine memory was written after WriteTo returned")
-	}
-}
-
-// WriteTo reports a corrupt RAM page and drops it.
-func TestWriteToDropsCorruptPage(t *testing.T) {
-	cache := openCache(t, singlePartNamespace(rowBytes), 4*mib, tier.Config{}, tiertest.NewMap(paging.TierNVMe, 16*mib))
-	hashes := promptHashes(1, 3)
-	cache.putDurable(hashes)
-	memory := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
-	pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
-	pinned.Page(1, 0)[7000] ^= 4
-	for range 2 { // the second call finds the block already dropped
-		reason := pinned.WriteTo(t.Context(), memory.rowWriter)
-		if !slices.Equal(reason, []paging.Reason{paging.ReasonNone, paging.ReasonCorrupt, paging.ReasonNone}) {
-			t.Errorf("WriteTo = %v, want only row 1 corrupt", reason)
-		}
-	}
-
-	if got := cache.fetchPrefixLen(hashes); got != 1 || cache.Metrics().CorruptPages != 1 {
-		t.Errorf("got %d usable blocks and %d corrupt pages, want 1 of each", got, cache.Metrics().CorruptPages)
-	}
-	pinned.Release()
 }

@@ -45,23 +45,23 @@ func (a *countingHBM) Reclaim(tenant string, bytes uint32, evictable func(uint32
 func TestSetFetchIntoFullHBM(t *testing.T) {
 	device := &countingHBM{Arena: openDevice(t, mib)}
 	cache := openCache(t, singlePartNamespace(4096), mib, tier.Config{Devices: []tier.Device{device}})
-	hashes := promptHashes(1, 129)
+	hashes := promptHashes(1, 130)
 	cache.putPrefix(hashes)
 
-	// Fill HBM with 128 pinned blocks, then request the remaining block many times.
-	filler := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
+	// Fill HBM with 129 pinned blocks, then request the remaining block many times.
+	filler := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:129], Target: paging.TierHBM})
 	defer filler.Release()
 
 	pinned := cache.fetch(t.Context(), tier.FetchRequest{
-		Hashes: slices.Repeat(hashes[128:], paging.MaxCallBlocks),
+		Hashes: slices.Repeat(hashes[129:], paging.MaxCallBlocks),
 		Mode:   tier.ModeSet,
 		Target: paging.TierHBM,
 	})
 	defer pinned.Release()
 
 	noSpace := len(pinned.Misses) == 1 && pinned.Misses[0].Reason == paging.ReasonNoSpace
-	if filler.UsableBlocks != 128 || pinned.UsableBlocks != 0 || !noSpace {
-		t.Errorf("got %d and %d usable blocks with misses %v, want 128 and 0 with ReasonNoSpace",
+	if filler.UsableBlocks != 129 || pinned.UsableBlocks != 0 || !noSpace {
+		t.Errorf("got %d and %d usable blocks with misses %v, want 129 and 0 with ReasonNoSpace",
 			filler.UsableBlocks, pinned.UsableBlocks, pinned.Misses)
 	}
 	if device.searches > 32 {

@@ -117,12 +117,8 @@ func (pinned *PinnedPages) Damaged(row, column int) bool {
 	if pinned.level.kind == paging.TierRAM && paging.Checksum(pinned.Page(row, column)) == sum {
 		return false
 	}
-	pinned.discardCorrupt(row, pinned.Parts.PartAt(column))
-	return true
-}
 
-// discardCorrupt hides a page that failed its checksum from new readers.
-func (pinned *PinnedPages) discardCorrupt(row, part int) {
+	// Hide the page from new readers.
 	h := pinned.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -130,6 +126,7 @@ func (pinned *PinnedPages) discardCorrupt(row, part int) {
 	if b := h.catalog.index.at(pinned.ids[row]); !b.has(dropped) {
 		h.metrics.CorruptPages++
 		h.metrics.DroppedCopies++
-		h.catalog.discardPage(pinned.level, b, part)
+		h.catalog.discardPage(pinned.level, b, pinned.Parts.PartAt(column))
 	}
+	return true
 }

@@ -66,8 +66,6 @@ type ReserveRequest struct {
 	FirstBlock    int                // chain position of Hashes[0]
 	Parts         paging.PartSet     // parts that this writer supplies; empty means all
 	ExpectedParts paging.PartSet     // parts that must arrive within IncompleteTimeout; empty means Parts
-	Target        paging.Tier        // TierHBM also reserves HBM; rows must then come from the device
-	Device        int                // the writer's device, if any: index into Config.Devices
 	NUMANodes     []int              // as in FetchRequest
 	Durable       bool               // flush blocks that already exist, as a durable Commit would
 	MaxRows       int                // further rows get OutcomeStagingFull; 0 means no limit
@@ -83,13 +81,11 @@ type CommitOptions struct {
 	SourceUnchanged func() bool
 }
 
-// CommitRow gives the source of one row's pages. Exactly one of Src, Device and From is set, with
+// CommitRow gives the source of one row's pages. Exactly one of Src and From is set, with
 // one entry per requested part in ascending order.
 type CommitRow struct {
 	Row int      // index into ReserveRequest.Hashes
 	Src [][]byte // host memory, not retained; may be nil for parts outside Reservation.Parts
-	// Device holds the pages' spans on ReserveRequest.Device.
-	Device [][]Span
 	// From holds a reader for each page. Pages whose read ends after the reservation's deadline are
 	// not committed.
 	From []io.ReaderAt

@@ -23,8 +23,6 @@ type Reservation struct {
 	parts         paging.PartSet // the parts that this writer supplies
 	expectedParts paging.PartSet // the parts that all writers together are expected to supply
 	deadline      time.Time
-	device        *level // the writer's device, or nil
-	onDevice      bool   // HBM slots are reserved too
 
 	// Guarded by the indexLock. A row in the copying state belongs to its Commit.
 	rows       []reservationRow
@@ -41,9 +39,8 @@ type reservationRow struct {
 	state rowState
 
 	// One entry per reserved part.
-	ramSlots    []Ref
-	deviceSlots []Ref    // nil if there are none
-	sums        []uint64 // of the committed pages
+	ramSlots []Ref
+	sums     []uint64 // of the committed pages
 }
 
 // rowState is the stage that a reservationRow has reached.
@@ -146,13 +143,6 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 
 	res := &Reservation{h: h, ns: n, first: req.FirstBlock, parts: n.partsOrAll(req.Parts), deadline: req.Deadline}
 	res.expectedParts = req.ExpectedParts.Union(res.parts)
-	res.onDevice = req.Target == paging.TierHBM
-
-	// The device is optional unless the target is HBM. Without one, only commits from device memory
-	// fail.
-	if res.device, err = h.targetLevel(paging.TierHBM, req.Device); err != nil && res.onDevice {
-		return nil, err
-	}
 
 	if err := n.checkRequest(len(req.Hashes), req.FirstBlock, res.parts); err != nil {
 		return nil, err
@@ -242,9 +232,6 @@ func (res *Reservation) reserveRowLocked(
 
 	var failure allocFailure
 	row.ramSlots, failure = h.evictor.allocLocked(make([]Ref, 0, parts.Len()), catalog.ram, blk, parts, opt)
-	if !failure.failed() && res.onDevice {
-		failure = allocFailure{reason: res.reserveDeviceLocked(row)}
-	}
 	if !failure.failed() {
 		return paging.OutcomeGranted, failure
 	}
@@ -255,19 +242,6 @@ func (res *Reservation) reserveRowLocked(
 		return paging.OutcomeOverQuota, failure
 	}
 	return paging.OutcomeNoSpace, failure
-}
-
-// reserveDeviceLocked allocates the HBM slots of a row, or returns why it cannot.
-func (res *Reservation) reserveDeviceLocked(row *reservationRow) paging.Reason {
-	b := res.h.catalog.index.at(row.block.id)
-	res.device.pin(b)
-	slots, failure := res.h.evictor.allocLocked(nil, res.device, b, row.parts, allocOptions{})
-	if failure.failed() {
-		res.h.catalog.unpin(res.device, b)
-	} else {
-		row.deviceSlots = slots
-	}
-	return failure.reason
 }
 
 // freeRowLocked ends an uncommitted row.
@@ -291,30 +265,16 @@ func (res *Reservation) unreserveLocked(row *reservationRow) {
 	}
 }
 
-// releaseSlotsLocked frees the slots that a row still owns, and its pins.
+// releaseSlotsLocked frees the slots that a row still owns, and its pin.
 func (res *Reservation) releaseSlotsLocked(row *reservationRow) {
-	res.releaseDeviceSlotsLocked(row)
-	res.releaseInLevelLocked(row, res.h.catalog.ram, row.ramSlots)
-	row.ramSlots = nil
-}
-
-// releaseDeviceSlotsLocked frees the HBM slots that a row still owns, and its HBM pin.
-func (res *Reservation) releaseDeviceSlotsLocked(row *reservationRow) {
-	if row.deviceSlots != nil {
-		res.releaseInLevelLocked(row, res.device, row.deviceSlots)
-		row.deviceSlots = nil
-	}
-}
-
-// releaseInLevelLocked frees a row's unpublished slots in one level, and unpins its block there.
-func (res *Reservation) releaseInLevelLocked(row *reservationRow, l *level, slots []Ref) {
 	c := res.h.catalog
 	for i, part := range row.parts.All() {
-		if i < len(slots) {
-			c.freeReserved(l, res.ns, part, slots[i])
+		if i < len(row.ramSlots) {
+			c.freeReserved(c.ram, res.ns, part, row.ramSlots[i])
 		}
 	}
-	c.unpin(l, c.index.at(row.block.id))
+	c.unpin(c.ram, c.index.at(row.block.id))
+	row.ramSlots = nil
 }
 
 // recordStepLocked links the reservation to the earlier writes of the same prompt, which engines

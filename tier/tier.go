@@ -270,7 +270,6 @@ type IO struct {
 // on the device.
 type Device interface {
 	Arena
-	ScatterGatherer
 
 	// Fill copies src[i] into the allocated slot refs[i] and sets errs[i] to nil, paging.ErrCorrupt
 	// (checksum mismatch), paging.ErrUnavailable (device failure), paging.ErrNoSpace (no memory for
@@ -292,36 +291,4 @@ type Pool struct {
 	// MaxExtents is the extent count at full size. An extent's index in the pool is its id modulo
 	// 1,024, and is less than MaxExtents.
 	MaxExtents int
-}
-
-// Span is a range of device memory. Addr is only meaningful to its Device.
-type Span struct {
-	Addr  uint64
-	Bytes int64
-}
-
-// ScatterGatherer copies pages to and from engine memory on the same device. A page is the
-// concatenation of its spans. Spans outside registered memory fail with paging.ErrInvalid. All
-// buffers are in use until the call returns or, after a paging.PendingIOError, until that I/O is
-// done.
-type ScatterGatherer interface {
-	// Gather copies page i from its spans to host[i] and, unless it is 0, to slot refs[i]. It sets
-	// pages[i].Checksum to the checksum of host[i].
-	Gather(pages []Page, from [][]Span, refs []Ref, host [][]byte, errs []error)
-
-	// Scatter copies page i to its spans from slot refs[i], or from host[i] if the ref is 0. After
-	// the copy it verifies the source slot against pages[i].Checksum. For a host page it verifies the
-	// destination instead, if that is a single 16-byte-aligned span. After paging.ErrCorrupt the
-	// spans' contents are undefined.
-	Scatter(pages []Page, refs []Ref, host [][]byte, to [][]Span, errs []error)
-}
-
-// SharedMemory is device memory that an engine also maps: device staging allocated by the daemon,
-// or a region registered by the engine.
-type SharedMemory interface {
-	Addr() uint64 // base address for a Span
-	Bytes() int64
-	FD() int // descriptor to send, still owned by this value; -1 for engine memory
-	// Close releases the memory. No transfer may still refer to it.
-	Close() error
 }

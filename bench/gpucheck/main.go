@@ -363,7 +363,7 @@ func runReader(o options) error {
 		return err
 	}
 
-	pool, err := d.Import(os.NewFile(3, "pool"), bytes, gpu.ReadOnly)
+	pool, err := d.Import(os.NewFile(3, "pool"), bytes)
 	if err != nil {
 		return err
 	}

@@ -38,6 +38,7 @@ func TestDeviceOnStub(t *testing.T) {
 	target := gputest.Target{
 		Open:       openStubForSuite,
 		Checksum:   referencePageSum,
+		Stall:      stallStream,
 		Lazy:       true,
 		Tolerance:  1e-5,
 		Operations: 100_000,
@@ -50,7 +51,13 @@ func TestDeviceOnStub(t *testing.T) {
 
 // Runs the conformance suite on a driver without batched copies.
 func TestDeviceWithoutBatchCopies(t *testing.T) {
-	target := gputest.Target{Checksum: referencePageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000}
+	target := gputest.Target{
+		Stall:      stallStream,
+		Checksum:   referencePageSum,
+		Lazy:       true,
+		Tolerance:  1e-5,
+		Operations: 2000,
+	}
 	target.Open = func(t *testing.T) gpu.Device {
 		stubReset()
 		stubSet("batch", 0)
@@ -99,14 +106,14 @@ func TestLegacyHandleRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := d.Import(f, 2<<20, gpu.ReadOnly); !errors.Is(err, gpu.ErrArgument) {
+	if _, err := d.Import(f, 2<<20); !errors.Is(err, gpu.ErrArgument) {
 		t.Errorf("import of an empty file: got %v, want ErrArgument", err)
 	}
 	if _, err := f.Write(make([]byte, ipcFileBytes)); err != nil {
 		t.Fatal(err)
 	}
 
-	if _, err := d.Import(f, 2<<20, gpu.ReadOnly); !errors.Is(err, gpu.ErrArgument) {
+	if _, err := d.Import(f, 2<<20); !errors.Is(err, gpu.ErrArgument) {
 		t.Errorf("import of a file that is not a handle: got %v, want ErrArgument", err)
 	}
 	if err := errors.Join(f.Close(), d.Close()); err != nil {
@@ -115,9 +122,8 @@ func TestLegacyHandleRefused(t *testing.T) {
 	checkLeaks(t)
 }
 
-// Engine tensors arrive as IPC handles even on devices with virtual memory management (VMM). Two
-// imports of one allocation share a mapping until both are freed.
-func TestTensorByHandle(t *testing.T) {
+// Two imports of one IPC handle share a mapping until both are freed.
+func TestImportByHandle(t *testing.T) {
 	dev := openStub(t)
 	stream, err := dev.NewStream()
 	if err != nil {
@@ -125,12 +131,12 @@ func TestTensorByHandle(t *testing.T) {
 	}
 
 	const size = 3<<20 + 512 // not a multiple of the granularity
-	tensor, err := dev.Alloc(size, gpu.Private)
+	exported, err := dev.Alloc(size, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	handle, err := tensor.(*mem).exportLegacy()
+	handle, err := exported.(*mem).exportLegacy()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -138,7 +144,7 @@ func TestTensorByHandle(t *testing.T) {
 	before := dev.Stats()
 	var imports [2]gpu.Mem
 	for i := range imports {
-		if imports[i], err = dev.Import(handle, size, gpu.ReadWrite); err != nil {
+		if imports[i], err = dev.Import(handle, size); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -148,8 +154,7 @@ func TestTensorByHandle(t *testing.T) {
 		t.Errorf("imports at %#x and %#x of %d bytes, want one mapping of the full size",
 			first.Addr(), second.Addr(), first.Size())
 	}
-	err = errors.Join(stream.Fill(first.Addr(), size, 7), first.Free(),
-		stream.Fill(second.Addr()+size-1, 1, 8), gpu.Sync(t.Context(), stream))
+	err = errors.Join(stream.Fill(exported.Addr(), size, 7), gpu.Sync(t.Context(), stream), first.Free())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -158,15 +163,20 @@ func TestTensorByHandle(t *testing.T) {
 		t.Errorf("second Free = %v, want ErrClosed", err)
 	}
 
-	got, err := readPool(dev, stream, 0, tensor)
+	got, err := readPool(dev, stream, second)
 	if err != nil || got[0] != 7 {
-		t.Errorf("the tensor begins with %d, want 7; error: %v", got[0], err)
+		t.Errorf("the second import begins with %d, want 7; error: %v", got[0], err)
 	}
 	if err := second.Free(); err != nil {
 		t.Error(err)
 	}
-	if err := stream.Fill(second.Addr(), 1, 0); !errors.Is(err, gpu.ErrFault) {
-		t.Errorf("Fill of freed memory = %v, want ErrFault", err)
+	if err := stream.Copy(
+		[]gpu.Copy{{Dst: exported.Addr(), Src: second.Addr(), Bytes: 1}},
+	); !errors.Is(
+		err,
+		gpu.ErrFault,
+	) {
+		t.Errorf("Copy from freed memory = %v, want ErrFault", err)
 	}
 
 	// A file that overstates the size must be rejected; an out-of-bounds copy would kill the
@@ -175,14 +185,14 @@ func TestTensorByHandle(t *testing.T) {
 	if _, err := handle.WriteAt(overstatedSize, int64(len(ipcMagic))); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := dev.Import(handle, size+1, gpu.ReadWrite); !errors.Is(err, gpu.ErrArgument) {
+	if _, err := dev.Import(handle, size+1); !errors.Is(err, gpu.ErrArgument) {
 		t.Errorf("import larger than the allocation = %v, want ErrArgument", err)
 	}
 	if got := dev.Stats(); got != before {
 		t.Errorf("leaked: %+v, before %+v", got, before)
 	}
 
-	if err := errors.Join(handle.Close(), tensor.Free(), stream.Close(), dev.Close()); err != nil {
+	if err := errors.Join(handle.Close(), exported.Free(), stream.Close(), dev.Close()); err != nil {
 		t.Error(err)
 	}
 }

@@ -40,7 +40,6 @@ type Device struct {
 	lost          error // set once the device has failed; never cleared
 	mems          gpu.Ranges[*mem]
 	streams       map[*stream]struct{}
-	spaces        map[*space]struct{}
 	events        []uintptr  // reusable events
 	spareScratch  []*scratch // scratch buffers of closed streams
 	modules       map[string]uintptr
@@ -66,7 +65,6 @@ func Open(cfg Config) (gpu.Device, error) {
 		useVMM:       report.VMM && report.PosixFD,
 		useBatchCopy: report.BatchCopies,
 		streams:      map[*stream]struct{}{},
-		spaces:       map[*space]struct{}{},
 		modules:      map[string]uintptr{},
 		functions:    map[string]uintptr{},
 	}
@@ -237,7 +235,7 @@ func (d *Device) Stats() gpu.Stats {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	s := gpu.Stats{Streams: len(d.streams), Spaces: len(d.spaces), UnfinishedWork: d.unfinishedLocked()}
+	s := gpu.Stats{Streams: len(d.streams), UnfinishedWork: d.unfinishedLocked()}
 	for _, m := range d.mems {
 		if m.isRegistered() {
 			s.Registered++
@@ -304,11 +302,11 @@ func (d *Device) Close() error {
 
 	// Report what the caller has left open, but release it all the same.
 	var errs []error
-	if len(d.streams)+len(d.mems)+len(d.spaces) > 0 {
+	if len(d.streams)+len(d.mems) > 0 {
 		errs = append(
 			errs,
-			fmt.Errorf("%w: %d streams, %d allocations, %d spaces",
-				gpu.ErrLeak, len(d.streams), len(d.mems), len(d.spaces)),
+			fmt.Errorf("%w: %d streams, %d allocations",
+				gpu.ErrLeak, len(d.streams), len(d.mems)),
 		)
 	}
 
@@ -324,11 +322,6 @@ func (d *Device) Close() error {
 			for range max(1, m.ipcImports) {
 				errs = append(errs, m.release())
 			}
-		}
-
-		for s := range d.spaces {
-			s.freed = true
-			errs = append(errs, s.release())
 		}
 
 		for _, buf := range d.spareScratch {
@@ -347,7 +340,6 @@ func (d *Device) Close() error {
 	d.closed = true
 	d.mems = nil
 	d.streams = nil
-	d.spaces = nil
 	d.events = nil
 	d.spareScratch = nil
 	// On a lost device, driver errors are expected. Drop the last two entries, which hold them, and
@@ -362,7 +354,7 @@ func (d *Device) Close() error {
 func (d *Device) resolveSpansLocked(op string, spans func(yield func(gpu.Span) bool)) (mems []*mem, err error) {
 	for span := range spans {
 		m, ok := d.mems.Find(span.Addr, span.Bytes)
-		if !ok || (span.Write && m.readOnly) {
+		if !ok || (span.Write && m.imported) {
 			return nil, &gpu.FaultError{Op: op, Addr: span.Addr, Bytes: span.Bytes}
 		}
 		if n := len(mems); n == 0 || mems[n-1] != m { // skip consecutive duplicates

@@ -82,7 +82,7 @@ func TestDriverTooOld(t *testing.T) {
 	stubReset()
 	for _, c := range []struct{ path, missingSymbol string }{
 		{oldLibrary, "cuGetProcAddress_v2"},
-		{stub.path, "cuStreamWaitValue64@11070"},
+		{stub.path, "cuDeviceGetUuid@11040"},
 	} {
 		if c.path == stub.path {
 			stubSet("version", 11000)
@@ -168,19 +168,12 @@ func TestSetupHandlesEachDriverError(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		space, err := dev.Reserve(pool.Size())
-		if err != nil {
-			t.Fatal(err)
-		}
-
 		before := dev.Stats()
 		failed := 0
 		for _, step := range []func() (resource, error){
 			func() (resource, error) { return dev.Alloc(4096, gpu.Private) },
 			func() (resource, error) { return dev.Alloc(4096, gpu.Pool) },
-			func() (resource, error) { return dev.Import(poolFile, pool.Size(), gpu.ReadOnly) },
-			func() (resource, error) { return dev.Reserve(pool.Size()) },
-			func() (resource, error) { return space.Import(poolFile, 0, pool.Size(), gpu.ReadOnly) },
+			func() (resource, error) { return dev.Import(poolFile, pool.Size()) },
 			func() (resource, error) { return dev.Register(host) },
 			func() (resource, error) { s, err := dev.NewStream(); return streamResource{s}, err },
 		} {
@@ -207,7 +200,7 @@ func TestSetupHandlesEachDriverError(t *testing.T) {
 			t.Errorf("%s: %d steps failed with stats %+v, want at least one failure and stats %+v",
 				call, failed, dev.Stats(), before)
 		}
-		err = errors.Join(poolFile.Close(), pool.Free(), space.Free(), dev.Close(), syscall.Munmap(host))
+		err = errors.Join(poolFile.Close(), pool.Free(), dev.Close(), syscall.Munmap(host))
 		if err != nil {
 			t.Error(err)
 		}
@@ -446,7 +439,7 @@ func TestContextIsPerThread(t *testing.T) {
 	}
 }
 
-// A stream stuck on a dead engine blocks only its own callers.
+// A stalled stream blocks only its own callers.
 func TestFullStreamBlocksOnlyItself(t *testing.T) {
 	dev := openStub(t)
 	stuck, err := dev.NewStream()
@@ -454,15 +447,12 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	slot, err := dev.Alloc(4096, gpu.Shared)
-	if err != nil {
-		t.Fatal(err)
-	}
-	err = errors.Join(stuck.Fill(slot.Addr(), 4096, 0), gpu.Sync(t.Context(), stuck), stuck.Await(slot.Addr(), 1))
+	slot, err := dev.Alloc(4096, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
 
+	resume := stallStream(t, stuck)
 	queued := make(chan error)
 	go func() {
 		var err error
@@ -488,13 +478,13 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 
 	select {
 	case err := <-queued:
-		t.Fatalf("%d operations were accepted behind a wait: %v", 2*maxUnfinished, err)
+		t.Fatalf("%d operations were accepted on a stalled stream: %v", 2*maxUnfinished, err)
 	default:
 	}
 
-	// The signal unblocks the first stream and its caller.
-	err = errors.Join(other.Signal(slot.Addr(), 1), gpu.Sync(t.Context(), other),
-		<-queued, gpu.Sync(t.Context(), stuck))
+	// Resuming the first stream unblocks its caller.
+	resume()
+	err = errors.Join(<-queued, gpu.Sync(t.Context(), stuck))
 	if err != nil {
 		t.Fatal(err)
 	}

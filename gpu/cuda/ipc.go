@@ -13,9 +13,8 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// Memory from cudaMalloc, such as an engine's tensors, can only be shared through a legacy IPC
-// handle. The same goes for pools on devices that cannot export descriptors. The handle is passed
-// as a small file:
+// A device that cannot export descriptors shares its pools through legacy IPC handles. The handle is
+// passed as a small file:
 //
 //	0   magic "KVTIPC1\x00"
 //	8   u64 size of the allocation
@@ -98,7 +97,7 @@ func (imp *ipcMem) Free() error {
 }
 
 // importIPC imports the memory of a handle file.
-func (d *Device) importIPC(file []byte, size int64, access gpu.Access) (gpu.Mem, error) {
+func (d *Device) importIPC(file []byte, size int64) (gpu.Mem, error) {
 	if got := int64(binary.LittleEndian.Uint64(file[len(ipcMagic):])); size <= 0 || got != size {
 		return nil, fmt.Errorf("%w: import: the handle file declares %d bytes, want %d", gpu.ErrArgument, got, size)
 	}
@@ -106,7 +105,7 @@ func (d *Device) importIPC(file []byte, size int64, access gpu.Access) (gpu.Mem,
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	m := &mem{dev: d, imported: true, readOnly: access == gpu.ReadOnly}
+	m := &mem{dev: d, imported: true}
 	err := d.callUnlocked(func() error {
 		if err := m.openHandle(file[len(ipcMagic)+8:]); err != nil {
 			return err
@@ -131,9 +130,8 @@ func (d *Device) importIPC(file []byte, size int64, access gpu.Access) (gpu.Mem,
 	}
 
 	// If this allocation is already imported, the driver has returned the same address. Share the
-	// existing mem, which is writable if any of its imports is.
+	// existing mem.
 	if existing, ok := d.mems.Find(m.addr, 1); ok && existing.addr == m.addr && existing.ipcImports > 0 {
-		existing.readOnly = existing.readOnly && m.readOnly
 		m = existing
 	} else if _, err := d.addLocked(m); err != nil {
 		return nil, err

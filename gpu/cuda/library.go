@@ -49,9 +49,6 @@ const (
 	streamCreate
 	streamDestroy
 	streamQuery
-	streamWaitEvent
-	streamWriteValue
-	streamWaitValue
 	eventCreate
 	eventDestroy
 	eventRecord
@@ -105,9 +102,6 @@ var entries = [entryCount]struct {
 	streamCreate:            {"cuStreamCreate", 2000, false},
 	streamDestroy:           {"cuStreamDestroy", 4000, false},
 	streamQuery:             {"cuStreamQuery", 2000, false},
-	streamWaitEvent:         {"cuStreamWaitEvent", 3020, false},
-	streamWriteValue:        {"cuStreamWriteValue64", 11070, false},
-	streamWaitValue:         {"cuStreamWaitValue64", 11070, false},
 	eventCreate:             {"cuEventCreate", 2000, false},
 	eventDestroy:            {"cuEventDestroy", 4000, false},
 	eventRecord:             {"cuEventRecord", 2000, false},
@@ -129,7 +123,6 @@ const (
 	accessRead, accessReadWrite                                     = 1, 3
 	streamNonBlocking, eventDisableTiming                           = 1, 2
 	registerPortable, registerDeviceMap                             = 1, 2
-	waitGreaterOrEqual                                              = 0
 
 	codeNotReady = 600
 )

@@ -25,11 +25,9 @@ type mem struct {
 	shared   bool   // exportable
 	handle   uint64 // VMM allocation handle
 	imported bool
-	space    *space // enclosing space, or nil
 	host     []byte // set for registered memory
 
 	// Guarded by dev.mu.
-	readOnly   bool
 	freed      bool
 	lastUse    map[*stream]int64 // number of each stream's last operation on this memory
 	ipcImports int               // IPC imports that share it
@@ -88,7 +86,7 @@ func (d *Device) Alloc(size int64, kind gpu.AllocKind) (gpu.Mem, error) {
 		}
 	}
 
-	// Shared memory is zeroed before it is returned, because it may hold another process's data.
+	// A pool is zeroed before it is returned, because it may hold another process's data.
 	err := d.callUnlocked(func() error {
 		if err := allocate(); err != nil || kind == gpu.Private {
 			return err
@@ -154,17 +152,15 @@ func (m *mem) allocExportable() error {
 // mapHandle maps m.handle into the address space of the device.
 func (m *mem) mapHandle() error {
 	lib := m.dev.lib
-	if m.space == nil {
-		if err := lib.call(memAddressReserve, uintptr(unsafe.Pointer(&m.addr)), uintptr(m.size), 0, 0, 0); err != nil {
-			return err
-		}
+	if err := lib.call(memAddressReserve, uintptr(unsafe.Pointer(&m.addr)), uintptr(m.size), 0, 0, 0); err != nil {
+		return err
 	}
 	if err := lib.call(memMap, uintptr(m.addr), uintptr(m.size), 0, uintptr(m.handle), 0); err != nil {
 		return errors.Join(err, m.freeAddresses())
 	}
 
 	desc := access{m.dev.location(), accessReadWrite}
-	if m.readOnly {
+	if m.imported {
 		desc.flags = accessRead
 	}
 	if err := lib.call(memSetAccess, uintptr(m.addr), uintptr(m.size), uintptr(unsafe.Pointer(&desc)), 1); err != nil {
@@ -176,16 +172,13 @@ func (m *mem) mapHandle() error {
 
 // freeAddresses releases the address range that mapHandle reserved.
 func (m *mem) freeAddresses() error {
-	if m.space != nil {
-		return nil
-	}
 	return m.dev.lib.call(memAddressFree, uintptr(m.addr), uintptr(m.size))
 }
 
 // Import implements gpu.Device.
-func (d *Device) Import(f *os.File, size int64, mode gpu.Access) (gpu.Mem, error) {
-	if b := readHandleFile(f); b != nil { // any device may receive cudaMalloc memory
-		return d.importIPC(b, size, mode)
+func (d *Device) Import(f *os.File, size int64) (gpu.Mem, error) {
+	if b := readHandleFile(f); b != nil {
+		return d.importIPC(b, size)
 	}
 	if size <= 0 || size%d.info.GranuleBytes != 0 {
 		return nil, &gpu.ArgError{Op: "import", Arg: "size", Got: size, Want: "the exporter's Mem.Size"}
@@ -196,7 +189,7 @@ func (d *Device) Import(f *os.File, size int64, mode gpu.Access) (gpu.Mem, error
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.importLocked(f, &mem{dev: d, size: size, imported: true, readOnly: mode == gpu.ReadOnly})
+	return d.importLocked(f, &mem{dev: d, size: size, imported: true})
 }
 
 // importLocked imports and maps a VMM descriptor. It releases d.mu during the driver calls.
@@ -300,11 +293,6 @@ func (m *mem) freeLocked() error {
 	m.freed = true
 	d.mems.Delete(m.addr)
 
-	// Keep the addresses reserved while the lock is released for the unmap.
-	if m.space != nil {
-		m.space.inTransition.Insert(m)
-		defer m.space.inTransition.Delete(m.addr)
-	}
 	if err := d.inContextUnlocked(m.release); err != nil && d.lost == nil {
 		return fmt.Errorf("gpu/cuda: free: %w", err)
 	}

@@ -23,10 +23,6 @@ const childRoleEnv = "KVTIER_TEST_ROLE"
 
 const poolBytes = 2 << 20
 
-// The slots allocation holds two fences. The owner raises the one at offset 0 when the pool is
-// ready, and the engine raises the one at doneOffset when it has finished reading.
-const doneOffset = 8
-
 // startChild runs TestChild in another process with the given role and descriptors. It returns the
 // process and its standard output.
 func startChild(t *testing.T, role string, files ...*os.File) (*exec.Cmd, io.Reader) {
@@ -66,9 +62,8 @@ func TestChild(t *testing.T) {
 	}
 }
 
-// runChild is the body of a child process. An "owner" exports a pool, a "dying engine" reads one
-// until it is killed, and an "engine" reads one once, prints its first byte and how often that byte
-// occurs, and signals.
+// runChild is the body of a child process. An "owner" exports a pool, and an "engine" reads one and
+// prints its first byte and how often that byte occurs.
 func runChild(role string) error {
 	dev, err := Open(Config{Library: stub.path})
 	if err != nil {
@@ -83,58 +78,22 @@ func runChild(role string) error {
 		return runOwner(dev, stream)
 	}
 
-	pool, err := dev.Import(os.NewFile(3, "pool"), poolBytes, gpu.ReadOnly)
+	pool, err := dev.Import(os.NewFile(3, "pool"), poolBytes)
 	if err != nil {
 		return err
 	}
 
-	slots, err := dev.Import(os.NewFile(4, "slots"), poolBytes, gpu.ReadWrite)
-	if err != nil {
-		return err
-	}
-	if role == "dying engine" {
-		return runDyingEngine(dev, stream, pool, slots)
-	}
-
-	got, err := readPool(dev, stream, slots.Addr(), pool)
+	got, err := readPool(dev, stream, pool)
 	if err != nil {
 		return err
 	}
 
 	fmt.Println(strconv.Itoa(int(got[0])) + "x" + strconv.Itoa(bytes.Count(got, got[:1])))
-	err = errors.Join(stream.Signal(slots.Addr()+doneOffset, 1), gpu.Sync(context.Background(), stream))
-	if err != nil {
-		return err
-	}
-	return errors.Join(pool.Free(), slots.Free(), stream.Close(), dev.Close())
+	return errors.Join(pool.Free(), stream.Close(), dev.Close())
 }
 
-// runDyingEngine keeps launching kernels on the pool, without signalling, until it is killed.
-func runDyingEngine(d gpu.Device, s gpu.Stream, pool, slots gpu.Mem) error {
-	sum, err := d.Alloc(8, gpu.Private)
-	if err != nil {
-		return err
-	}
-	if err := errors.Join(s.Await(slots.Addr(), 1), gpu.Sync(context.Background(), s)); err != nil {
-		return err
-	}
-
-	fmt.Println("reading")
-	for end := time.Now().Add(time.Minute); time.Now().Before(end); {
-		err := errors.Join(
-			s.Launch(&gpu.PageSum{Pages: []gpu.Addr{pool.Addr()}, Bytes: poolBytes, Out: sum.Addr()}),
-			gpu.Sync(context.Background(), s),
-		)
-		if err != nil {
-			return err
-		}
-	}
-	return errors.New("the parent did not kill this process")
-}
-
-// readPool returns a host copy of the pool. Unless ready is 0, it first waits for the fence at that
-// address.
-func readPool(d gpu.Device, s gpu.Stream, ready gpu.Addr, pool gpu.Mem) ([]byte, error) {
+// readPool returns a host copy of the pool.
+func readPool(d gpu.Device, s gpu.Stream, pool gpu.Mem) ([]byte, error) {
 	b, err := syscall.Mmap(-1, 0, poolBytes, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		return nil, err
@@ -144,11 +103,8 @@ func readPool(d gpu.Device, s gpu.Stream, ready gpu.Addr, pool gpu.Mem) ([]byte,
 	if err != nil {
 		return nil, err
 	}
-	if ready != 0 {
-		err = s.Await(ready, 1)
-	}
 
-	err = errors.Join(err, s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: pool.Addr(), Bytes: poolBytes}}),
+	err = errors.Join(s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: pool.Addr(), Bytes: poolBytes}}),
 		gpu.Sync(context.Background(), s), h.Free())
 	return b, err
 }
@@ -176,161 +132,38 @@ func runOwner(d gpu.Device, s gpu.Stream) error {
 	return errors.New("the parent did not kill this process")
 }
 
-// poolOwner plays the node in this process. It holds a pool, its fence slots, and their descriptors
-// for an engine.
-type poolOwner struct {
-	*Device
-	stream      gpu.Stream
-	pool, slots gpu.Mem
-	files       []*os.File
-}
-
-// newPoolOwner returns an owner whose fences are cleared and whose pool is filled with 0x11.
-func newPoolOwner(t *testing.T) *poolOwner {
-	t.Helper()
-	o := &poolOwner{Device: openStub(t)}
-	var err error
-	if o.stream, err = o.NewStream(); err != nil {
+// Engine processes read a pool in place, and see what its owner wrote last.
+func TestEnginesReadInPlace(t *testing.T) {
+	dev := openStub(t)
+	stream, err := dev.NewStream()
+	if err != nil {
 		t.Fatal(err)
 	}
-	if o.pool, err = o.Alloc(poolBytes, gpu.Pool); err != nil {
+	pool, err := dev.Alloc(poolBytes, gpu.Pool)
+	if err != nil {
+		t.Fatal(err)
+	}
+	poolFile, err := pool.Export()
+	if err != nil {
 		t.Fatal(err)
 	}
 
-	if o.slots, err = o.Alloc(poolBytes, gpu.Shared); err != nil {
-		t.Fatal(err)
-	}
-
-	for _, m := range []gpu.Mem{o.pool, o.slots} {
-		f, err := m.Export()
-		if err != nil {
+	for _, v := range []byte{0x11, 0x22} {
+		if err := errors.Join(stream.Fill(pool.Addr(), poolBytes, v), gpu.Sync(t.Context(), stream)); err != nil {
 			t.Fatal(err)
 		}
-		o.files = append(o.files, f)
+
+		cmd, out := startChild(t, "engine", poolFile)
+		expectLine(t, out, fmt.Sprintf("%dx%d", v, poolBytes))
+		_, err := io.Copy(io.Discard, out)
+		if err := errors.Join(err, cmd.Wait()); err != nil {
+			t.Fatal(err)
+		}
 	}
 
-	err = errors.Join(o.stream.Fill(o.slots.Addr(), poolBytes, 0), o.stream.Fill(o.pool.Addr(), poolBytes, 0x11),
-		gpu.Sync(t.Context(), o.stream))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return o
-}
-
-// cleanUp frees the owner's resources and closes its device.
-func (o *poolOwner) cleanUp(t *testing.T) {
-	t.Helper()
-	err := errors.Join(
-		o.files[0].Close(),
-		o.files[1].Close(),
-		o.pool.Free(),
-		o.slots.Free(),
-		o.stream.Close(),
-		o.Close(),
-	)
-	if err != nil {
+	if err := errors.Join(poolFile.Close(), pool.Free(), stream.Close(), dev.Close()); err != nil {
 		t.Error(err)
 	}
-}
-
-// Two engine processes read a page in place, and the owner's overwrite waits for both signals.
-func TestEnginesReadInPlace(t *testing.T) {
-	owner := newPoolOwner(t)
-	for i := range 2 {
-		v := byte(0x11 * (i + 1))
-		err := errors.Join(
-			owner.stream.Fill(owner.slots.Addr(), 16, 0),
-			owner.stream.Fill(owner.pool.Addr(), poolBytes, v),
-			owner.stream.Signal(owner.slots.Addr(), 1),
-			gpu.Sync(t.Context(), owner.stream),
-		)
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		// Queue the overwrite before the engine starts, so that only the wait for its signal delays it.
-		err = errors.Join(
-			owner.stream.Await(owner.slots.Addr()+doneOffset, 1),
-			owner.stream.Fill(owner.pool.Addr(), poolBytes, 0xee),
-		)
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		overwritten, err := owner.stream.Record()
-		if err != nil {
-			t.Fatal(err)
-		}
-		if done, err := overwritten.Done(); done || err != nil {
-			t.Fatalf("overwritten before the engine has read: %v, %v", done, err)
-		}
-
-		cmd, out := startChild(t, "engine", owner.files...)
-		expectLine(t, out, fmt.Sprintf("%dx%d", v, poolBytes))
-		if err := overwritten.Wait(t.Context()); err != nil {
-			t.Fatal(err)
-		}
-		if _, err := io.Copy(io.Discard, out); err != nil {
-			t.Error(err)
-		}
-
-		if err := cmd.Wait(); err != nil {
-			t.Fatal(err)
-		}
-	}
-	owner.cleanUp(t)
-}
-
-// If an engine is killed before it signals, the owner can unblock its stream by signalling the slot
-// itself.
-func TestEngineKilledWhileReading(t *testing.T) {
-	owner := newPoolOwner(t)
-	cmd, out := startChild(t, "dying engine", owner.files...)
-	if err := errors.Join(owner.stream.Signal(owner.slots.Addr(), 1), gpu.Sync(t.Context(), owner.stream)); err != nil {
-		t.Fatal(err)
-	}
-
-	expectLine(t, out, "reading")
-	err := errors.Join(
-		owner.stream.Await(owner.slots.Addr()+doneOffset, 1),
-		owner.stream.Fill(owner.pool.Addr(), poolBytes, 0xee),
-	)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	overwritten, err := owner.stream.Record()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := cmd.Process.Kill(); err != nil {
-		t.Fatal(err)
-	}
-	if err := cmd.Wait(); err == nil {
-		t.Error("the engine exited before it was killed")
-	}
-
-	if done, err := overwritten.Done(); done || err != nil {
-		t.Fatalf("the pool was overwritten without a signal: Done = %v, %v", done, err)
-	}
-	if err := owner.pool.Free(); !errors.Is(err, gpu.ErrBusy) {
-		t.Errorf("Free with a pending overwrite = %v, want ErrBusy", err)
-	}
-
-	signaller, err := owner.NewStream()
-	if err != nil {
-		t.Fatal(err)
-	}
-	err = errors.Join(
-		signaller.Signal(owner.slots.Addr()+doneOffset, 1),
-		overwritten.Wait(t.Context()),
-		gpu.Sync(t.Context(), signaller),
-		signaller.Close(),
-	)
-	if err != nil {
-		t.Fatal(err)
-	}
-	owner.cleanUp(t)
 }
 
 // A pool stays readable and importable after its owner is killed.
@@ -363,7 +196,7 @@ func TestOwnerKilled(t *testing.T) {
 	}
 
 	poolFile := os.NewFile(uintptr(fds[0]), "pool")
-	pool, err := dev.Import(poolFile, poolBytes, gpu.ReadOnly)
+	pool, err := dev.Import(poolFile, poolBytes)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -380,13 +213,13 @@ func TestOwnerKilled(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	reimported, err := dev.Import(poolFile, poolBytes, gpu.ReadOnly)
+	reimported, err := dev.Import(poolFile, poolBytes)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	for _, imported := range []gpu.Mem{pool, reimported} {
-		if got, err := readPool(dev, stream, 0, imported); err != nil || bytes.Count(got, []byte{0x33}) != poolBytes {
+		if got, err := readPool(dev, stream, imported); err != nil || bytes.Count(got, []byte{0x33}) != poolBytes {
 			t.Errorf("after the owner was killed, the pool starts with %#x (error %v), want only 0x33", got[0], err)
 		}
 	}

@@ -181,11 +181,8 @@ func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), need c
 	if err != nil {
 		return err
 	}
-	return s.enqueueLocked(op, mems, need, queue)
-}
 
-// enqueueLocked runs queue and records that the submission uses mems.
-func (s *stream) enqueueLocked(op string, mems []*mem, need cost, queue func() error) error {
+	// Record that the submission uses mems.
 	s.queued += need.operations // count it even on failure, since part may have been queued
 	for _, m := range mems {
 		m.lastUse[s] = s.queued
@@ -211,33 +208,9 @@ func (s *stream) Fill(dst gpu.Addr, n int64, value byte) error {
 	if n <= 0 {
 		return &gpu.ArgError{Op: "fill", Arg: "n", Got: n, Want: "a positive size"}
 	}
-	return s.submit("fill", singleSpan(dst, n, true), cost{operations: 1}, func() error {
+	span := func(yield func(gpu.Span) bool) { yield(gpu.Span{Addr: dst, Bytes: n, Write: true}) }
+	return s.submit("fill", span, cost{operations: 1}, func() error {
 		return s.dev.lib.call(memsetAsync, uintptr(dst), uintptr(value), uintptr(n), s.handle)
-	})
-}
-
-// singleSpan returns an iterator over one span.
-func singleSpan(a gpu.Addr, n int64, write bool) func(yield func(gpu.Span) bool) {
-	return func(yield func(gpu.Span) bool) { yield(gpu.Span{Addr: a, Bytes: n, Write: write}) }
-}
-
-// Signal implements gpu.Stream.
-func (s *stream) Signal(slot gpu.Addr, value uint64) error {
-	return s.submitSlotOp("signal", streamWriteValue, slot, value, 0, true)
-}
-
-// Await implements gpu.Stream.
-func (s *stream) Await(slot gpu.Addr, value uint64) error {
-	return s.submitSlotOp("await", streamWaitValue, slot, value, waitGreaterOrEqual, false)
-}
-
-// submitSlotOp queues a write to, or a wait for, a timeline slot with the driver entry point e.
-func (s *stream) submitSlotOp(op string, e entry, slot gpu.Addr, value uint64, flags uintptr, write bool) error {
-	if err := gpu.ValidateSlot(op, slot, value); err != nil {
-		return err
-	}
-	return s.submit(op, singleSpan(slot, 8, write), cost{operations: 1}, func() error {
-		return s.dev.lib.call(e, s.handle, uintptr(slot), uintptr(value), flags)
 	})
 }
 
@@ -252,33 +225,6 @@ func (s *stream) Record() (gpu.Fence, error) {
 		return nil, fmt.Errorf("gpu/cuda: record: %w", err)
 	}
 	return fence{s, s.queued}, nil
-}
-
-// Wait implements gpu.Stream.
-func (s *stream) Wait(f gpu.Fence) error {
-	other, ok := f.(fence)
-	if !ok || other.stream.dev != s.dev {
-		return fmt.Errorf("%w: wait for a fence of another device", gpu.ErrArgument)
-	}
-	if other.stream == s { // stream order already guarantees it
-		return nil
-	}
-
-	need := cost{operations: 1}
-	if err := s.lockWhenReady(need); err != nil {
-		return err
-	}
-	defer s.dev.mu.Unlock()
-
-	// Wait for the first event that covers the fence. Record has ensured that there is one, unless
-	// the fence has completed.
-	for _, cp := range other.stream.checkpoints {
-		if cp.ops >= other.ops && other.stream.done < other.ops {
-			return s.enqueueLocked("wait", nil, need,
-				func() error { return s.dev.lib.call(streamWaitEvent, s.handle, cp.event, 0) })
-		}
-	}
-	return nil // the fence has already completed
 }
 
 // Close implements gpu.Stream.

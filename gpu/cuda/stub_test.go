@@ -94,6 +94,12 @@ func stubSet(key string, value int) {
 	invoke(stub.set, uintptr(unsafe.Pointer(&k[0])), uintptr(value))
 }
 
+// stallStream keeps a stream of the stub driver from running its work until resume is called.
+func stallStream(_ *testing.T, s gpu.Stream) (resume func()) {
+	stubSet("stall", int(s.(*stream).handle))
+	return func() { stubSet("stall", 0) }
+}
+
 // stubFail makes the nth call from now on of a driver function return code.
 func stubFail(call string, nth, code int) {
 	k := cString(call)

@@ -23,8 +23,8 @@ func TestDeviceWithSynchronizingDriver(t *testing.T) {
 	gputest.Run(t, gputest.Target{Open: open, Checksum: referencePageSum, Tolerance: 1e-5, Operations: 2000})
 }
 
-// A call that blocks in the driver must not prevent this process from signalling the stream.
-func TestSignalWhileTheDriverWaits(t *testing.T) {
+// A call that blocks in the driver must not prevent other calls on the device.
+func TestCallsWhileTheDriverWaits(t *testing.T) {
 	host, err := syscall.Mmap(-1, 0, 4096, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		t.Fatal(err)
@@ -60,7 +60,7 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 				}
 			}
 
-			slot, err := dev.Alloc(4096, gpu.Shared)
+			stalled, err := dev.Alloc(4096, gpu.Private)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -71,7 +71,8 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 			}
 
 			// Block one stream, so that a call that synchronizes the device cannot return.
-			if err := streams[0].Await(slot.Addr(), 1); err != nil {
+			resume := stallStream(t, streams[0])
+			if err := streams[0].Fill(stalled.Addr(), 8, 1); err != nil {
 				t.Fatal(err)
 			}
 
@@ -91,8 +92,11 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 				t.Errorf("Close during a blocked call = %v, want ErrBusy", err)
 			}
 
-			// Signalling from another stream must unblock both the first stream and the call.
-			go func() { results <- streams[2].Signal(slot.Addr(), 1) }()
+			// Another stream accepts work while the call is blocked.
+			go func() {
+				defer resume()
+				results <- streams[2].Fill(stalled.Addr()+8, 8, 2)
+			}()
 			for range 2 {
 				select {
 				case err := <-results:
@@ -100,7 +104,7 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 						t.Error(err)
 					}
 				case <-time.After(time.Minute):
-					t.Fatal("deadlock between the signal and the driver call")
+					t.Fatal("deadlock between the fill and the driver call")
 				}
 			}
 
@@ -113,7 +117,7 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 			if err := memory.Free(); err != nil && !errors.Is(err, gpu.ErrClosed) {
 				t.Error(err)
 			}
-			if err := errors.Join(slot.Free(), dev.Close()); err != nil {
+			if err := errors.Join(stalled.Free(), dev.Close()); err != nil {
 				t.Error(err)
 			}
 		})

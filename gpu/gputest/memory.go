@@ -31,7 +31,7 @@ func testAllocAndFree(e *env) {
 
 	// Each kind of allocation is large enough, aligned, and separate from the others.
 	var mems []gpu.Mem
-	for i, kind := range []gpu.AllocKind{gpu.Private, gpu.Pool, gpu.Shared, gpu.Private} {
+	for i, kind := range []gpu.AllocKind{gpu.Private, gpu.Pool, gpu.Pool, gpu.Private} {
 		size := int64(1000 + i)
 		m := e.alloc(size, kind)
 		if m.Size() < size || m.Addr() == 0 || m.Addr()%256 != 0 {
@@ -74,15 +74,13 @@ func testExportableMemoryIsZeroed(e *env) {
 
 	s := e.newStream()
 	for range 3 {
-		for _, kind := range []gpu.AllocKind{gpu.Pool, gpu.Shared} {
-			m := e.alloc(100_000, kind)
-			if got := e.download(s, m.Addr(), int(m.Size())); bytes.Count(got, []byte{0}) != len(got) {
-				e.Errorf("kind %d: new memory is not zero", kind)
-			}
-			e.must(s.Fill(m.Addr(), m.Size(), 0x77))
-			e.sync(s)
-			e.free(m)
+		m := e.alloc(100_000, gpu.Pool)
+		if got := e.download(s, m.Addr(), int(m.Size())); bytes.Count(got, []byte{0}) != len(got) {
+			e.Error("new memory is not zero")
 		}
+		e.must(s.Fill(m.Addr(), m.Size(), 0x77))
+		e.sync(s)
+		e.free(m)
 	}
 	e.closeStreams(s)
 }
@@ -90,7 +88,7 @@ func testExportableMemoryIsZeroed(e *env) {
 func testOutOfMemory(e *env) {
 	defer e.closeDevice()
 
-	for _, kind := range []gpu.AllocKind{gpu.Private, gpu.Pool, gpu.Shared} {
+	for _, kind := range []gpu.AllocKind{gpu.Private, gpu.Pool} {
 		for _, size := range []int64{e.dev.Info().TotalBytes + 1, 1<<63 - 1} {
 			_, err := e.dev.Alloc(size, kind)
 			e.expectError(err, gpu.ErrNoMemory, fmt.Sprintf("Alloc(%d)", size))
@@ -204,14 +202,13 @@ func testCopyBatches(e *env) {
 	e.closeStreams(stream)
 }
 
-// Host-to-host copies are asynchronous, even behind a wait that only this process can signal.
+// Host-to-host copies are asynchronous.
 func testCopyWithinHost(e *env) {
 	defer e.closeDevice()
 
+	e.skipUnlessStallable()
 	const size = 1 << 20
 	s := e.newStream()
-	owner := e.newStream()
-	slot := e.alloc(4096, gpu.Shared)
 	from := e.registerHost(size)
 	to := e.registerHost(size)
 	copy(from.b, randomBytes(newRand(15, 16), size))
@@ -219,21 +216,21 @@ func testCopyWithinHost(e *env) {
 	// The first copy may allocate, which can block.
 	e.must(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: 16}}))
 
-	// Queue copies behind a wait. A synchronous copy would block here and never reach the signal.
-	e.must(s.Await(slot.Addr(), 1))
+	// Queue copies on a stalled stream. A synchronous copy would block here forever.
+	resume := e.Stall(e.T, s)
 	e.must(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: size / 2}}))
 	e.must(s.Copy([]gpu.Copy{
 		{Dst: to.Addr() + size/2, Src: from.Addr() + size/2, Bytes: 48},
 		{Dst: to.Addr() + size/2 + 48, Src: from.Addr() + size/2 + 48, Bytes: size/2 - 48},
 	}))
 
-	e.signalAndSync(owner, slot.Addr(), 1)
+	resume()
 	e.sync(s)
 	if !bytes.Equal(from.b, to.b) {
 		e.Error("the destination differs from the source")
 	}
-	e.closeStreams(s, owner)
-	e.free(slot, from, to)
+	e.closeStreams(s)
+	e.free(from, to)
 }
 
 func testFill(e *env) {
@@ -293,9 +290,6 @@ func testInvalidAddresses(e *env) {
 		gpu.ErrArgument,
 		"overlapping copy",
 	)
-	e.expectError(stream.Signal(freed.Addr(), 1), gpu.ErrFault, "signal in freed memory")
-	e.expectError(stream.Signal(mem.Addr()+4, 1), gpu.ErrAlign, "misaligned signal")
-	e.expectError(stream.Await(mem.Addr()+4, 1), gpu.ErrAlign, "misaligned await")
 
 	// A rejected batch queues nothing and leaves the stream usable.
 	if got := e.download(stream, mem.Addr(), 16); !bytes.Equal(got, bytes.Repeat([]byte{7}, 16)) {
@@ -309,16 +303,8 @@ func testInvalidAddresses(e *env) {
 func testCloseReportsLeaks(e *env) {
 	m := e.alloc(4096, gpu.Pool)
 	s := e.newStream()
-	space, err := e.dev.Reserve(e.dev.Info().GranuleBytes)
-	if !e.PoolsDieWithExporter {
-		e.must(err)
-	}
-
-	e.expectError(e.dev.Close(), gpu.ErrLeak, "Close with memory, a stream and address space")
+	e.expectError(e.dev.Close(), gpu.ErrLeak, "Close with memory and a stream")
 	e.expectError(m.Free(), gpu.ErrClosed, "Free after Close")
-	if !e.PoolsDieWithExporter {
-		e.expectError(space.Free(), gpu.ErrClosed, "Free of address space after Close")
-	}
 	e.expectError(s.Fill(m.Addr(), 1, 1), gpu.ErrClosed, "Fill after Close")
 	e.must(e.dev.Close())
 }
@@ -332,10 +318,6 @@ func testClosed(e *env) {
 	e.expectError(err, gpu.ErrClosed, "Register")
 	_, err = e.dev.NewStream()
 	e.expectError(err, gpu.ErrClosed, "NewStream")
-	if !e.PoolsDieWithExporter {
-		_, err = e.dev.Reserve(e.dev.Info().GranuleBytes)
-		e.expectError(err, gpu.ErrClosed, "Reserve")
-	}
 
 	if s := e.dev.Stats(); s != (gpu.Stats{}) {
 		e.Errorf("stats of a closed device = %+v, want zeros", s)

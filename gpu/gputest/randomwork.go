@@ -2,7 +2,6 @@ package gputest
 
 import (
 	"bytes"
-	"encoding/binary"
 	"math/rand/v2"
 
 	"github.com/kvtier/kvtier/gpu"
@@ -61,7 +60,7 @@ type randomWork struct {
 	regions  []*region
 }
 
-// step runs one random operation: it adds, frees, verifies, fills, signals or copies a region.
+// step runs one random operation: it adds, frees, verifies, fills or copies a region.
 func (w *randomWork) step() {
 	w.Helper()
 	if len(w.regions) == 0 || (w.rng.IntN(20) == 0 && len(w.regions) < 12) {
@@ -69,7 +68,7 @@ func (w *randomWork) step() {
 		return
 	}
 
-	// Apply each operation to the device and to the model. The stream first waits for the region's
+	// Apply each operation to the device and to the model. The test first waits for the region's
 	// last use, so the device must produce the same result as the sequential model.
 	i := w.rng.IntN(len(w.regions))
 	stream := w.rng.IntN(len(w.streams))
@@ -87,13 +86,6 @@ func (w *randomWork) step() {
 		w.must(w.streams[stream].Fill(reg.Addr()+gpu.Addr(off), int64(n), v))
 		copy(reg.model[off:], bytes.Repeat([]byte{v}, n))
 		w.recordUse(stream, reg)
-	case 5:
-		w.waitForLastUse(stream, reg)
-		v := w.rng.Uint64() & gpu.MaxSlotValue
-		w.must(w.streams[stream].Signal(reg.Addr()+64, v))
-		binary.LittleEndian.PutUint64(reg.model[64:], v)
-		w.must(w.streams[stream].Await(reg.Addr()+64, v))
-		w.recordUse(stream, reg)
 	default:
 		dst := w.regions[w.rng.IntN(len(w.regions))]
 		if reg != dst {
@@ -109,18 +101,18 @@ func (w *randomWork) step() {
 // addRegion allocates a zeroed region.
 func (w *randomWork) addRegion() {
 	w.Helper()
-	m := w.alloc(regionBytes, gpu.AllocKind(w.rng.IntN(3)))
+	m := w.alloc(regionBytes, gpu.AllocKind(w.rng.IntN(2)))
 	reg := &region{Mem: m, model: make([]byte, regionBytes), stream: w.rng.IntN(len(w.streams))}
 	w.must(w.streams[reg.stream].Fill(m.Addr(), regionBytes, 0))
 	w.recordUse(reg.stream, reg)
 	w.regions = append(w.regions, reg)
 }
 
-// waitForLastUse makes a stream wait for the last use of reg.
+// waitForLastUse waits for the last use of reg, unless that is on the given stream.
 func (w *randomWork) waitForLastUse(stream int, reg *region) {
 	w.Helper()
 	if reg.stream != stream {
-		w.must(w.streams[stream].Wait(reg.fence))
+		w.must(reg.fence.Wait(w.Context()))
 	}
 }
 
@@ -159,7 +151,7 @@ func (w *randomWork) copyPieces(stream int, src, dst *region) {
 			gpu.Copy{Dst: dst.Addr() + gpu.Addr(to), Src: src.Addr() + gpu.Addr(from), Bytes: int64(n)},
 		)
 		copy(dst.model[to:to+n], src.model[from:])
-		to += n + w.rng.IntN(3)*16
+		to += n + w.rng.IntN(2)*16
 	}
 	w.must(w.streams[stream].Copy(batch))
 }

@@ -47,7 +47,6 @@ type Device struct {
 	usedBytes int64 // bytes handed out by Alloc
 	mems      gpu.Ranges[*mem]
 	streams   map[*stream]struct{}
-	spaces    map[*space]struct{}
 }
 
 // Open creates a device. It allocates nothing up front.
@@ -84,7 +83,6 @@ func Open(cfg Config) (*Device, error) {
 			Kernels:       kernels,
 		},
 		streams: map[*stream]struct{}{},
-		spaces:  map[*space]struct{}{},
 	}, nil
 }
 
@@ -114,7 +112,7 @@ func (d *Device) Stats() gpu.Stats {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	s := gpu.Stats{Streams: len(d.streams), Spaces: len(d.spaces), UnfinishedWork: int(d.unfinished.Load())}
+	s := gpu.Stats{Streams: len(d.streams), UnfinishedWork: int(d.unfinished.Load())}
 	for _, m := range d.mems {
 		if m.registered {
 			s.Registered++
@@ -201,18 +199,13 @@ func (d *Device) addMem(m *mem) (gpu.Mem, error) {
 	return m, nil
 }
 
-// Import implements gpu.Device. Read-only memory must have a pool's seals, and writable memory must
-// be sealed against resizing.
-func (d *Device) Import(f *os.File, size int64, access gpu.Access) (gpu.Mem, error) {
-	mapMemory := shm.MapReadWrite
-	if access == gpu.ReadOnly {
-		mapMemory = shm.MapReadOnly
-	}
-	memory, err := mapMemory(int(f.Fd()), size)
+// Import implements gpu.Device. The memory must have a pool's seals.
+func (d *Device) Import(f *os.File, size int64) (gpu.Mem, error) {
+	memory, err := shm.MapReadOnly(int(f.Fd()), size)
 	if err != nil {
 		return nil, fmt.Errorf("%w: import %d bytes: %w", gpu.ErrArgument, size, err)
 	}
-	return d.addMem(&mem{dev: d, b: memory.Bytes(), memory: memory, imported: true, readOnly: access == gpu.ReadOnly})
+	return d.addMem(&mem{dev: d, b: memory.Bytes(), memory: memory, imported: true})
 }
 
 // Register implements gpu.Device. It only records the range, since the CPU can already access it.
@@ -262,11 +255,11 @@ func (d *Device) close() (streams []*stream, err error) {
 	// Report what the caller has left open, but release it all the same.
 	d.closed = true
 	var errs []error
-	if len(d.streams)+len(d.mems)+len(d.spaces) > 0 {
+	if len(d.streams)+len(d.mems) > 0 {
 		errs = append(
 			errs,
-			fmt.Errorf("%w: %d streams, %d allocations, %d spaces",
-				gpu.ErrLeak, len(d.streams), len(d.mems), len(d.spaces)),
+			fmt.Errorf("%w: %d streams, %d allocations",
+				gpu.ErrLeak, len(d.streams), len(d.mems)),
 		)
 	}
 
@@ -280,14 +273,8 @@ func (d *Device) close() (streams []*stream, err error) {
 		errs = append(errs, m.unmap())
 	}
 
-	for s := range d.spaces {
-		s.freed = true
-		errs = append(errs, s.memory.Close())
-	}
-
 	d.mems = nil
 	d.streams = nil
-	d.spaces = nil
 	d.usedBytes = 0
 	return streams, errors.Join(errs...)
 }
@@ -295,7 +282,7 @@ func (d *Device) close() (streams []*stream, err error) {
 // pinLocked returns the allocation that contains span and prevents it from being freed.
 func (d *Device) pinLocked(op string, span gpu.Span) (*mem, error) {
 	m, ok := d.mems.Find(span.Addr, span.Bytes)
-	if !ok || (span.Write && m.readOnly) {
+	if !ok || (span.Write && m.imported) {
 		return nil, &gpu.FaultError{Op: op, Addr: span.Addr, Bytes: span.Bytes}
 	}
 	m.pins++
@@ -336,16 +323,6 @@ func (d *Device) pinAll(op string, spans func(yield func(gpu.Span) bool)) (pinne
 		pinned = append(pinned, m)
 	}
 	return pinned, nil
-}
-
-// runAllQueued lets every lazy stream run its queued work, because any of them may signal an
-// awaited slot.
-func (d *Device) runAllQueued() {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	for s := range d.streams {
-		s.runAllQueued()
-	}
 }
 
 // dupFile duplicates fd.

@@ -23,11 +23,21 @@ func openDevice(t *testing.T, strict bool) gpu.Device {
 	return d
 }
 
+// stallStream queues an operation that blocks until resume is called.
+func stallStream(t *testing.T, s gpu.Stream) (resume func()) {
+	resumed := make(chan struct{})
+	if err := s.(*stream).enqueue(work{run: func() { <-resumed }}); err != nil {
+		t.Fatal(err)
+	}
+	return func() { close(resumed) }
+}
+
 func TestDevice(t *testing.T) {
 	gputest.Run(
 		t,
 		gputest.Target{
 			Open:       func(t *testing.T) gpu.Device { return openDevice(t, false) },
+			Stall:      stallStream,
 			Checksum:   paging.Checksum,
 			Tolerance:  3e-6,
 			Operations: 20000,
@@ -40,6 +50,7 @@ func TestStrictDevice(t *testing.T) {
 		t,
 		gputest.Target{
 			Open:       func(t *testing.T) gpu.Device { return openDevice(t, true) },
+			Stall:      stallStream,
 			Checksum:   paging.Checksum,
 			Tolerance:  3e-6,
 			Lazy:       true,
@@ -93,7 +104,7 @@ func TestQueueIsBounded(t *testing.T) {
 		}
 
 		for i := range 3 * queueLength {
-			if err := stream.Signal(slot.Addr(), uint64(i)); err != nil {
+			if err := stream.Fill(slot.Addr(), 8, byte(i)); err != nil {
 				t.Fatal(err)
 			}
 			if n := dev.Stats().UnfinishedWork; n > queueLength {
@@ -105,7 +116,7 @@ func TestQueueIsBounded(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := slot.Bytes()[0]; got != byte((3*queueLength-1)&0xff) {
-			t.Errorf("the slot's low byte is %d, want that of the last signal", got)
+			t.Errorf("the slot's low byte is %d, want that of the last fill", got)
 		}
 		if err := errors.Join(stream.Close(), slot.Free(), dev.Close()); err != nil {
 			t.Error(err)

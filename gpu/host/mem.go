@@ -21,7 +21,6 @@ type mem struct {
 	chargedBytes int64 // bytes charged to the device's budget
 	imported     bool
 	registered   bool
-	readOnly     bool
 
 	// Guarded by dev.mu.
 	pins  int // queued operations that use it

@@ -5,9 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"sync"
-	"sync/atomic"
-	"time"
-	"unsafe"
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host/attn"
@@ -123,14 +120,6 @@ func (s *stream) runUpTo(n int64) {
 		s.runLimit = n
 		s.changed.Broadcast()
 	}
-}
-
-// runAllQueued lets a lazy stream run everything that is queued so far.
-func (s *stream) runAllQueued() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.runLimit = max(s.runLimit, s.queued)
-	s.changed.Broadcast()
 }
 
 // stop ends an idle stream's goroutine. The caller waits for exited without holding a lock.
@@ -267,33 +256,6 @@ func (s *stream) runPageSum(p *gpu.PageSum, pinned []*mem) {
 	}
 }
 
-// Signal implements gpu.Stream.
-func (s *stream) Signal(slot gpu.Addr, value uint64) error {
-	return s.submitSlotOp("signal", slot, value, true, func(p *uint64) { atomic.StoreUint64(p, value) })
-}
-
-// Await implements gpu.Stream.
-func (s *stream) Await(slot gpu.Addr, value uint64) error {
-	return s.submitSlotOp("await", slot, value, false, func(p *uint64) {
-		for pause := 5 * time.Microsecond; atomic.LoadUint64(p) < value; pause = min(2*pause, time.Millisecond) {
-			s.dev.runAllQueued()
-			time.Sleep(pause)
-		}
-	})
-}
-
-// submitSlotOp queues run, which writes to or waits for a timeline slot.
-func (s *stream) submitSlotOp(op string, slot gpu.Addr, value uint64, write bool, run func(p *uint64)) error {
-	if err := gpu.ValidateSlot(op, slot, value); err != nil {
-		return err
-	}
-	span := func(yield func(gpu.Span) bool) { yield(gpu.Span{Addr: slot, Bytes: 8, Write: write}) }
-	return s.submit(op, span, func(pinned []*mem) func() {
-		p := (*uint64)(unsafe.Pointer(unsafe.SliceData(pinned[0].slice(slot, 8))))
-		return func() { run(p) }
-	})
-}
-
 // Record implements gpu.Stream.
 func (s *stream) Record() (gpu.Fence, error) {
 	s.mu.Lock()
@@ -302,18 +264,6 @@ func (s *stream) Record() (gpu.Fence, error) {
 		return nil, gpu.ErrClosed
 	}
 	return fence{s, s.queued}, nil
-}
-
-// Wait implements gpu.Stream.
-func (s *stream) Wait(f gpu.Fence) error {
-	other, ok := f.(fence)
-	if !ok || other.stream.dev != s.dev {
-		return fmt.Errorf("%w: wait for a fence of another device", gpu.ErrArgument)
-	}
-	if other.stream == s { // stream order already guarantees it
-		return nil
-	}
-	return s.enqueue(work{run: func() { other.wait(func() bool { return false }) }})
 }
 
 // Close implements gpu.Stream.
@@ -348,19 +298,19 @@ func (f fence) Wait(ctx context.Context) error {
 		f.stream.changed.Broadcast()
 	})
 	defer stop()
-	f.wait(func() bool { return ctx.Err() != nil })
+	f.wait(ctx)
 	if done, _ := f.Done(); !done {
 		return fmt.Errorf("gpu/host: wait for a fence: %w", context.Cause(ctx))
 	}
 	return nil
 }
 
-// wait blocks until the fence completes or stop returns true after a wake-up.
-func (f fence) wait(stop func() bool) {
+// wait blocks until the fence completes or ctx has ended after a wake-up.
+func (f fence) wait(ctx context.Context) {
 	f.stream.runUpTo(f.ops)
 	f.stream.mu.Lock()
 	defer f.stream.mu.Unlock()
-	for f.stream.done < f.ops && !stop() {
+	for f.stream.done < f.ops && ctx.Err() == nil {
 		f.stream.changed.Wait()
 	}
 }

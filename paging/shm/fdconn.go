@@ -100,8 +100,8 @@ func (c *FDConn) Close() error {
 	return nil
 }
 
-// Finish notifies the daemon that the client's devices have stopped reading, except under fenced
-// leases, and closes the connection. EOF alone does not prove this: a killed process may lose its
+// Finish notifies the daemon that the client's devices have stopped reading,
+// and closes the connection. EOF alone does not prove this: a killed process may lose its
 // socket before its GPU stops.
 func (c *FDConn) Finish(ctx context.Context) error {
 	_ = c.send(ctx, &frame{kind: frameDone}, nil) // on failure the daemon waits for the process to exit
@@ -291,14 +291,14 @@ func (f *frame) carriesRegions(fds []int) bool {
 		return false
 	}
 	for i := range f.extents {
-		if f.extents[i].Kind != KindRegion && f.extents[i].Kind != KindFile {
+		if f.extents[i].Kind != KindFile {
 			return false
 		}
 	}
 	return true
 }
 
-// SendRegion passes this process's memory (KindRegion or KindFile) to the daemon, which receives
+// SendRegion passes this process's memory (KindFile) to the daemon, which receives
 // its own copy of the descriptor.
 func (c *FDConn) SendRegion(ctx context.Context, e Extent) error {
 	return c.send(ctx, &frame{kind: frameExtents, extents: []Extent{e}}, []int{e.FD})
@@ -458,7 +458,7 @@ func CloseUntrusted(ctx context.Context, closeFDs func()) {
 // descriptor.
 func (e *Extent) Map() (*Memory, error) {
 	defer e.Discard()
-	if e.Kind == KindStaging || e.Kind == KindDeviceStaging || e.Kind == KindFences {
+	if e.Kind == KindStaging || e.Kind == KindFences {
 		return MapReadWrite(e.FD, e.Bytes)
 	}
 	return MapReadOnly(e.FD, e.Bytes)

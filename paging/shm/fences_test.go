@@ -1,14 +1,9 @@
 package shm
 
 import (
-	"context"
 	"errors"
 	"sync"
 	"testing"
-	"testing/synctest"
-	"time"
-
-	"github.com/kvtier/kvtier/paging"
 )
 
 // Two mappings share their slots, and values never decrease.
@@ -25,8 +20,8 @@ func TestFencesOfTwoMappings(t *testing.T) {
 
 	writer := FencesOf(m.Bytes())
 	reader := FencesOf(other.Bytes())
-	if writer.Slots() != 511 {
-		t.Errorf("got %d slots, want 511", writer.Slots())
+	if writer.Slots() != 512 {
+		t.Errorf("got %d slots, want 512", writer.Slots())
 	}
 
 	// Four writers race to advance the last usable slot while the other mapping watches it.
@@ -34,14 +29,14 @@ func TestFencesOfTwoMappings(t *testing.T) {
 	for worker := range 4 {
 		writers.Go(func() {
 			for v := range uint64(1000) {
-				writer.Advance(510, 4*v+uint64(worker))
+				writer.Advance(511, 4*v+uint64(worker))
 			}
 		})
 	}
 
 	last := uint64(0)
 	for last < 3999 {
-		v := reader.Load(510)
+		v := reader.Load(511)
 		if v < last {
 			t.Fatalf("slot fell from %d to %d", last, v)
 		}
@@ -49,39 +44,11 @@ func TestFencesOfTwoMappings(t *testing.T) {
 	}
 
 	writers.Wait()
-	reader.Advance(510, 7)
-	if v := writer.Load(510); v != 3999 || writer.Load(509) != 0 {
-		t.Errorf("slots 509 and 510 are %d and %d, want 0 and 3999", writer.Load(509), v)
+	reader.Advance(511, 7)
+	if v := writer.Load(511); v != 3999 || writer.Load(510) != 0 {
+		t.Errorf("slots 510 and 511 are %d and %d, want 0 and 3999", writer.Load(510), v)
 	}
 	if err := errors.Join(other.Close(), m.Close()); err != nil {
 		t.Error(err)
 	}
-}
-
-func TestFenceIsAwaited(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := FencesOf(make([]byte, 64))
-		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-		defer cancel()
-
-		start := time.Now()
-		if err := f.Await(ctx, 1, 0); err != nil || time.Since(start) != 0 {
-			t.Errorf("Await of a reached fence = %v after %v, want nil at once", err, time.Since(start))
-		}
-
-		time.AfterFunc(time.Second, func() { f.Advance(1, 4) })
-		time.AfterFunc(2*time.Second, func() { f.Advance(1, 6) })
-		err := f.Await(ctx, 1, 5)
-		if err != nil || time.Since(start) < 2*time.Second || time.Since(start) > 2*time.Second+maxFencePoll {
-			t.Errorf("Await = %v after %v, want nil after 2s", err, time.Since(start))
-		}
-
-		if err := f.Await(ctx, 1, 7); !errors.Is(err, paging.ErrExpired) || time.Since(start) != 10*time.Second {
-			t.Errorf(
-				"Await of a fence that is never reached = %v after %v, want ErrExpired after 10s",
-				err,
-				time.Since(start),
-			)
-		}
-	})
 }

@@ -43,9 +43,6 @@ func sharedFile(t *testing.T) (engineFile *os.File, daemonFile *File) {
 	engineFile = createShmFile(t, os.O_RDWR)
 	sent, err := Duplicate(engineFile)
 	if err == nil {
-		err = Allocate(t.Context(), engineFile, fileBytes)
-	}
-	if err == nil {
 		daemonFile, err = OpenFile(sent, fileBytes)
 	}
 	if err != nil {
@@ -55,11 +52,11 @@ func sharedFile(t *testing.T) (engineFile *os.File, daemonFile *File) {
 	return engineFile, daemonFile
 }
 
-// Accessing a truncated file returns an error and does not regrow it.
+// Reading a truncated file returns an error.
 func TestTruncatedFile(t *testing.T) {
 	engineFile, f := sharedFile(t)
 	got := make([]byte, 3)
-	if _, err := f.WriteAt([]byte("abc"), 5000); err != nil {
+	if _, err := engineFile.WriteAt([]byte("abc"), 5000); err != nil {
 		t.Error(err)
 	}
 	if _, err := f.ReadAt(got, 5000); err != nil || string(got) != "abc" {
@@ -71,62 +68,6 @@ func TestTruncatedFile(t *testing.T) {
 	}
 	if _, err := f.ReadAt(got, 5000); !errors.Is(err, paging.ErrIO) {
 		t.Errorf("read past the new end: got %v, want ErrIO", err)
-	}
-	if _, err := f.WriteAt(got, 5000); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("write past the new end: got %v, want ErrIO", err)
-	}
-
-	if _, err := f.WriteAt(got, 4093); err != nil {
-		t.Errorf("write before the new end: %v", err)
-	}
-	if _, err := f.WriteAt(got, 4094); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("write over the end: got %v, want ErrIO", err)
-	}
-	if st, err := engineFile.Stat(); err != nil || st.Size() != 4096 {
-		t.Errorf("the file has %d bytes (%v), want 4096", st.Size(), err)
-	}
-}
-
-// The daemon must never fill a hole, because it would be charged for the memory.
-func TestFileWithHoles(t *testing.T) {
-	engineFile, f := sharedFile(t)
-	page := make([]byte, 4096)
-	if _, err := f.WriteAt(page, 8192); err != nil {
-		t.Error(err)
-	}
-
-	fd := int(engineFile.Fd())
-	punch := uint32(unix.FALLOC_FL_PUNCH_HOLE | unix.FALLOC_FL_KEEP_SIZE)
-	if err := unix.Fallocate(fd, punch, 8192, 4096); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := f.WriteAt(page, 8192); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("write to a hole: got %v, want ErrIO", err)
-	}
-
-	if err := unix.Fallocate(fd, unix.FALLOC_FL_KEEP_SIZE, fileBytes, 4<<20); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := f.WriteAt(page, 8192); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("write to a hole masked by allocation past the end: got %v, want ErrIO", err)
-	}
-	if got, err := f.allocation(); err != nil || got.allocated != fileBytes-4096+4<<20 {
-		t.Errorf("%d bytes are allocated (%v), want the hole to remain", got.allocated, err)
-	}
-
-	if _, err := f.ReadAt(page, 8192); err != nil {
-		t.Errorf("read of a hole: %v", err)
-	}
-}
-
-// The sender can still set O_APPEND on the shared file description.
-func TestFileSwitchedToAppend(t *testing.T) {
-	engineFile, f := sharedFile(t)
-	if _, err := unix.FcntlInt(engineFile.Fd(), unix.F_SETFL, unix.O_APPEND); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := f.WriteAt([]byte("abc"), 0); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("write with O_APPEND set: got %v, want ErrIO", err)
 	}
 }
 
@@ -153,9 +94,7 @@ func TestOpenFileRejectsUnsafeFiles(t *testing.T) {
 	}
 
 	refused := map[string]*os.File{
-		"read only":     createShmFile(t, os.O_RDONLY),
 		"write only":    createShmFile(t, os.O_WRONLY),
-		"append mode":   createShmFile(t, os.O_RDWR|os.O_APPEND),
 		"a pipe":        w,
 		"a directory":   directory,
 		"not in memory": onDisk,

@@ -19,14 +19,12 @@ type Kind uint32
 
 // Kinds of memory.
 const (
-	KindRAM           Kind = 1 // an extent with a generation table; read-only
-	KindStaging       Kind = 2 // staging; written by the receiver
-	KindPool          Kind = 3 // a device pool extent, without a table; read-only
-	KindPoolTable     Kind = 4 // generation table for the pool extent with the same id; read-only
-	KindDeviceStaging Kind = 5 // device staging; written by the receiver
-	KindRegion        Kind = 6 // engine memory shared with the daemon; the engine picks the id
-	KindFences        Kind = 7 // a page of fence slots; written by both sides
-	KindFile          Kind = 8 // like KindRegion but unsealed; see File
+	KindRAM       Kind = 1 // an extent with a generation table; read-only
+	KindStaging   Kind = 2 // staging; written by the receiver
+	KindPool      Kind = 3 // a device pool extent, without a table; read-only
+	KindPoolTable Kind = 4 // generation table for the pool extent with the same id; read-only
+	KindFences    Kind = 5 // a page of fence slots; written by the receiver
+	KindFile      Kind = 6 // an engine's memory file (see File); the engine picks the id
 )
 
 // Extent describes shared memory that is passed over the fd socket.

@@ -16,13 +16,13 @@ import (
 // WatchProcess opens a pidfd for AwaitProcess. The daemon calls it after the hello, when the client
 // is known to be alive. It returns ErrIO if pidfds are unavailable (before Linux 5.3).
 func (c *FDConn) WatchProcess() (err error) {
-	c.process, err = c.OpenProcess()
+	c.process, err = c.openProcess()
 	return err
 }
 
-// OpenProcess returns a pidfd of the peer for ProcessEnded. The caller must close it. It fails like
+// openProcess returns a pidfd of the peer. The caller must close it. It fails like
 // WatchProcess.
-func (c *FDConn) OpenProcess() (*os.File, error) {
+func (c *FDConn) openProcess() (*os.File, error) {
 	raw, err := c.conn.SyscallConn()
 	if err != nil {
 		return nil, ioError("watch client process", err)
@@ -49,16 +49,6 @@ func (c *FDConn) OpenProcess() (*os.File, error) {
 		return nil, fmt.Errorf("watch process %d: %w: %w", c.peer.PID, paging.ErrIO, err)
 	}
 	return os.NewFile(uintptr(fd), fmt.Sprintf("process %d", c.peer.PID)), nil
-}
-
-// ProcessEnded reports whether the process behind a pidfd has exited, or the pidfd is closed.
-func ProcessEnded(process *os.File) bool {
-	raw, err := process.SyscallConn()
-	ended := false
-	if err == nil {
-		err = raw.Control(func(fd uintptr) { ended = poll(int(fd), unix.POLLIN) })
-	}
-	return ended || err != nil
 }
 
 // Finished reports whether the client called Finish. It is valid after Wait has returned nil.

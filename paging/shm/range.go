@@ -38,24 +38,22 @@ func (r *Range) Bytes() []byte { return r.data }
 
 // MapReadOnly maps an extent at the given offset. Close the Memory before the Range.
 func (r *Range) MapReadOnly(offset int64, fd int, bytes int64) (*Memory, error) {
-	return r.mapShared(offset, fd, bytes, extentSeals, unix.PROT_READ)
-}
-
-// MapReadWrite maps staging memory at the given offset. Close the Memory before the Range.
-func (r *Range) MapReadWrite(offset int64, fd int, bytes int64) (*Memory, error) {
-	return r.mapShared(offset, fd, bytes, stagingSeals, unix.PROT_READ|unix.PROT_WRITE)
-}
-
-func (r *Range) mapShared(offset int64, fd int, bytes int64, wantSeals, prot int) (*Memory, error) {
 	if offset < 0 || offset%paging.UnitBytes != 0 || bytes <= 0 || offset > int64(len(r.data))-bytes {
 		return nil, fmt.Errorf("map %d bytes at %d of a range of %d: %w", bytes, offset, len(r.data), paging.ErrInvalid)
 	}
-	if err := checkShared(fd, bytes, wantSeals); err != nil {
+	if err := checkShared(fd, bytes, extentSeals); err != nil {
 		return nil, err
 	}
 
 	data := r.data[offset : offset+bytes : offset+bytes]
-	_, err := unix.MmapPtr(fd, 0, unsafe.Pointer(&data[0]), uintptr(bytes), prot, unix.MAP_SHARED|unix.MAP_FIXED)
+	_, err := unix.MmapPtr(
+		fd,
+		0,
+		unsafe.Pointer(&data[0]),
+		uintptr(bytes),
+		unix.PROT_READ,
+		unix.MAP_SHARED|unix.MAP_FIXED,
+	)
 	if err != nil {
 		return nil, fmt.Errorf("map %d bytes at %d of a range: %w: %w", bytes, offset, paging.ErrIO, err)
 	}

@@ -32,15 +32,8 @@ func TestRange(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	writable, err := r.MapReadWrite(12*paging.UnitBytes, staging.FD(), staging.Size())
-	if err != nil {
-		t.Fatal(err)
-	}
-
 	copy(extent.Bytes(), "in the pool")
-	copy(r.Bytes()[12*paging.UnitBytes:], "by the engine")
-	if !bytes.HasPrefix(r.Bytes()[8*paging.UnitBytes:12*paging.UnitBytes], []byte("in the pool")) ||
-		!bytes.HasPrefix(staging.Bytes(), []byte("by the engine")) {
+	if !bytes.HasPrefix(r.Bytes()[8*paging.UnitBytes:12*paging.UnitBytes], []byte("in the pool")) {
 		t.Error("the range does not show what is mapped in it")
 	}
 
@@ -48,7 +41,7 @@ func TestRange(t *testing.T) {
 	for name, bad := range map[string]func() (*Memory, error){
 		"beyond the end":       func() (*Memory, error) { return r.MapReadOnly(13*paging.UnitBytes, extent.FD(), extent.Size()) },
 		"misaligned offset":    func() (*Memory, error) { return r.MapReadOnly(100, extent.FD(), extent.Size()) },
-		"wrong size":           func() (*Memory, error) { return r.MapReadWrite(0, extent.FD(), 5*paging.UnitBytes) },
+		"wrong size":           func() (*Memory, error) { return r.MapReadOnly(0, extent.FD(), 5*paging.UnitBytes) },
 		"staging as an extent": func() (*Memory, error) { return r.MapReadOnly(0, staging.FD(), staging.Size()) },
 	} {
 		if _, err := bad(); !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrIncompatible) {
@@ -66,7 +59,7 @@ func TestRange(t *testing.T) {
 	}
 
 	// The range is closed twice, to check that Close is idempotent.
-	err = errors.Join(again.Close(), writable.Close(), r.Close(), r.Close(), extent.Close(), staging.Close())
+	err = errors.Join(again.Close(), r.Close(), r.Close(), extent.Close(), staging.Close())
 	if err != nil {
 		t.Error(err)
 	}

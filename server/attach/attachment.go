@@ -12,7 +12,6 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // attachState is the lifecycle stage of an attachment.
@@ -39,7 +38,7 @@ const MaxKeptNamespaces = 1024
 
 // Attachment is the server-side state of one engine process: its leases (rights to read pinned
 // pages), reservations (writes in progress), staging (memory in which it prepares pages) and
-// regions (its own memory that the node may access). Each kind of resource has its own table, and
+// regions (its own memory that the node may read). Each kind of resource has its own table, and
 // Attachment coordinates their lifetimes. Its methods are safe for concurrent use, and borrow the
 // slices in a request only until they return.
 //
@@ -81,18 +80,16 @@ type Attachment struct {
 
 	// mu guards the state together with the tables that pin or stage pages, so that nothing can be
 	// added to them once the attachment has been detached.
-	mu            sync.Mutex
-	state         attachState
-	err           error // why the stream ended
-	streamEnded   time.Time
-	unmapped      bool          // the client confirmed that it has unmapped everything
-	wakeSender    chan struct{} // wakes the descriptor sender; nil unless the fd socket is connected
-	leases        leaseTable
-	pollingFences bool // a pollFences goroutine is running
-	reservations  reservationTable
-	staging       hostStaging
-	device        deviceStaging
-	namespaces    []paging.NamespaceID // protected from expiry while attached
+	mu           sync.Mutex
+	state        attachState
+	err          error // why the stream ended
+	streamEnded  time.Time
+	unmapped     bool          // the client confirmed that it has unmapped everything
+	wakeSender   chan struct{} // wakes the descriptor sender; nil unless the fd socket is connected
+	leases       leaseTable
+	reservations reservationTable
+	staging      hostStaging
+	namespaces   []paging.NamespaceID // protected from expiry while attached
 }
 
 // namespaceEntry caches the layout of a namespace that the tenant is allowed to use.
@@ -141,7 +138,6 @@ func (a *Attachment) Detach() {
 	a.mu.Lock()
 	a.state = quarantined
 	a.streamEnded = time.Now()
-	a.fences.detach()
 	a.regions.detach()
 	if a.err == nil {
 		a.err = errDetached
@@ -184,7 +180,7 @@ func (a *Attachment) freeIfUnmapped() {
 	a.state = gone
 	leased := a.leases.removeAll()
 	unregistered := a.regions.takePending()
-	extents, device := a.takeMemoryLocked()
+	extents, regions := a.takeMemoryLocked()
 	fenceMem := a.fences.close()
 	a.mu.Unlock()
 
@@ -197,7 +193,7 @@ func (a *Attachment) freeIfUnmapped() {
 	a.sendFDMu.Lock()
 	a.mgr.memory.freeFences(fenceMem)
 	a.mgr.memory.freeStaging(extents)
-	a.mgr.memory.freeDevice(device)
+	a.mgr.memory.freeRegions(regions...)
 	a.sendFDMu.Unlock()
 
 	if len(unregistered) == 0 {
@@ -217,12 +213,12 @@ func (a *Attachment) freeIfUnmapped() {
 
 // takeMemoryLocked removes the staging memory and regions for the caller to free. It returns
 // nothing while a commit is reading from them. In that case, the last commit calls it again.
-func (a *Attachment) takeMemoryLocked() ([]stagingExtent, []tier.SharedMemory) {
+func (a *Attachment) takeMemoryLocked() ([]stagingExtent, []*region) {
 	extents := a.staging.takeExtents()
 	if a.staging.commits > 0 {
 		return nil, nil
 	}
-	return extents, append(a.device.takeMemory(), a.regions.takeIdle()...)
+	return extents, a.regions.takeIdle()
 }
 
 // freeFences unmaps fence slots whose last user finished after the attachment was gone.

@@ -1,10 +1,7 @@
 package attach
 
 import (
-	"context"
-	"errors"
 	"fmt"
-	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
@@ -59,44 +56,21 @@ func (a *Attachment) extentsChanged() {
 	wake(a.wakeSender)
 }
 
-// deviceIdlePollInterval is how often fences are rechecked after the fd socket has closed.
-const deviceIdlePollInterval = 10 * time.Millisecond
-
 // awaitDeviceIdle runs after the fd socket has closed. It ends the Attach stream, and waits until
 // the engine's device can no longer read pages. A killed process closes its socket while its
 // kernels may still be running.
 //
-// The device is idle once the process has exited. It is also idle once it has signaled the fences
-// of all released leases, provided that the engine does not map the HBM tier or has declared that
-// it has finished with it.
+// The device is idle once the process has exited, or at once if the engine does not map the HBM tier
+// or has declared that it has finished with it.
 func (a *Attachment) awaitDeviceIdle(conn *shm.FDConn) error {
 	a.endStream(errFDConnClosed)
-	for {
-		// Wait for the process to exit. If only fences are outstanding, wake up periodically to
-		// check them again.
-		ctx := a.ctx
-		cancel := context.CancelFunc(func() {})
-		if a.hbm == nil || conn.Finished() {
-			if a.countFencedLeases() == 0 {
-				return nil
-			}
-			ctx, cancel = context.WithTimeout(ctx, deviceIdlePollInterval)
-		}
-
-		err := conn.AwaitProcess(ctx)
-		cancel()
-		switch {
-		case a.ctx.Err() != nil: // the attachment was freed, or the node is closing
-			return a.mgr.ctx.Err()
-		case !errors.Is(err, context.DeadlineExceeded):
-			return err
-		}
+	if a.hbm == nil || conn.Finished() {
+		return nil
 	}
-}
 
-// countFencedLeases returns the number of released leases that still wait for their fence.
-func (a *Attachment) countFencedLeases() int {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return len(a.leases.fenced)
+	err := conn.AwaitProcess(a.ctx)
+	if a.ctx.Err() != nil { // the attachment was freed, or the node is closing
+		return a.mgr.ctx.Err()
+	}
+	return err
 }

@@ -84,7 +84,7 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 	defer s.conns.Release(a.caller.Tenant, 1)
 
 	// GPU work can outlive the socket, so also watch for the exit of the process.
-	if a.hbm != nil || a.fences.id != 0 {
+	if a.hbm != nil {
 		if err := conn.WatchProcess(); err != nil {
 			s.log.Warn("cannot watch the engine process; its device is assumed idle once its fd socket closes",
 				"attachment", a.id.Short(), "error", err)
@@ -259,10 +259,9 @@ func (s *fdServer) sendUpdates(
 
 // Arena IDs on the wire.
 const (
-	ramArena           = 1
-	stagingArena       = 2
-	poolArena          = 3
-	deviceStagingArena = 4
+	ramArena     = 1
+	stagingArena = 2
+	poolArena    = 3
 )
 
 // arenaOf returns the wire ID of the arena that holds extents of the given kind.
@@ -272,8 +271,6 @@ func arenaOf(k shm.Kind) uint32 {
 		return stagingArena
 	case shm.KindPool:
 		return poolArena
-	case shm.KindDeviceStaging:
-		return deviceStagingArena
 	}
 	return ramArena
 }

@@ -10,7 +10,6 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -310,11 +309,6 @@ func (a *Attachment) ConfirmRevoked(ids []uint64) {
 	var ended []pinSet
 	a.mu.Lock()
 	for _, id := range ids {
-		// The client forgets a lease once it is released with a fence, but its device may still be
-		// reading the pages.
-		if _, fenced := a.leases.fenced[id]; fenced {
-			continue
-		}
 		if pins, ok := a.leases.remove(id); ok {
 			ended = append(ended, pins)
 		}
@@ -327,70 +321,6 @@ func (a *Attachment) ConfirmRevoked(ids []uint64) {
 		}
 		if !pins.Release() {
 			a.mgr.counters.leasesLost.Add(1)
-		}
-	}
-}
-
-// fencePollInterval is how often the fences of released leases are checked.
-const fencePollInterval = 2 * time.Millisecond
-
-// ReleaseAfter releases the leases once the engine's device has signaled the fence f. It does not
-// wait for that.
-func (a *Attachment) ReleaseAfter(ids []uint64, f *Fence) error {
-	slots, err := a.fences.acquire(f)
-	if err != nil {
-		return err
-	}
-
-	a.mu.Lock()
-	for _, id := range ids {
-		a.leases.releaseAfter(id, *f)
-	}
-	startPoller := !a.pollingFences && len(a.leases.fenced) > 0 && a.state != gone
-	a.pollingFences = a.pollingFences || startPoller
-	a.mu.Unlock()
-
-	if !startPoller {
-		a.fences.release()
-		return nil
-	}
-
-	// One poller serves all of the attachment's leases. It takes over the reference to the slots.
-	a.mgr.workers.Go(func() {
-		defer a.fences.release()
-		a.pollFences(slots)
-	})
-	return nil
-}
-
-// pollFences releases leases as their fences are reached, until none is waiting.
-func (a *Attachment) pollFences(slots shm.Fences) {
-	tick := time.NewTicker(fencePollInterval)
-	defer tick.Stop()
-
-	for {
-		// Decide to stop under the lock, so that ReleaseAfter either sees this poller or starts
-		// another.
-		a.mu.Lock()
-		ended := a.leases.removeSignaled(func(f Fence) bool { return slots.Load(int(f.Slot)) >= f.Value })
-		waiting := len(a.leases.fenced) > 0
-		a.pollingFences = waiting
-		a.mu.Unlock()
-
-		for _, pins := range ended {
-			if !pins.Release() {
-				a.mgr.counters.leasesLost.Add(1)
-			}
-		}
-
-		if !waiting {
-			return
-		}
-
-		select {
-		case <-tick.C:
-		case <-a.ctx.Done():
-			return
 		}
 	}
 }

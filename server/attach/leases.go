@@ -110,7 +110,6 @@ type lease struct {
 // the clock.
 type leaseTable struct {
 	held      map[uint64]*lease
-	fenced    map[uint64]Fence // leases that end when a fence is reached
 	quota     pageQuota
 	costPages int       // sum over the leases in held
 	bytes     int64     // sum over the leases in held
@@ -163,7 +162,6 @@ func (t *leaseTable) remove(id uint64) (pins pinSet, ok bool) {
 	}
 
 	delete(t.held, id)
-	delete(t.fenced, id)
 	t.quota.release(l.costPages)
 	t.costPages -= l.costPages
 	t.bytes -= l.bytes
@@ -171,35 +169,6 @@ func (t *leaseTable) remove(id uint64) (pins pinSet, ok bool) {
 		t.overdue--
 	}
 	return l.pins, true
-}
-
-// releaseAfter schedules a lease to end when the engine's device signals the fence f. From then on
-// the lease is neither renewed nor revoked. Unknown leases are ignored.
-func (t *leaseTable) releaseAfter(id uint64, f Fence) {
-	l, ok := t.held[id]
-	if !ok {
-		return
-	}
-	if l.overdue {
-		l.overdue = false
-		t.overdue--
-	}
-
-	if t.fenced == nil {
-		t.fenced = map[uint64]Fence{}
-	}
-	t.fenced[id] = f
-}
-
-// removeSignaled deletes the leases whose fence has been reached and returns their pins.
-func (t *leaseTable) removeSignaled(reached func(Fence) bool) (pins []pinSet) {
-	for id, f := range t.fenced {
-		if reached(f) {
-			leasePins, _ := t.remove(id)
-			pins = append(pins, leasePins)
-		}
-	}
-	return pins
 }
 
 // overdueIDs returns the IDs of all overdue leases.
@@ -224,10 +193,10 @@ func (t *leaseTable) removeAll() []pinSet {
 	return pins
 }
 
-// renew sets a new deadline. It returns false if the lease is unknown or already released.
+// renew sets a new deadline. It returns false if the lease is unknown.
 func (t *leaseTable) renew(id uint64, deadline time.Time) bool {
 	l, ok := t.held[id]
-	if _, fenced := t.fenced[id]; !ok || fenced {
+	if !ok {
 		return false
 	}
 	if l.overdue {
@@ -249,9 +218,8 @@ func (t *leaseTable) sweep(now time.Time) []uint64 {
 	t.earliest = time.Time{}
 	var due []uint64
 	for id, l := range t.held {
-		_, fenced := t.fenced[id]
 		switch {
-		case l.overdue || fenced:
+		case l.overdue:
 		case now.Before(l.deadline):
 			t.trackDeadline(l.deadline)
 		default:

@@ -1,7 +1,6 @@
 package attach
 
 import (
-	"context"
 	"errors"
 	"math/rand/v2"
 	"slices"
@@ -81,10 +80,9 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 	var table leaseTable
 	deadlines := map[uint64]int{} // id → deadline
 	overdue := map[uint64]bool{}
-	fenced := map[uint64]uint64{} // id → value of its fence
-	lastID, signaled := uint64(0), uint64(0)
+	lastID := uint64(0)
 	for now := range 2000 {
-		switch rnd.IntN(6) {
+		switch rnd.IntN(4) {
 		case 0, 1: // add
 			lastID++
 			deadline := now + rnd.IntN(30)
@@ -98,36 +96,10 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 			}
 			delete(deadlines, id)
 			delete(overdue, id)
-			delete(fenced, id)
-		case 4: // release after a fence
-			id := uint64(rnd.IntN(int(lastID) + 1))
-			value := signaled + uint64(rnd.IntN(20))
-			table.releaseAfter(id, Fence{Value: value})
-			if _, held := deadlines[id]; held {
-				fenced[id] = value
-				delete(overdue, id)
-			}
-		case 5: // advance the fence value
-			signaled += uint64(rnd.IntN(10))
-			ended := table.removeSignaled(func(f Fence) bool { return f.Value <= signaled })
-			for id, value := range fenced {
-				if value <= signaled {
-					delete(fenced, id)
-					delete(deadlines, id)
-					ended = ended[1:]
-				}
-			}
-
-			if len(ended) > 0 {
-				t.Fatalf("seed %d: %d leases ended before their fence", seed, len(ended))
-			}
-		case 3: // renew, which a fenced lease refuses
+		case 3: // renew
 			id := uint64(rnd.IntN(int(lastID) + 1))
 			deadline := now + rnd.IntN(30)
 			_, held := deadlines[id]
-			if _, fenced := fenced[id]; fenced {
-				held = false
-			}
 			if ok := table.renew(id, atSecond(deadline)); ok != held {
 				t.Fatalf("seed %d: renew %d: %v, want %v", seed, id, ok, held)
 			}
@@ -138,16 +110,16 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 			}
 		}
 
-		// A sweep reports exactly the unfenced leases that have just become overdue.
+		// A sweep reports exactly the leases that have just become overdue.
 		for _, id := range table.sweep(atSecond(now)) {
-			if _, fenced := fenced[id]; fenced || deadlines[id] > now || overdue[id] {
+			if deadlines[id] > now || overdue[id] {
 				t.Fatalf("seed %d: lease %d due at %d swept at %d", seed, id, deadlines[id], now)
 			}
 			overdue[id] = true
 		}
 
 		for id, deadline := range deadlines {
-			if _, fenced := fenced[id]; deadline <= now && !overdue[id] && !fenced {
+			if deadline <= now && !overdue[id] {
 				t.Fatalf("seed %d: lease %d due at %d not swept at %d", seed, id, deadline, now)
 			}
 		}
@@ -160,42 +132,6 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 
 	if pins := table.removeAll(); len(pins) != len(deadlines) || table.bytes != 0 {
 		t.Errorf("removeAll returned %d pin sets, want %d", len(pins), len(deadlines))
-	}
-}
-
-// A client releases an overdue lease with a fence just before the revocation arrives. Confirming
-// that revocation must not unpin pages that its device is still reading.
-func TestRevocationDoesNotEndFencedLease(t *testing.T) {
-	mgr := &Manager{}
-	a := &Attachment{mgr: mgr}
-	a.ctx, a.cancel = context.WithCancel(t.Context())
-	if err := a.fences.open(1); err != nil {
-		t.Fatal(err)
-	}
-	defer a.fences.mem.Close()
-	defer mgr.workers.Wait()
-	defer a.cancel()
-
-	fencedPins := &fakePins{}
-	unfencedPins := &fakePins{}
-	a.leases.add(7, &lease{pins: fencedPins, deadline: atSecond(0)})
-	a.leases.add(8, &lease{pins: unfencedPins, deadline: atSecond(0)})
-	a.sweep(atSecond(1))
-	if err := a.ReleaseAfter([]uint64{7}, &Fence{Value: 1}); err != nil {
-		t.Fatal(err)
-	}
-
-	revoked := a.TakeEvents()[0].GetRevocation().GetLeaseIds()
-	a.ConfirmRevoked(revoked)
-	if len(revoked) != 2 || a.countFencedLeases() != 1 || fencedPins.released != 0 || unfencedPins.released != 1 {
-		t.Errorf("%d revoked, %d fenced, released %d and %d times; want 2, 1, 0 and 1",
-			len(revoked), a.countFencedLeases(), fencedPins.released, unfencedPins.released)
-	}
-
-	a.Release([]uint64{7}, nil, nil) // a plain release overrides the fence
-	if a.countFencedLeases() != 0 || fencedPins.released != 1 {
-		t.Errorf("after a plain release: %d fenced leases, released %d times; want 0 and 1",
-			a.countFencedLeases(), fencedPins.released)
 	}
 }
 

@@ -85,13 +85,6 @@ func NewManager(o Options) *Manager {
 		},
 	}
 
-	m.memory.deviceLimiters = map[HBM]*auth.FairLimiter{}
-	for _, d := range o.Devices {
-		if d.HBM != nil {
-			m.memory.deviceLimiters[d.HBM] = o.Accounts.NewLimiter(d.HBM.StagingAvailable())
-		}
-	}
-
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.serving, m.stopServing = context.WithCancel(m.ctx)
 	m.fdServer = fdServer{
@@ -159,7 +152,7 @@ func (m *Manager) Attach(
 		ended:        make(chan struct{}),
 		outbox:       outbox{signal: make(chan struct{}, 1)},
 		prefetches:   prefetchTable{byTicket: map[uint64]*prefetch{}},
-		regions:      regionTable{hbm: device.hbm, pid: caller.PID, memory: &m.memory, serving: m.serving},
+		regions:      regionTable{memory: &m.memory, serving: m.serving},
 		reservations: reservationTable{quota: quota},
 		leases:       leaseTable{quota: quota},
 	}
@@ -176,14 +169,11 @@ func (m *Manager) Attach(
 	}
 
 	a.ctx, a.cancel = context.WithCancel(m.ctx)
-	a.fences = fenceTable{ctx: a.ctx, expired: &m.counters.fencesExpired, free: a.freeFences}
+	a.fences = fenceTable{free: a.freeFences}
 
 	// Allocate the engine's memory before publishing the attachment, and roll back on any failure.
 	a.autoStaging = hello.GetStagingBytes() == 0
 	err = a.growStagingUpTo(ctx, m.memory.initialStagingSize(caller.Tenant, hello.GetStagingBytes()), paging.UnitBytes)
-	if err == nil && a.hbm != nil && hello.GetDeviceStagingBytes() > 0 {
-		a.device, err = m.memory.newDeviceStaging(a.hbm, caller.Tenant, hello.GetDeviceStagingBytes())
-	}
 	if err == nil && hello.GetFences() {
 		err = a.fences.open(m.memory.nextExtentID())
 	}
@@ -193,7 +183,6 @@ func (m *Manager) Attach(
 	if err != nil {
 		a.cancel()
 		m.memory.freeStaging(a.staging.takeExtents())
-		m.memory.freeDevice(a.device.takeMemory())
 		m.memory.freeFences(a.fences.close())
 		if a.group != nil {
 			m.groups.leave(a.group, a.ranks)
@@ -224,13 +213,8 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 	if filepath.Dir(m.cfg.FDSocket) == filepath.Dir(m.cfg.Socket) {
 		w.FdSocketName = filepath.Base(m.cfg.FDSocket)
 	}
-	if a.device.mem != nil {
-		w.DeviceStagingExtent = uint32(a.device.id)
-		w.DeviceStagingBytes = uint64(a.device.mem.Bytes())
-	}
 	if a.fences.mem != nil {
 		w.FenceExtent = uint32(a.fences.id)
-		w.FenceSlots = uint32(shm.FencesOf(a.fences.mem.Bytes()).Slots())
 	}
 	return w
 }
@@ -243,10 +227,8 @@ func (m *Manager) endPreviousAttachment(caller auth.Caller, id ID) {
 	}
 	a.endStream(fmt.Errorf("client reattached: %w", paging.ErrUnknownAttachment))
 
-	// If some released leases still wait for their fences, the device may still be reading. The
-	// attachment is then freed when its fd socket closes; see awaitDeviceIdle.
 	a.mu.Lock()
-	a.unmapped = len(a.leases.fenced) == 0
+	a.unmapped = true
 	a.mu.Unlock()
 	a.freeIfUnmapped()
 }

@@ -3,7 +3,6 @@ package attach
 import (
 	"cmp"
 	"log/slog"
-	"os"
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging"
@@ -41,12 +40,6 @@ type HBM interface {
 	Mappable
 	// Pool describes the memory that engines map.
 	Pool() tier.Pool
-	// NewStaging allocates engine-writable memory within the budget, or returns paging.ErrNoSpace.
-	NewStaging(bytes int64) (tier.SharedMemory, error)
-	// StagingAvailable returns how many bytes NewStaging can currently allocate.
-	StagingAvailable() int64
-	// NewRegion imports memory exported by an engine. The caller keeps ownership of f.
-	NewRegion(f *os.File, bytes int64) (tier.SharedMemory, error)
 }
 
 // memoryPool allocates and frees per-attachment memory within the tier budgets. It is safe for
@@ -54,11 +47,10 @@ type HBM interface {
 type memoryPool struct {
 	ram            RAM
 	log            *slog.Logger
-	stagingLimiter *auth.FairLimiter         // bytes of the RAM budget used outside the arena
-	stagingBudget  int64                     // the total of stagingLimiter
-	deviceLimiters map[HBM]*auth.FairLimiter // bytes of device staging
-	defaultStaging int64                     // bytes for an engine that requests no size
-	maxStaging     int64                     // bytes per attachment
+	stagingLimiter *auth.FairLimiter // bytes of the RAM budget used outside the arena
+	stagingBudget  int64             // the total of stagingLimiter
+	defaultStaging int64             // bytes for an engine that requests no size
+	maxStaging     int64             // bytes per attachment
 	extentCount    atomic.Uint32
 }
 
@@ -80,22 +72,17 @@ func (a *Attachment) describeArenas() []*kvtierv1.Arena {
 	}
 
 	pool := device.HBM.Pool()
-	newDeviceArena := func(id uint32) *kvtierv1.Arena {
-		described := &kvtierv1.Arena{
-			Id:             id,
-			Device:         pool.Driver,
-			DeviceName:     pool.Name,
-			SlotAlignBytes: paging.UnitBytes,
-		}
-		if pool.UUID != ([16]byte{}) {
-			described.DeviceUuid = pool.UUID[:]
-		}
-		return described
+	hbm := &kvtierv1.Arena{
+		Id:             poolArena,
+		Tier:           kvtierv1.Tier_TIER_HBM,
+		Device:         pool.Driver,
+		DeviceName:     pool.Name,
+		SlotAlignBytes: paging.UnitBytes,
+		ExtentBytes:    uint64(pool.ExtentBytes),
+		MaxExtents:     uint32(pool.MaxExtents),
 	}
-
-	hbm := newDeviceArena(poolArena)
-	hbm.Tier = kvtierv1.Tier_TIER_HBM
-	hbm.ExtentBytes = uint64(pool.ExtentBytes)
-	hbm.MaxExtents = uint32(pool.MaxExtents)
-	return append(arenas, hbm, newDeviceArena(deviceStagingArena))
+	if pool.UUID != ([16]byte{}) {
+		hbm.DeviceUuid = pool.UUID[:]
+	}
+	return append(arenas, hbm)
 }

@@ -8,17 +8,12 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/tier"
 )
 
-// region is engine-owned memory, on the device or in a memory file, that holds pages of one
-// namespace in a layout the engine chose.
-//
-// A page may be split into equally sized pieces, such as one per layer. Piece k of a part's page in
-// block b starts at byte Offset + b*BlockStride + k*PieceStride of the region.
+// region is an engine's memory file that holds pages of one namespace in a layout the engine chose.
+// A part's page in block b starts at byte Offset + b*BlockStride. The node only reads it.
 type region struct {
-	mem        tier.SharedMemory
-	file       *shm.File // same as mem for a memory file; nil for device memory
+	file       *shm.File
 	namespace  paging.NamespaceID
 	layout     *paging.Layout
 	blocks     uint32
@@ -28,43 +23,22 @@ type region struct {
 	dropped    bool // free the region when its last user finishes
 }
 
-// spans returns the address ranges of one page.
-func (r *region) spans(block uint32, part int) []tier.Span {
-	p := r.placements[part]
-	pieceBytes := int64(r.layout.Parts[part].PageBytes) / int64(p.Pieces)
-	spans := make([]tier.Span, p.Pieces)
-	pageAddr := r.mem.Addr() + p.Offset + uint64(block)*p.BlockStride
-	for i := range spans {
-		spans[i] = tier.Span{Addr: pageAddr + uint64(i)*p.PieceStride, Bytes: pieceBytes}
-	}
-	return spans
-}
-
 // locateRow returns the locations of a block's pages in the region. columns lists all parts of the
 // write, and parts is the subset that this block still needs.
 func (r *region) locateRow(block uint32, columns, parts paging.PartSet) stagedRow {
-	row := stagedRow{locations: make([]paging.Location, columns.Len())}
-	if r.file != nil {
-		row.readers = make([]io.ReaderAt, columns.Len())
-	} else {
-		row.spans = make([][]tier.Span, columns.Len())
-	}
-
+	row := stagedRow{locations: make([]paging.Location, columns.Len()), readers: make([]io.ReaderAt, columns.Len())}
 	for column, part := range columns.All() {
-		switch {
-		case !parts.Has(part):
-		case r.file != nil:
-			row.readers[column] = hostPage{r.file, r.spans(block, part)}
-		default:
-			row.spans[column] = r.spans(block, part)
+		if parts.Has(part) {
+			p := r.placements[part]
+			offset := p.Offset + uint64(block)*p.BlockStride
+			row.readers[column] = io.NewSectionReader(r.file, int64(offset), int64(r.layout.Parts[part].PageBytes))
 		}
 	}
 	return row
 }
 
 // setLayout stores the placement of each part, after checking that all pages are inside the region
-// and do not overlap. The input is untrusted: an unchecked offset could reach another tenant's
-// memory.
+// and do not overlap. The input is untrusted.
 func (r *region) setLayout(parts []*kvtierv1.RegionPart, regionBytes uint64) error {
 	for i, p := range parts {
 		if int(p.Part) >= len(r.layout.Parts) || r.parts.Has(int(p.Part)) {
@@ -72,39 +46,26 @@ func (r *region) setLayout(parts []*kvtierv1.RegionPart, regionBytes uint64) err
 				i, p.Part, len(r.layout.Parts), paging.ErrInvalid)
 		}
 
-		if p.Pieces == 0 {
-			p.Pieces = 1
-		}
-
-		pageBytes := r.layout.Parts[p.Part].PageBytes
-		if p.Pieces > maxPieces || pageBytes%uint64(p.Pieces) != 0 {
-			return fmt.Errorf("parts[%d].pieces is %d: must be 1 to %d and divide the page size %d: %w",
-				i, p.Pieces, maxPieces, pageBytes, paging.ErrInvalid)
-		}
-
-		if p.Pieces == 1 {
-			p.PieceStride = 0
-		}
-
 		// Bound the inputs so that only the block stride product can overflow.
 		const limit = 1 << 46
-		if p.Offset > limit || p.BlockStride > limit || p.PieceStride > limit || r.blocks == 0 || r.blocks > 1<<31 {
+		if p.Offset > limit || p.BlockStride > limit || r.blocks == 0 || r.blocks > 1<<31 {
 			return fmt.Errorf("parts[%d]: offset or stride exceeds 2^46, or block count %d is out of range: %w",
 				i, r.blocks, paging.ErrInvalid)
 		}
 
-		// The last piece of the last block must end inside the region.
+		// The page of the last block must end inside the region.
+		pageBytes := r.layout.Parts[p.Part].PageBytes
 		hi, end := bits.Mul64(uint64(r.blocks-1), p.BlockStride)
 		outside := hi != 0 || end > regionBytes // checked before the addition, which could wrap around
-		end += p.Offset + uint64(p.Pieces-1)*p.PieceStride + pageBytes/uint64(p.Pieces)
+		end += p.Offset + pageBytes
 		if outside || end > regionBytes {
 			return fmt.Errorf("parts[%d]: %d blocks end at byte %d, beyond the region size %d: %w",
 				i, r.blocks, end, regionBytes, paging.ErrInvalid)
 		}
 
-		if !piecesDisjoint(p, pageBytes/uint64(p.Pieces), uint64(r.blocks)) {
-			return fmt.Errorf("parts[%d]: pages overlap with block_stride %d and piece_stride %d: %w",
-				i, p.BlockStride, p.PieceStride, paging.ErrInvalid)
+		if r.blocks > 1 && p.BlockStride < pageBytes {
+			return fmt.Errorf("parts[%d]: pages overlap with block_stride %d: %w",
+				i, p.BlockStride, paging.ErrInvalid)
 		}
 		r.placements[p.Part] = p
 		r.parts = r.parts.With(int(p.Part))
@@ -116,7 +77,7 @@ func (r *region) setLayout(parts []*kvtierv1.RegionPart, regionBytes uint64) err
 	return r.checkPartsDisjoint()
 }
 
-// stridedRange is one piece of a part's page, repeated in every block.
+// stridedRange is a part's page, repeated in every block.
 type stridedRange struct {
 	part                  int
 	offset, bytes, stride int64 // each below 2^60
@@ -127,25 +88,18 @@ func (r *region) checkPartsDisjoint() error {
 	var ranges []stridedRange
 	for _, part := range r.parts.All() {
 		p := r.placements[part]
-		for k := range uint64(p.Pieces) {
-			ranges = append(ranges, stridedRange{
-				part:   part,
-				offset: int64(p.Offset + k*p.PieceStride),
-				bytes:  int64(r.layout.Parts[part].PageBytes / uint64(p.Pieces)),
-				stride: int64(p.BlockStride),
-			})
-		}
+		ranges = append(ranges, stridedRange{
+			part:   part,
+			offset: int64(p.Offset),
+			bytes:  int64(r.layout.Parts[part].PageBytes),
+			stride: int64(p.BlockStride),
+		})
 	}
 
-	if len(ranges) > maxTotalPieces {
-		return fmt.Errorf("region has %d pieces in total, the limit is %d: %w",
-			len(ranges), maxTotalPieces, paging.ErrInvalid)
-	}
-
-	// Compare every pair from different parts. The limit above bounds this quadratic loop.
+	// Compare every pair. paging.MaxParts bounds this quadratic loop.
 	for i := range ranges {
 		for k := range ranges[i+1:] {
-			if a, b := &ranges[i], &ranges[i+1+k]; a.part != b.part && a.overlaps(b, int64(r.blocks)) {
+			if a, b := &ranges[i], &ranges[i+1+k]; a.overlaps(b, int64(r.blocks)) {
 				return fmt.Errorf("parts %d and %d overlap: %w", a.part, b.part, paging.ErrInvalid)
 			}
 		}
@@ -171,15 +125,4 @@ func (a *stridedRange) overlaps(b *stridedRange, blocks int64) bool {
 	}
 	d = max(d, 1-blocks)
 	return d < blocks && d*a.stride < to
-}
-
-// piecesDisjoint reports whether a part's pieces do not overlap. The layout must be either
-// piece-major (piece 0 of every block, then piece 1) or block-major (all pieces of block 0, then
-// block 1).
-func piecesDisjoint(p *kvtierv1.RegionPart, pieceBytes, blocks uint64) bool {
-	pieceMajor := p.Pieces == 1 || p.PieceStride >= (blocks-1)*p.BlockStride+pieceBytes
-	blockMajor := blocks == 1 || p.BlockStride >= uint64(p.Pieces-1)*p.PieceStride+pieceBytes
-	blockStrideFits := blocks == 1 || p.BlockStride >= pieceBytes
-	pieceStrideFits := p.Pieces == 1 || p.PieceStride >= pieceBytes
-	return blockStrideFits && pieceStrideFits && (pieceMajor || blockMajor)
 }

@@ -7,33 +7,25 @@ import (
 	"os"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
-
-	"github.com/prometheus/procfs"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // Limits per attachment.
 const (
 	maxRegions      = 16
-	maxPieces       = 4096
-	maxTotalPieces  = 16384           // total pieces over all parts of a region
 	regionFDTimeout = 5 * time.Second // the descriptor travels on a different socket than the call
 )
 
-// regionTable holds an engine's regions: the memory that it has exported so that the node can copy
-// pages to or from it. The engine first sends a descriptor over the fd socket, labeled with a
+// regionTable holds an engine's regions: the memory files that it has shared so that the node can
+// read pages from them. The engine first sends a descriptor over the fd socket, labeled with a
 // handle, and then calls RegisterRegion with the same handle.
 //
 // It is safe for concurrent use.
 type regionTable struct {
-	hbm     HBM             // imports device memory; nil if the engine maps no device pool
-	pid     int32           // the engine's process; 0 if it is in another PID namespace
 	memory  *memoryPool     // frees the regions
 	serving context.Context // limits the wait for a descriptor to close
 
@@ -50,38 +42,9 @@ type regionFD struct {
 	handle uint32
 	file   *os.File
 	bytes  int64
-	kind   shm.Kind
 }
 
-// withLivenessCheck returns a check that passes if sourceUnchanged, which may be nil, passes and
-// the engine is still running. Exported device memory is freed with its process, and its contents
-// are undefined afterwards.
-func withLivenessCheck(pid int32, sourceUnchanged func() bool) func() bool {
-	return func() bool { return (sourceUnchanged == nil || sourceUnchanged()) && processAlive(pid) }
-}
-
-// processAlive reports whether a process has not started to exit. It returns false for pid 0, which
-// denotes a process in another PID namespace.
-func processAlive(pid int32) bool {
-	if pid == 0 {
-		return false
-	}
-
-	var stat procfs.ProcStat
-	proc, err := procfs.NewProc(int(pid))
-	if err == nil {
-		stat, err = proc.Stat()
-	}
-	if err != nil {
-		// The process is gone, or /proc hides it from this user.
-		return !errors.Is(syscall.Kill(int(pid), 0), syscall.ESRCH)
-	}
-
-	// An exiting process loses its address space before its device files are closed.
-	return stat.VSize != 0
-}
-
-// RegisterRegion validates the layout of memory exported by the engine and returns its region ID.
+// RegisterRegion validates the layout of a memory file sent by the engine and returns its region ID.
 // It retains r.Parts.
 func (a *Attachment) RegisterRegion(
 	ctx context.Context,
@@ -98,18 +61,17 @@ func (a *Attachment) RegisterRegion(
 	if reg.layout, err = a.resolveLayout(ns); err == nil {
 		err = reg.setLayout(r.Parts, uint64(fd.bytes))
 	}
+	if err == nil {
+		reg.file, err = shm.OpenFile(fd.file, fd.bytes)
+	}
 	if err != nil {
 		a.regions.closeUntrusted(fd.file)
 		return 0, err
 	}
 
-	if err := a.regions.importMemory(reg, fd); err != nil {
-		return 0, err
-	}
-
 	id, err := a.regions.add(reg)
 	if err != nil {
-		return 0, errors.Join(err, reg.mem.Close())
+		return 0, errors.Join(err, reg.file.Close())
 	}
 	return id, nil
 }
@@ -123,12 +85,11 @@ func (a *Attachment) DropRegion(id uint32) error { return a.regions.drop(id) }
 
 // receiveFD takes ownership of a descriptor sent by the engine and keeps it for awaitFD.
 func (t *regionTable) receiveFD(e shm.Extent) {
-	fd := regionFD{uint32(e.ID), e.File(), e.Bytes, e.Kind}
+	fd := regionFD{uint32(e.ID), e.File(), e.Bytes}
 	unwanted := fd.file
 
-	// Without a device pool, the node can use only memory files.
 	t.mu.Lock()
-	if !t.detached && (t.hbm != nil || fd.kind == shm.KindFile) {
+	if !t.detached {
 		unwanted = t.addPendingLocked(fd)
 	}
 	t.mu.Unlock()
@@ -199,31 +160,10 @@ func (t *regionTable) awaitFD(ctx context.Context, handle uint32) (regionFD, err
 		select {
 		case <-retry:
 		case <-ctx.Done():
-			return regionFD{}, fmt.Errorf("no descriptor with handle %d was accepted on the fd socket "+
-				"(device memory requires an HBM tier and device_pool): %w", handle, paging.ErrInvalid)
+			return regionFD{}, fmt.Errorf("no descriptor with handle %d was accepted on the fd socket: %w",
+				handle, paging.ErrInvalid)
 		}
 	}
-}
-
-// importMemory makes the memory behind fd the memory of r. It takes ownership of fd.
-func (t *regionTable) importMemory(r *region, fd regionFD) (err error) {
-	if fd.kind == shm.KindFile {
-		if r.file, err = shm.OpenFile(fd.file, fd.bytes); err != nil {
-			t.closeUntrusted(fd.file)
-			return err
-		}
-		r.mem = r.file
-		return nil
-	}
-	defer t.closeUntrusted(fd.file)
-
-	// Device memory is valid only while its process lives, so the node must be able to see the exit.
-	if t.pid == 0 {
-		return fmt.Errorf("cannot import device memory: the engine's process is not visible to the node; "+
-			"share the PID namespace (docker run --pid): %w", paging.ErrDenied)
-	}
-	r.mem, err = t.hbm.NewRegion(fd.file, fd.bytes)
-	return err
 }
 
 // add registers a region and returns its ID.
@@ -272,8 +212,7 @@ func (t *regionTable) acquire(
 			len(blocks), hashCount, paging.ErrInvalid)
 	}
 
-	// setLayout has checked only that the first r.blocks blocks lie inside the memory. A higher
-	// block number could reach memory that belongs to another tenant.
+	// setLayout has checked only that the first r.blocks blocks lie inside the memory.
 	for i, b := range blocks {
 		if b >= r.blocks {
 			return nil, fmt.Errorf("region_blocks[%d] is %d, but the region has %d blocks: %w",
@@ -292,7 +231,7 @@ func (t *regionTable) release(r *region) {
 	t.mu.Unlock()
 
 	if lastUser {
-		t.memory.freeDevice([]tier.SharedMemory{r.mem})
+		t.memory.freeRegions(r)
 	}
 }
 
@@ -325,9 +264,18 @@ func (t *regionTable) drop(id uint32) error {
 	t.mu.Unlock()
 
 	if r != nil {
-		t.memory.freeDevice([]tier.SharedMemory{r.mem})
+		t.memory.freeRegions(r)
 	}
 	return nil
+}
+
+// freeRegions closes the files of regions, and logs any error.
+func (p *memoryPool) freeRegions(regions ...*region) {
+	for _, r := range regions {
+		if err := r.file.Close(); err != nil {
+			p.log.Error("failed to close an engine's memory file", "error", err)
+		}
+	}
 }
 
 // detach stops the table from accepting descriptors, regions and references.
@@ -346,9 +294,9 @@ func (t *regionTable) takePending() []regionFD {
 	return pending
 }
 
-// takeIdle empties the table and returns the memory of idle regions for the caller to close. A
+// takeIdle empties the table and returns the idle regions for the caller to close. A
 // region still in use is freed by its last user.
-func (t *regionTable) takeIdle() (idle []tier.SharedMemory) {
+func (t *regionTable) takeIdle() (idle []*region) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -356,7 +304,7 @@ func (t *regionTable) takeIdle() (idle []tier.SharedMemory) {
 		if r.users > 0 {
 			r.dropped = true
 		} else {
-			idle = append(idle, r.mem)
+			idle = append(idle, r)
 		}
 	}
 	t.byID = nil

@@ -2,20 +2,13 @@ package attach
 
 import (
 	"errors"
-	"fmt"
-	"os"
-	"os/exec"
 	"testing"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/tier"
 )
 
-// A region is engine memory that the node copies pages to or from. Its offsets must not overflow 64
+// A region is engine memory that the node reads pages from. Its offsets must not overflow 64
 // bits, or they could reach memory outside the region.
 func TestRegionRejectsOverflow(t *testing.T) {
 	r := region{layout: &paging.Layout{Parts: []paging.Part{{PageBytes: 4096}}}, blocks: 1<<20 + 1}
@@ -44,10 +37,8 @@ func TestRegionRejectsOverlappingParts(t *testing.T) {
 			paging.ErrInvalid},
 		"interleaved from the middle": {&kvtierv1.RegionPart{Part: 1, Offset: (blocks + 1) * page,
 			BlockStride: 2 * page}, nil},
-		"pieces fit between blocks": {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 2 * page, Pieces: 2,
-			PieceStride: page / 2}, nil},
-		"pieces overlap a block": {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 4 * page, Pieces: 2,
-			PieceStride: page}, paging.ErrInvalid},
+		"blocks overlap": {&kvtierv1.RegionPart{Part: 1, Offset: 2 * blocks * page, BlockStride: page / 2},
+			paging.ErrInvalid},
 	} {
 		r := region{
 			layout: &paging.Layout{Parts: []paging.Part{{PageBytes: page}, {PageBytes: page}}},
@@ -60,94 +51,18 @@ func TestRegionRejectsOverlappingParts(t *testing.T) {
 	}
 }
 
-// A process in another PID namespace cannot export device memory, because its exit cannot be
-// detected. A memory file is safe, since it lives as long as its descriptor.
-func TestRegionFromInvisibleProcess(t *testing.T) {
-	memory, err := shm.CreateStaging("kvtier-test-region", paging.UnitBytes)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer memory.Close()
-
-	for kind, want := range map[shm.Kind]error{shm.KindRegion: paging.ErrDenied, shm.KindFile: nil} {
-		f, err := os.OpenFile(fmt.Sprintf("/proc/self/fd/%d", memory.FD()), os.O_RDWR, 0)
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		r := region{}
-		table := regionTable{serving: t.Context()}
-		if err := table.importMemory(&r, regionFD{1, f, memory.Size(), kind}); !errors.Is(err, want) {
-			t.Errorf("kind %d: %v, want %v", kind, err, want)
-		}
-		if r.mem != nil {
-			err = r.mem.Close()
-		}
-
-		if err := errors.Join(err, f.Close()); !errors.Is(err, os.ErrClosed) {
-			t.Errorf("kind %d: the descriptor stayed open: %v", kind, err)
-		}
-	}
-}
-
-// processAlive is true only for a running process. A zombie, a reaped process and one in another
-// PID namespace (pid 0) all count as dead.
-func TestProcessAlive(t *testing.T) {
-	cmd := exec.CommandContext(t.Context(), "sleep", "60")
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-
-	pid := int32(cmd.Process.Pid)
-	if !processAlive(pid) {
-		t.Error("running process reported dead")
-	}
-	if processAlive(0) {
-		t.Error("invisible process reported alive")
-	}
-	if err := cmd.Process.Kill(); err != nil {
-		t.Fatal(err)
-	}
-
-	if err := unix.Waitid(unix.P_PID, cmd.Process.Pid, nil, unix.WEXITED|unix.WNOWAIT, nil); err != nil {
-		t.Fatal(err)
-	}
-	if processAlive(pid) {
-		t.Error("zombie reported alive")
-	}
-	if err := cmd.Wait(); err == nil {
-		t.Error("process exited normally, want it killed")
-	}
-
-	if processAlive(pid) {
-		t.Error("reaped process reported alive")
-	}
-}
-
-// closeCounter is region memory that counts how often it is closed.
-type closeCounter struct {
-	tier.SharedMemory
-	closed int
-}
-
-func (c *closeCounter) Close() error {
-	c.closed++
-	return nil
-}
-
 // A running commit has no reference to its region once the engine has detached. A DropRegion call
 // that arrives late must therefore not free the memory that the commit is reading.
 func TestRegionIsNotDroppedAfterDetach(t *testing.T) {
-	memory := &closeCounter{}
 	table := regionTable{memory: &memoryPool{}}
-	id, err := table.add(&region{mem: memory})
+	id, err := table.add(&region{})
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	table.detach()
-	if err := table.drop(id); !errors.Is(err, paging.ErrUnknownAttachment) || memory.closed != 0 {
-		t.Errorf("drop = %v with %d closes, want ErrUnknownAttachment and 0", err, memory.closed)
+	if err := table.drop(id); !errors.Is(err, paging.ErrUnknownAttachment) {
+		t.Errorf("drop = %v, want ErrUnknownAttachment", err)
 	}
 	if idle := table.takeIdle(); len(idle) != 1 {
 		t.Errorf("%d regions are left to free after the last commit, want 1", len(idle))

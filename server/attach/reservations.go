@@ -2,7 +2,6 @@ package attach
 
 import (
 	"context"
-	"fmt"
 	"io"
 	"time"
 
@@ -18,11 +17,10 @@ import (
 // copies the pages into the tier. A row is one block of the write, and its columns are the parts.
 
 // stagedRow locates the source pages of one block, with one entry per part of the write. Only one
-// of src, spans and readers is set.
+// of src and readers is set.
 type stagedRow struct {
 	locations []paging.Location // Extent is 0 where there is no page
 	src       [][]byte          // pages in host staging
-	spans     [][]tier.Span     // pages in device memory
 	readers   []io.ReaderAt     // pages in an engine's memory file
 }
 
@@ -43,62 +41,19 @@ func estimateFreeRows(slots *paging.Allocator, l *paging.Layout, parts paging.Pa
 
 // slotBytes returns the size of the slot in column i, or 0 if there is none.
 func (r *stagedRow) slotBytes(i int) uint32 {
-	switch {
-	case r.locations[i].Extent == 0:
+	if r.locations[i].Extent == 0 {
 		return 0
-	case r.spans != nil:
-		return uint32(r.spans[i][0].Bytes)
 	}
 	return uint32(len(r.src[i]))
 }
 
-// acquireSource selects where the reservation's pages come from: a region, device staging or host
-// staging. On success the caller must call releaseSource.
-func (a *Attachment) acquireSource(rsv *reservation, r *ReserveRequest) (err error) {
-	// Pages in a region need no staging.
-	if r.Region != 0 {
-		rsv.blocks = r.Blocks
-		rsv.region, err = a.regions.acquire(r.Region, r.Namespace, rsv.parts, r.Blocks, len(r.Hashes))
-		if err == nil && rsv.region.file != nil && r.Target == paging.TierHBM {
-			a.regions.release(rsv.region)
-			err = fmt.Errorf("cannot reserve in HBM from region %d, which is in host memory: %w",
-				r.Region, paging.ErrInvalid)
-		}
-		return err
-	}
-
-	if r.Target != paging.TierHBM {
-		return nil
-	}
-
-	rsv.onDevice = true
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	if a.device.mem == nil {
-		return fmt.Errorf("cannot reserve in HBM: attach with the device pool and device staging enabled: %w",
-			paging.ErrInvalid)
-	}
-	return nil
-}
-
-// releaseSource undoes acquireSource.
-func (a *Attachment) releaseSource(rsv *reservation) {
-	if rsv.region != nil {
-		a.regions.release(rsv.region)
-	}
-}
-
 // stageLocked assigns source memory to a granted row. It returns false if staging is full.
 func (a *Attachment) stageLocked(l *paging.Layout, rsv *reservation, row int) (stagedRow, bool) {
-	switch parts := rsv.space.Parts(row); {
-	case rsv.region != nil:
+	parts := rsv.space.Parts(row)
+	if rsv.region != nil {
 		return rsv.region.locateRow(rsv.blocks[row], rsv.parts, parts), true
-	case rsv.onDevice:
-		return a.device.allocRow(l, rsv.parts, parts)
-	default:
-		return a.staging.allocRow(l, rsv.parts, parts)
 	}
+	return a.staging.allocRow(l, rsv.parts, parts)
 }
 
 // ReserveRequest asks for space to write blocks. Zero Parts means the parts of the attachment's
@@ -127,17 +82,18 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 	}
 
 	rsv := &reservation{parts: req.Parts, deadline: r.Deadline, costPages: requestCostPages(len(req.Hashes))}
-	if err := a.acquireSource(rsv, r); err != nil {
-		return nil, err
-	}
-	defer a.releaseSource(rsv)
-
-	if a.autoStaging && rsv.region == nil && !rsv.onDevice {
+	if r.Region != 0 { // pages in a region need no staging
+		rsv.blocks = r.Blocks
+		if rsv.region, err = a.regions.acquire(r.Region, r.Namespace, rsv.parts, r.Blocks, len(r.Hashes)); err != nil {
+			return nil, err
+		}
+		defer a.regions.release(rsv.region)
+	} else if a.autoStaging {
 		a.ensureStagingForBlock(ctx, layout, req.Parts)
 	}
 
 	// Reserve tier space first. Only the blocks that are not stored yet need staging.
-	req.Device, req.NUMANodes = a.deviceIndex(), a.preferredNUMANodes(req.Namespace, layout)
+	req.NUMANodes = a.preferredNUMANodes(req.Namespace, layout)
 	req.ExpectedParts = a.requiredParts(layout, req.Parts)
 	if req.MaxRows, err = a.admitReservation(layout, rsv); err != nil {
 		return nil, err
@@ -181,11 +137,8 @@ func (a *Attachment) admitReservation(l *paging.Layout, rsv *reservation) (int, 
 		return 0, err
 	}
 
-	switch {
-	case rsv.region != nil:
+	if rsv.region != nil {
 		return maxMessageRows(rsv.parts), nil // no staging is needed
-	case rsv.onDevice:
-		return estimateFreeRows(a.device.slots, l, rsv.parts), nil
 	}
 	return estimateFreeRows(a.staging.slots, l, rsv.parts), nil
 }
@@ -265,32 +218,27 @@ func (a *Attachment) requiredParts(l *paging.Layout, parts paging.PartSet) pagin
 	return a.group.parts(l).Union(parts)
 }
 
-// CommitRequest publishes rows of a reservation. All fences are optional.
+// CommitRequest publishes rows of a reservation.
 type CommitRequest struct {
 	tier.CommitOptions
 	Reservation ID
 	Rows        []uint32 // empty means all open rows
-	Wait        *Fence   // must be reached before the pages are read
-	Signal      *Fence   // signaled when the call has finished
-	AbortFence  *Fence   // if reached, the pages may have been overwritten and are discarded
+	AbortFence  *Fence   // optional; if reached, the pages may have been overwritten and are discarded
 }
 
 // Commit copies rows into the cache, publishes them and returns an outcome for each row.
 func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, error) {
-	fence, err := a.fences.beginCall(r.Wait, r.Signal, r.AbortFence)
-	if err != nil {
-		return nil, err
-	}
-	defer fence.end()
-
-	if err := a.checkReservation(r.Reservation); err != nil { // fail before waiting for the fence
-		return nil, err
-	}
-	if err := fence.await(ctx); err != nil {
-		return nil, err
+	// The abort fence is checked after the copy, so that torn pages are never published.
+	opt := r.CommitOptions
+	if r.AbortFence != nil {
+		notReached, err := a.fences.acquire(r.AbortFence)
+		if err != nil {
+			return nil, err
+		}
+		defer a.fences.release()
+		opt.SourceUnchanged = notReached
 	}
 
-	// The reservation may have ended during the wait, so beginCommit looks it up again.
 	rsv, rows, err := a.beginCommit(r)
 	if err != nil {
 		return nil, err
@@ -304,20 +252,12 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 		return outcomes, nil
 	}
 
-	// The source is checked again after the copy, so that torn pages are never published.
-	opt := r.CommitOptions
-	opt.SourceUnchanged = fence.newAbortCheck(r.AbortFence)
-	if rsv.region != nil && rsv.region.file == nil {
-		opt.SourceUnchanged = withLivenessCheck(a.caller.PID, opt.SourceUnchanged)
-	}
-
 	commits := make([]tier.CommitRow, len(rows))
 	for i, row := range rows {
 		commits[i] = tier.CommitRow{
-			Row:    rsv.rows[row].row,
-			Src:    rsv.rows[row].src,
-			Device: rsv.rows[row].spans,
-			From:   rsv.rows[row].readers,
+			Row:  rsv.rows[row].row,
+			Src:  rsv.rows[row].src,
+			From: rsv.rows[row].readers,
 		}
 	}
 
@@ -328,17 +268,6 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 		return nil, err
 	}
 	return AppendEnums(outcomes[:0], committed), nil
-}
-
-// checkReservation returns an error unless token names an open reservation.
-func (a *Attachment) checkReservation(token ID) error {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.state != attached {
-		return errDetached
-	}
-	_, err := a.reservations.get(token)
-	return err
 }
 
 // beginCommit marks the rows as being committed, which keeps their source memory mapped until
@@ -387,17 +316,17 @@ func (a *Attachment) endCommit(token ID, rsv *reservation, rows []uint32) {
 
 	// If the attachment was freed during the copy, the last commit frees its memory.
 	var unused []stagingExtent
-	var device []tier.SharedMemory
+	var regions []*region
 	if a.staging.closing {
-		unused, device = a.takeMemoryLocked()
+		unused, regions = a.takeMemoryLocked()
 	}
 	a.mu.Unlock()
 
-	if unused != nil || device != nil {
+	if unused != nil || regions != nil {
 		a.sendFDMu.Lock()
 		defer a.sendFDMu.Unlock()
 		a.mgr.memory.freeStaging(unused)
-		a.mgr.memory.freeDevice(device)
+		a.mgr.memory.freeRegions(regions...)
 	}
 }
 
@@ -410,11 +339,7 @@ func (a *Attachment) finishRowsLocked(token ID, rsv *reservation, rows []uint32)
 		}
 		r.state = rowDone
 		rsv.unfinishedRows--
-		if rsv.onDevice {
-			a.device.freeSlots(r.locations)
-		} else {
-			a.staging.freeSlots(r.locations)
-		}
+		a.staging.freeSlots(r.locations)
 	}
 
 	if rsv.unfinishedRows == 0 {

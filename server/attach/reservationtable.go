@@ -23,7 +23,6 @@ type reservation struct {
 	unfinishedRows int // rows not yet committed or aborted
 	space          *tier.Reservation
 	costPages      int      // charged to the bookkeeping quota while in the reservationTable
-	onDevice       bool     // staged in device memory
 	region         *region  // region that already holds the pages; nil if they are staged
 	blocks         []uint32 // region block for each block hash
 	regionReleased bool     // the region reference has been dropped

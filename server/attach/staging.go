@@ -273,7 +273,7 @@ func (a *Attachment) privateExtents() []shm.Extent {
 	for _, e := range a.staging.extents {
 		out = append(out, shm.Extent{ID: e.id, Kind: shm.KindStaging, Bytes: e.mem.Size(), FD: e.mem.FD()})
 	}
-	return append(append(out, a.device.extents()...), a.fences.extents()...)
+	return append(out, a.fences.extents()...)
 }
 
 // allocRow allocates a staging slot for each of parts, or none if they do not all fit. columns

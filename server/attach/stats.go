@@ -19,7 +19,6 @@ const orphanThreshold = time.Minute
 type counters struct {
 	leasesLost          atomic.Uint64
 	reservationsExpired atomic.Uint64
-	fencesExpired       atomic.Uint64
 }
 
 // Stats summarizes all attachments of a node.
@@ -28,7 +27,6 @@ type Stats struct {
 	OrphanedClients int // with an open fd socket but no stream
 	Leases          int // including overdue ones
 	OverdueLeases   int
-	FencedLeases    int   // released, waiting for a fence
 	LeasedBytes     int64 // shared pages count once per lease
 	Reservations    int
 	StagingBytes    int64
@@ -37,7 +35,6 @@ type Stats struct {
 
 	// Totals since startup.
 	LeasesLost          uint64 // slots were reused while leased
-	FencesExpired       uint64
 	ReservationsExpired uint64
 	FDConnsRefused      uint64
 }
@@ -46,7 +43,6 @@ type Stats struct {
 func (m *Manager) Stats() Stats {
 	s := Stats{
 		LeasesLost:          m.counters.leasesLost.Load(),
-		FencesExpired:       m.counters.fencesExpired.Load(),
 		ReservationsExpired: m.counters.reservationsExpired.Load(),
 		FDConnsRefused:      m.fdServer.refused.Load(),
 	}
@@ -76,7 +72,6 @@ func (a *Attachment) addStats(s *Stats) {
 
 	s.Leases += len(a.leases.held)
 	s.OverdueLeases += a.leases.overdue
-	s.FencedLeases += len(a.leases.fenced)
 	s.LeasedBytes += a.leases.bytes
 	s.Reservations += len(a.reservations.byToken)
 	s.StagingBytes += a.staging.bytes

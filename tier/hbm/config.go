@@ -14,8 +14,8 @@ import (
 type Config struct {
 	// Device is required and must stay open until Close.
 	Device gpu.Device
-	// BudgetBytes is the hard limit on extents (the device allocations that hold pages) plus device
-	// staging (in which engines prepare pages for a commit). The minimum is 1 MiB.
+	// BudgetBytes is the hard limit on extents (the device allocations that hold pages). The
+	// minimum is 1 MiB.
 	BudgetBytes int64
 	// MaxPageBytes is the largest supported page (default: 1/16 of the budget, up to
 	// paging.MaxPageBytes).
@@ -24,9 +24,6 @@ type Config struct {
 	// budget, up to 1 GiB, but at least MaxPageBytes). The default shrinks as far as the tenants in
 	// Quotas need, and larger pages then stay out of HBM.
 	ExtentBytes int64
-	// StagingBytes is the part of the budget kept for device staging (default: 1/8; negative for
-	// none).
-	StagingBytes int64
 	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
 	// FreeMemory, if set, returns the available host memory in bytes. It is for devices that are
@@ -43,7 +40,6 @@ const (
 	minBudget             = 1 << 20
 	maxDefaultExtentBytes = 1 << 30
 	minExtents            = 8 // unless large pages need larger extents
-	stagingDivisor        = 8
 	pageDivisor           = 16
 	marginBytes           = 256 << 20 // host memory to leave free
 
@@ -70,16 +66,9 @@ func (c Config) withDefaults() (Config, error) {
 		c.MaxPageBytes = min(c.BudgetBytes/pageDivisor, paging.MaxPageBytes)
 	}
 
-	switch {
-	case c.StagingBytes == 0:
-		c.StagingBytes = c.BudgetBytes / stagingDivisor
-	case c.StagingBytes < 0:
-		c.StagingBytes = 0
-	}
-
 	granule := max(c.Device.Info().GranuleBytes, paging.UnitBytes)
 	if c.ExtentBytes == 0 {
-		c.ExtentBytes = max(min(maxDefaultExtentBytes, (c.BudgetBytes-c.StagingBytes)/minExtents), c.MaxPageBytes)
+		c.ExtentBytes = max(min(maxDefaultExtentBytes, c.BudgetBytes/minExtents), c.MaxPageBytes)
 		if len(c.Quotas) > 0 {
 			c.ExtentBytes = c.sharedExtentBytes(granule)
 			c.MaxPageBytes = min(c.MaxPageBytes, c.ExtentBytes)
@@ -87,16 +76,16 @@ func (c Config) withDefaults() (Config, error) {
 	}
 
 	c.ExtentBytes = (c.ExtentBytes + granule - 1) / granule * granule
-	if c.ExtentBytes < c.MaxPageBytes || c.ExtentBytes > c.BudgetBytes-c.StagingBytes {
+	if c.ExtentBytes < c.MaxPageBytes || c.ExtentBytes > c.BudgetBytes {
 		addError(
-			"ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes minus StagingBytes (%d); "+
+			"ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes (%d); "+
 				"this device allocates multiples of %d",
 			c.ExtentBytes,
 			c.MaxPageBytes,
-			c.BudgetBytes-c.StagingBytes,
+			c.BudgetBytes,
 			granule,
 		)
-	} else if extents := (c.BudgetBytes - c.StagingBytes) / max(c.ExtentBytes, 1); extents > maxExtents {
+	} else if extents := c.BudgetBytes / max(c.ExtentBytes, 1); extents > maxExtents {
 		addError("BudgetBytes needs %d extents, but the limit is %d; increase ExtentBytes", extents, maxExtents)
 	}
 
@@ -112,7 +101,7 @@ func (c Config) withDefaults() (Config, error) {
 // sharedExtentBytes returns an extent size, up to ExtentBytes, at which every tenant can have its
 // guarantee. Engines address the pool by extent index, so the size cannot change later.
 func (c Config) sharedExtentBytes(granule int64) int64 {
-	capacity := c.BudgetBytes - c.StagingBytes
+	capacity := c.BudgetBytes
 	smallest := (capacity/maxExtents/granule + 1) * granule
 	size := min(c.ExtentBytes, arena.SharedExtentBytes(capacity, len(c.Quotas), c.MaxPageBytes))
 

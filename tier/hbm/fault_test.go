@@ -1,7 +1,6 @@
 package hbm
 
 import (
-	"encoding/binary"
 	"errors"
 	"sync/atomic"
 	"testing"
@@ -9,8 +8,10 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/gpu"
+	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -56,10 +57,6 @@ func TestDeviceLost(t *testing.T) {
 		pages int
 		call  func()
 	}{
-		{"gather", 1, func() {
-			from := [][]tier.Span{{{Addr: uint64(hbm.Addr(batch.refs[0])), Bytes: 65536}}}
-			hbm.Gather(batch.pages[:1], from, []tier.Ref{batch.refs[1]}, batch.bytes[:1], batch.errs[:1])
-		}},
 		{"fill", 3, func() { hbm.Fill(batch.pages, batch.bytes, batch.refs, batch.errs) }},
 		{"load", 3, func() { hbm.LoadAll(batch.pages, batch.refs, batch.bytes, batch.errs) }},
 	} {
@@ -80,10 +77,13 @@ func TestDeviceLost(t *testing.T) {
 	}
 }
 
+// gateBytes is the size of the checksum kernel that stalls a stream. No real page has that size.
+const gateBytes = 32
+
 // stallingDevice is a device whose streams can stall, and can fail Record or Launch.
 type stallingDevice struct {
 	gpu.Device
-	gate                 gpu.Mem     // streams resume when it is set to 1
+	gate                 gpu.Mem     // a checksum of gateBytes at this address stalls its stream
 	stallNext            atomic.Bool // makes the next Copy or Launch wait for gate
 	recordErr, launchErr error       // if set, returned by Record and Launch
 }
@@ -99,10 +99,12 @@ func (d *stallingDevice) NewStream() (gpu.Stream, error) {
 	return &stallingStream{s, d}, err
 }
 
-// maybeStall queues a wait for the device's gate if stallNext is set, and clears it.
+// maybeStall queues a checksum of the device's gate if stallNext is set, and clears it.
 func (s *stallingStream) maybeStall() error {
 	if s.dev.stallNext.Swap(false) {
-		return s.Await(s.dev.gate.Addr(), 1)
+		return s.Stream.Launch(
+			&gpu.PageSum{Pages: []gpu.Addr{s.dev.gate.Addr()}, Bytes: gateBytes, Out: s.dev.gate.Addr() + gateBytes},
+		)
 	}
 	return nil
 }
@@ -129,13 +131,9 @@ func (s *stallingStream) Record() (gpu.Fence, error) {
 func TestCopiesAfterAFailure(t *testing.T) {
 	const pageBytes = 64 << 10
 
-	// withUnknown adds a second destination at an address that the device does not know.
-	unknown := tier.Span{Addr: 1 << 50, Bytes: pageBytes}
-	withUnknown := func(span tier.Span) [][]tier.Span { return [][]tier.Span{{span}, {unknown}} }
 	for _, tc := range []struct {
 		name                      string
 		recordErr, launchErr      error
-		destinations              func(span tier.Span) [][]tier.Span
 		stallTime                 time.Duration
 		wantPendingIO, wantBypass bool
 	}{
@@ -153,45 +151,47 @@ func TestCopiesAfterAFailure(t *testing.T) {
 			stallTime: time.Second, wantPendingIO: true, wantBypass: true,
 		},
 		{name: "device out of memory", launchErr: gpu.ErrNoMemory, stallTime: time.Second},
-		{name: "unregistered memory", destinations: withUnknown, stallTime: time.Second},
-		{
-			name: "unregistered memory, slow copies", destinations: withUnknown, stallTime: 2 * batchTimeout,
-			wantPendingIO: true, wantBypass: true,
-		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				device := &stallingDevice{Device: openHostDevice(t, false /* strict */)}
-				var err error
+				inner, err := host.Open(host.Config{MemoryBytes: 1 << 30, PageSum: func(page []byte) uint64 {
+					if len(page) == gateBytes {
+						time.Sleep(tc.stallTime)
+					}
+					return paging.Checksum(page)
+				}})
+				if err != nil {
+					t.Fatal(err)
+				}
+				t.Cleanup(func() { closeDevice(t, inner) })
+
+				device := &stallingDevice{Device: inner}
 				if device.gate, err = device.Alloc(4096, gpu.Private); err != nil {
 					t.Fatal(err)
 				}
 
 				hbm := awaitFullSize(t, openArena(t, Config{Device: device, BudgetBytes: 64 << 20}))
-				engine, err := hbm.NewStaging(pageBytes)
+				ram, err := shm.CreateStaging("kvtier-test", pageBytes)
 				if err != nil {
 					t.Fatal(err)
 				}
 
-				// Put two pages in HBM, to be copied into the engine's buffer.
-				batch := newBatch(t, hbm, nil, pageBytes, pageBytes)
+				defer ram.Close()
+				memory := ram.Bytes()
+				defer hbm.Register(memory)()
+
+				// Put a page in HBM, to be copied to registered host memory.
+				batch := newBatch(t, hbm, nil, pageBytes)
 				hbm.Fill(batch.pages, batch.bytes, batch.refs, batch.errs)
 				batch.checkErrors(t, "fill")
-				memory := engine.(*sharedMemory).mem.Bytes()
-				to := [][]tier.Span{{{Addr: engine.Addr(), Bytes: pageBytes}}}
-				if tc.destinations != nil {
-					to = tc.destinations(to[0][0])
-				}
 
 				// Stall the copy for stallTime and make the batch fail behind it.
 				device.stallNext.Store(true)
 				device.recordErr = tc.recordErr
 				device.launchErr = tc.launchErr
-				time.AfterFunc(tc.stallTime, func() { binary.LittleEndian.PutUint64(device.gate.Bytes(), 1) })
-				count := len(to)
-				hbm.Scatter(batch.pages[:count], batch.refs[:count], make([][]byte, count), to, batch.errs[:count])
-				if batch.errs[count-1] == nil {
-					t.Error("Scatter succeeded, want an error")
+				hbm.LoadAll(batch.pages, batch.refs, [][]byte{memory}, batch.errs)
+				if batch.errs[0] == nil {
+					t.Error("LoadAll succeeded, want an error")
 				}
 
 				done := paging.PendingIO(batch.errs[0])
@@ -199,7 +199,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 					t.Errorf("pending I/O = %v, want %v; error: %v", done != nil, tc.wantPendingIO, batch.errs[0])
 				}
 
-				// The engine reuses its buffer. A late copy may land only if it was reported as
+				// The caller reuses its buffer. A late copy may land only if it was reported as
 				// pending.
 				clear(memory)
 				time.Sleep(3 * batchTimeout)
@@ -215,7 +215,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 				}
 
 				device.recordErr = nil
-				if err := errors.Join(engine.Close(), device.gate.Free()); err != nil {
+				if err := device.gate.Free(); err != nil {
 					t.Error(err)
 				}
 			})
@@ -254,40 +254,8 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.AllocatedBytes >= u.BudgetBytes {
 		t.Errorf("usage = %+v, want ready, below the budget and with a reason", u)
 	}
-	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("staging on a full device: got %v, want ErrNoSpace", err)
-	}
 
 	b := newBatch(t, a, nil, 4096)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
 	b.checkErrors(t, "fill")
-}
-
-// Device staging has its own budget, which Close refunds.
-func TestDeviceStagingIsBounded(t *testing.T) {
-	cfg := Config{Device: openHostDevice(t, false /* strict */), BudgetBytes: 64 << 20, StagingBytes: 1 << 20}
-	a := awaitFullSize(t, openArena(t, cfg))
-	before := a.Usage().AllocatedBytes
-	staging, err := a.NewStaging(1 << 20)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("exceeding the staging budget: got %v, want ErrNoSpace", err)
-	}
-
-	if u := a.Usage(); u.AllocatedBytes != before+1<<20 || u.AllocatedBytes > u.BudgetBytes {
-		t.Errorf(
-			"got %d bytes allocated of a budget of %d, want 1 MiB more than %d",
-			u.AllocatedBytes,
-			u.BudgetBytes,
-			before,
-		)
-	}
-	if err := staging.Close(); err != nil {
-		t.Error(err)
-	}
-	if u := a.Usage(); u.AllocatedBytes != before {
-		t.Errorf("got %d bytes allocated after closing the staging memory, want %d", u.AllocatedBytes, before)
-	}
 }

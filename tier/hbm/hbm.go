@@ -70,19 +70,18 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 	}
 
 	a.Arena, err = arena.Open(ctx, arena.Config[*memory]{
-		Kind:         paging.TierHBM,
-		Name:         "HBM tier",
-		BudgetBytes:  cfg.BudgetBytes,
-		ExtentBytes:  cfg.ExtentBytes,
-		FixedSize:    true,
-		StagingBytes: cfg.StagingBytes,
-		Quotas:       cfg.Quotas,
-		Create:       cfg.create,
-		CheckMemory:  cfg.checkMemory,
-		ID:           extentID,
-		Descriptors:  descriptors,
-		Changed:      cfg.Changed,
-		Logger:       cfg.Logger,
+		Kind:        paging.TierHBM,
+		Name:        "HBM tier",
+		BudgetBytes: cfg.BudgetBytes,
+		ExtentBytes: cfg.ExtentBytes,
+		FixedSize:   true,
+		Quotas:      cfg.Quotas,
+		Create:      cfg.create,
+		CheckMemory: cfg.checkMemory,
+		ID:          extentID,
+		Descriptors: descriptors,
+		Changed:     cfg.Changed,
+		Logger:      cfg.Logger,
 	})
 	return a, err
 }
@@ -91,7 +90,7 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 func (a *Arena) Pool() tier.Pool {
 	info := a.cfg.Device.Info()
 	return tier.Pool{Driver: info.Driver, Name: info.Name, UUID: info.UUID, ExtentBytes: a.cfg.ExtentBytes,
-		MaxExtents: int((a.cfg.BudgetBytes - a.cfg.StagingBytes) / a.cfg.ExtentBytes)}
+		MaxExtents: int(a.cfg.BudgetBytes / a.cfg.ExtentBytes)}
 }
 
 // Register pins a whole mmap region for direct copies until release is called. If the device
@@ -151,7 +150,10 @@ func (a *Arena) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []er
 	a.closeMu.RLock()
 	defer a.closeMu.RUnlock()
 
-	if a.failIfClosed(errs) {
+	if a.closed {
+		for i := range errs {
+			errs[i] = paging.ErrClosed
+		}
 		return
 	}
 
@@ -216,7 +218,7 @@ func (a *Arena) transfer(items []pageTransfer, errs []error) {
 		return
 	}
 	if err := l.run(a.addrOf, items); err != nil {
-		// A bad engine address or a temporary lack of device memory only fails this batch.
+		// An address that the device rejects or a temporary lack of device memory only fails this batch.
 		err = l.waitForQueuedWork(err)
 		recoverable := errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrNoSpace)
 		if !recoverable || paging.PendingIO(err) != nil {

@@ -65,7 +65,7 @@ func runConformance(t *testing.T, device func(t *testing.T) gpu.Device) {
 	open := func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tiertest.Driver {
 		a, err := Open(
 			t.Context(),
-			Config{Device: device(t), BudgetBytes: budget, StagingBytes: -1, MaxPageBytes: 4 << 20},
+			Config{Device: device(t), BudgetBytes: budget, MaxPageBytes: 4 << 20},
 		)
 		if err != nil {
 			t.Fatal(err)
@@ -87,19 +87,18 @@ func TestConformanceOnStrictHost(t *testing.T) {
 func TestConfig(t *testing.T) {
 	d := openHostDevice(t, false /* strict */)
 	for name, bad := range map[string]Config{
-		"no device":                {BudgetBytes: 8 << 20},
-		"no budget":                {Device: d},
-		"page size too large":      {Device: d, BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
-		"extent too small":         {Device: d, BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 2 << 20},
-		"too many extents":         {Device: d, BudgetBytes: 64 << 20, MaxPageBytes: 4096, ExtentBytes: 4096},
-		"staging fills the budget": {Device: d, BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
+		"no device":           {BudgetBytes: 8 << 20},
+		"no budget":           {Device: d},
+		"page size too large": {Device: d, BudgetBytes: 8 << 20, MaxPageBytes: 9 << 20},
+		"extent too small":    {Device: d, BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 2 << 20},
+		"too many extents":    {Device: d, BudgetBytes: 64 << 20, MaxPageBytes: 4096, ExtentBytes: 4096},
 	} {
 		if _, err := Open(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
 		}
 	}
 
-	_, err := Open(t.Context(), Config{Device: d, BudgetBytes: 2 << 30, StagingBytes: -1, ExtentBytes: 2 << 30})
+	_, err := Open(t.Context(), Config{Device: d, BudgetBytes: 2 << 30, ExtentBytes: 2 << 30})
 	if !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("extent larger than the device: got %v, want ErrNoSpace", err)
 	}

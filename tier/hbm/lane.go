@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // This file runs batches of page transfers on a device stream. A batch queues its copies and a
@@ -29,20 +28,16 @@ const (
 	batchTimeout = 30 * time.Second
 )
 
-// pageTransfer is the transfer of one page into an HBM slot, out of it, or both.
+// pageTransfer is the transfer of one page into an HBM slot or out of it.
 type pageTransfer struct {
-	bytes             int64
-	slot              gpu.Addr
-	wantChecksum      uint64     // expected checksum
-	acceptAnyChecksum bool       // no expected checksum; accept the computed one
-	src               []byte     // host source, or nil
-	gather            []gpu.Copy // copies from engine memory into the slot
-	dst               []byte     // host destination, or nil
-	noSlot            bool       // bypass HBM; the device computes no checksum
+	bytes        int64
+	slot         gpu.Addr
+	wantChecksum uint64 // expected checksum
+	src          []byte // host source, or nil
+	dst          []byte // host destination, or nil
 
-	scatter      []tier.Span // engine destination, copied from src or the slot
-	checksumAddr gpu.Addr    // address that the device checksums; 0 if the host does it
-	checksum     uint64      // computed checksum
+	checksumAddr gpu.Addr // address that the device checksums; 0 if the host does it
+	checksum     uint64   // computed checksum
 	err          error
 }
 
@@ -131,12 +126,6 @@ func (l *lane) run(resolve addrResolver, items []pageTransfer) error {
 // runBatch copies items in, then out, and then verifies them at their final destination. Verifying
 // first would miss a stray engine write between the checksum and the copy.
 func (l *lane) runBatch(resolve addrResolver, items []pageTransfer) error {
-	if items[0].scatter != nil {
-		return l.scatter(resolve, items)
-	}
-	if err := l.gatherToHost(items); err != nil {
-		return err
-	}
 	if err := l.copyIn(resolve, items); err != nil {
 		return err
 	}
@@ -161,8 +150,6 @@ func (l *lane) verify(items []pageTransfer) (err error) {
 		// Prefer the checksum that the device computed. Otherwise use the copy in host memory, and
 		// only as a last resort read the slot back.
 		switch {
-		case item.noSlot:
-			continue
 		case item.checksumAddr != 0:
 			item.checksum = binary.LittleEndian.Uint64(l.host[bounceBufferBytes+8*i:])
 		case item.dst != nil:
@@ -173,9 +160,7 @@ func (l *lane) verify(items []pageTransfer) (err error) {
 			}
 		}
 
-		if item.acceptAnyChecksum {
-			item.wantChecksum = item.checksum
-		} else if item.checksum != item.wantChecksum {
+		if item.checksum != item.wantChecksum {
 			item.err = fmt.Errorf("page on the device has checksum %016x, want %016x: %w",
 				item.checksum, item.wantChecksum, paging.ErrCorrupt)
 		}
@@ -192,11 +177,7 @@ func (l *lane) copyIn(resolve addrResolver, items []pageTransfer) error {
 	var batch []gpu.Copy
 	for i := range items {
 		item := &items[i]
-		if item.noSlot {
-			continue
-		}
 
-		batch = append(batch, item.gather...)
 		if item.src == nil {
 			continue
 		}
@@ -251,7 +232,6 @@ func (l *lane) copyOut(resolve addrResolver, items []pageTransfer) error {
 	for i := range items {
 		item := &items[i]
 		switch {
-		case item.noSlot:
 		case item.dst == nil:
 			if canChecksumOnDevice(item.slot, item.bytes) {
 				item.checksumAddr = item.slot
@@ -365,66 +345,4 @@ func (l *lane) sync() error {
 
 	return paging.WithPendingIO(
 		fmt.Errorf("the device did not respond within %v: %w", batchTimeout, paging.ErrUnavailable), done)
-}
-
-// gatherToHost copies the pages that have no HBM slot directly to the host.
-func (l *lane) gatherToHost(items []pageTransfer) error {
-	for i := range items {
-		item := &items[i]
-		if !item.noSlot {
-			continue
-		}
-		dst := item.dst
-		for _, c := range item.gather {
-			if err := l.readInChunks(c.Src, c.Bytes, func(b []byte) { dst = dst[copy(dst, b):] }); err != nil {
-				return err
-			}
-		}
-		item.checksum = paging.Checksum(item.dst)
-	}
-	return nil
-}
-
-// scatter copies pages into engine memory, waits, and verifies them.
-func (l *lane) scatter(resolve addrResolver, items []pageTransfer) error {
-	var batch []gpu.Copy
-	for i := range items {
-		item := &items[i]
-		if !item.noSlot && canChecksumOnDevice(item.slot, item.bytes) {
-			item.checksumAddr = item.slot
-		}
-
-		// The source is the HBM slot unless the item has a host source. Unregistered host memory is
-		// copied span by span through the bounce buffer.
-		at, direct := item.slot, true
-		if item.src != nil {
-			at, direct = resolve(item.src)
-		}
-		if direct {
-			batch = append(batch, spanCopies(at, item.scatter, false /* gather */)...)
-			continue
-		}
-
-		src := item.src
-		for _, s := range item.scatter {
-			if err := l.copyInBounced(gpu.Addr(s.Addr), src[:s.Bytes]); err != nil {
-				return err
-			}
-			src = src[s.Bytes:]
-		}
-	}
-
-	for part := range slices.Chunk(batch, gpu.MaxBatch) {
-		if err := l.stream.Copy(part); err != nil {
-			return deviceError(err)
-		}
-	}
-
-	if err := l.queueChecksums(items); err != nil {
-		return err
-	}
-	if err := l.sync(); err != nil {
-		return err
-	}
-	return l.verify(items)
 }

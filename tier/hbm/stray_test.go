@@ -71,65 +71,49 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		engine, err := hbm.NewStaging(int64(size))
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		copy(engine.(*sharedMemory).mem.Bytes(), content)
 		refs := []tier.Ref{ref}
 		for name, dst := range map[string][]byte{
 			"registered":   memory.Bytes()[:size],
 			"unregistered": make([]byte, size),
 		} {
-			for _, gather := range []bool{false, true} {
-				// Inject the write after the first stream call, then after the second, and so on,
-				// until the transfer ends before the write is due.
-				rejected, injected := 0, 0
-				for afterCall := 1; ; afterCall++ {
-					pages := []tier.Page{page}
-					errs := make([]error, 1)
-					hbm.Fill(pages, [][]byte{slices.Clone(content)}, refs, errs)
-					if errs[0] != nil {
-						t.Fatal(errs[0])
-					}
-
-					clear(dst)
-					device.at = hbm.Addr(ref) + 100
-					device.callsLeft = afterCall
-					if gather {
-						hbm.Gather(pages, [][]tier.Span{{{Addr: engine.Addr(), Bytes: int64(size)}}}, refs,
-							[][]byte{dst}, errs)
-					} else {
-						hbm.LoadAll(pages, refs, [][]byte{dst}, errs)
-					}
-
-					what := fmt.Sprintf("%d bytes %s, gathered %v, written to after call %d",
-						size, name, gather, afterCall)
-					if errs[0] == nil && paging.Checksum(dst) != pages[0].Checksum {
-						t.Errorf("%s: wrong bytes were returned without an error", what)
-					} else if errs[0] != nil {
-						rejected++
-					}
-					if device.callsLeft > 0 {
-						device.callsLeft = 0
-						break
-					}
-					injected++
+			// Inject the write after the first stream call, then after the second, and so on,
+			// until the transfer ends before the write is due.
+			rejected, injected := 0, 0
+			for afterCall := 1; ; afterCall++ {
+				pages := []tier.Page{page}
+				errs := make([]error, 1)
+				hbm.Fill(pages, [][]byte{slices.Clone(content)}, refs, errs)
+				if errs[0] != nil {
+					t.Fatal(errs[0])
 				}
 
-				// The test must have injected several writes. For LoadAll, the last of them land
-				// after the page has left the slot, so not every transfer may be rejected.
-				if injected < 2 || (!gather && rejected == injected) {
-					t.Errorf("%d bytes %s: %d of %d stray writes failed the transfer; want at least 2 writes, "+
-						"and some that LoadAll survives", size, name, rejected, injected)
+				clear(dst)
+				device.at = hbm.Addr(ref) + 100
+				device.callsLeft = afterCall
+				hbm.LoadAll(pages, refs, [][]byte{dst}, errs)
+
+				what := fmt.Sprintf("%d bytes %s, written to after call %d",
+					size, name, afterCall)
+				if errs[0] == nil && paging.Checksum(dst) != pages[0].Checksum {
+					t.Errorf("%s: wrong bytes were returned without an error", what)
+				} else if errs[0] != nil {
+					rejected++
 				}
+				if device.callsLeft > 0 {
+					device.callsLeft = 0
+					break
+				}
+				injected++
+			}
+
+			// The test must have injected several writes. The last of them land
+			// after the page has left the slot, so not every transfer may be rejected.
+			if injected < 2 || rejected == injected {
+				t.Errorf("%d bytes %s: %d of %d stray writes failed the transfer; want at least 2 writes, "+
+					"and some that LoadAll survives", size, name, rejected, injected)
 			}
 		}
 
 		hbm.Free(ref)
-		if err := engine.Close(); err != nil {
-			t.Error(err)
-		}
 	}
 }

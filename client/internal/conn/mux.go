@@ -56,7 +56,6 @@ type Outbox struct {
 	Aborts      [][]byte // tokens of reservations to abort
 	Revoked     []uint64 // lease IDs whose revocation is acknowledged
 	Renewals    []Renewal
-	Fenced      []FencedRelease // releases that take effect once a fence is reached
 }
 
 // Renewal extends a set of leases by the same TTL.
@@ -68,7 +67,7 @@ type Renewal struct {
 // Empty reports whether there is nothing to send.
 func (o *Outbox) Empty() bool {
 	return len(o.Releases) == 0 && len(o.AdoptTokens) == 0 && len(o.Aborts) == 0 && len(o.Revoked) == 0 &&
-		len(o.Renewals) == 0 && len(o.Fenced) == 0
+		len(o.Renewals) == 0
 }
 
 // call is a request that is waiting for its response.
@@ -261,14 +260,6 @@ func (m *Mux) sendBatch(b *Outbox) error {
 		}
 	}
 
-	for _, r := range b.Fenced {
-		rel := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{r.LeaseID}, Wait: r.Wait}
-		req := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}}
-		if err := m.stream.Send(req); err != nil {
-			return err
-		}
-	}
-
 	for _, token := range b.Aborts {
 		abort := &kvtierv1.AbortRequest{Reservation: token}
 		req := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Abort{Abort: abort}}
@@ -307,10 +298,4 @@ func (m *Mux) readLoop() error {
 		}
 		m.onEvent(msg)
 	}
-}
-
-// FencedRelease releases a lease once a fence is reached.
-type FencedRelease struct {
-	LeaseID uint64
-	Wait    *kvtierv1.Fence
 }

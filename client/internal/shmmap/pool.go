@@ -20,31 +20,24 @@ const hostDevice = "host"
 
 // PoolInfo describes the device and the geometry of a pool.
 type PoolInfo struct {
-	Device             string // "host" or "cuda"
-	Name               string // human-readable device name
-	UUID               []byte // nil if the device has none
-	ExtentBytes        int64
-	MaxExtents         int
-	UnitBytes          int64 // slot alignment
-	DeviceStagingBytes int64
+	Device      string // "host" or "cuda"
+	Name        string // human-readable device name
+	UUID        []byte // nil if the device has none
+	ExtentBytes int64
+	MaxExtents  int
+	UnitBytes   int64 // slot alignment
 	// Memory is the whole range if the device is emulated in host memory. Only leased pages may be
 	// read. It is nil on a GPU, whose extents the engine imports by descriptor.
 	Memory []byte
-
-	stagingExtent paging.ExtentID // 0 without device staging
 }
 
 // Offset returns the byte offset of a slot within the pool's address range.
 func (p *PoolInfo) Offset(s paging.Slot) int64 {
-	if p.stagingExtent != 0 && s.Extent == p.stagingExtent {
-		return int64(p.MaxExtents)*p.ExtentBytes + int64(s.Offset)
-	}
 	return int64(s.Extent%maxPoolExtents)*p.ExtentBytes + int64(s.Offset)
 }
 
 // PoolRange is the address range into which a device pool, the memory of the node's HBM tier, is
-// mapped. Each extent has a fixed position in the range, and the engine's writable staging area
-// follows the last extent.
+// mapped. Each extent has a fixed position in the range.
 type PoolRange struct {
 	PoolInfo
 
@@ -81,19 +74,11 @@ func NewPool(welcome *kvtierv1.Welcome) (*PoolRange, error) {
 				p.MaxExtents, p.ExtentBytes, paging.ErrIncompatible)
 		}
 
-		p.stagingExtent = paging.ExtentID(welcome.GetDeviceStagingExtent())
-		p.DeviceStagingBytes = int64(welcome.GetDeviceStagingBytes())
-		if p.DeviceStagingBytes < 0 || p.DeviceStagingBytes > maxPoolBytes ||
-			p.DeviceStagingBytes%paging.UnitBytes != 0 {
-			return nil, fmt.Errorf("unsupported device staging size %d: %w",
-				p.DeviceStagingBytes, paging.ErrIncompatible)
-		}
-
 		// Only an emulated device's memory is mapped here. Reserving the whole range up front gives
 		// each extent a fixed address.
 		if p.Device == hostDevice {
 			var err error
-			if p.memory, err = shm.Reserve(int64(p.MaxExtents)*p.ExtentBytes + p.DeviceStagingBytes); err != nil {
+			if p.memory, err = shm.Reserve(int64(p.MaxExtents) * p.ExtentBytes); err != nil {
 				return nil, err
 			}
 			p.Memory = p.memory.Bytes()
@@ -101,34 +86,6 @@ func NewPool(welcome *kvtierv1.Welcome) (*PoolRange, error) {
 		return p, nil
 	}
 	return nil, nil
-}
-
-// addStaging maps the device staging area after the last extent. On a GPU it only keeps the
-// descriptor.
-func (p *PoolRange) addStaging(m *Mapping, e *shm.Extent) (err error) {
-	if e.ID != p.stagingExtent || e.Bytes != p.DeviceStagingBytes {
-		return fmt.Errorf("device staging has %d bytes in extent %d, want %d in extent %d: %w",
-			e.Bytes, e.ID, p.DeviceStagingBytes, p.stagingExtent, paging.ErrInvalid)
-	}
-
-	if p.Memory == nil {
-		m.File = e.File()
-		return nil
-	}
-
-	p.mu.Lock()
-	defer p.mu.Unlock()
-
-	if p.closed {
-		return paging.ErrClosed
-	}
-	if m.mem, err = p.memory.MapReadWrite(int64(p.MaxExtents)*p.ExtentBytes, e.FD, e.Bytes); err != nil {
-		return err
-	}
-
-	e.Discard()
-	p.mappedExtents++
-	return nil
 }
 
 // add maps an extent at its index. On a GPU it only keeps the descriptor.

@@ -141,7 +141,7 @@ func (s *Set) addTable(e *shm.Extent) error {
 func (s *Set) open(e *shm.Extent) (m *Mapping, err error) {
 	m = &Mapping{
 		ID:      e.ID,
-		staging: e.Kind == shm.KindStaging || e.Kind == shm.KindDeviceStaging || e.Kind == shm.KindFences,
+		staging: e.Kind == shm.KindStaging || e.Kind == shm.KindFences,
 		refs:    1,
 		Size:    uint64(e.Bytes),
 	}
@@ -153,16 +153,6 @@ func (s *Set) open(e *shm.Extent) (m *Mapping, err error) {
 	}
 	if e.Kind == shm.KindPool {
 		return m, s.openPool(m, e)
-	}
-
-	if e.Kind == shm.KindDeviceStaging && s.Pool != nil {
-		if err := s.Pool.addStaging(m, e); err != nil {
-			return nil, err
-		}
-		if m.mem != nil {
-			m.pool, m.bytes = s.Pool, m.mem.Bytes()
-		}
-		return m, nil
 	}
 
 	if m.mem, err = e.Map(); err != nil {

@@ -64,25 +64,26 @@ def check_read_in_place(client: kvtier.Client, ns: kvtier.Namespace, hashes: lis
 
 def check_kernel_outlives_last_tensor(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
     """Pages stay leased until queued device work has finished."""
-    gate = np.zeros(1024, np.uint64)
+    scratch = np.zeros(1024, np.uint64)
     device = Device()
     stream = ctypes.c_void_p()
     with device._use_context():
-        address = ctypes.c_uint64(gate.ctypes.data)
-        assert DRIVER.cuMemHostRegister_v2(address, ctypes.c_size_t(gate.nbytes), 0) == 0
+        address = ctypes.c_uint64(scratch.ctypes.data)
+        assert DRIVER.cuMemHostRegister_v2(address, ctypes.c_size_t(scratch.nbytes), 0) == 0
         assert DRIVER.cuStreamCreate(ctypes.byref(stream), 1) == 0
         lease = client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10)
         page = lease.tensor(0)
 
-        # Queue device work that does not finish until gate[0] is set.
-        assert DRIVER.cuStreamWaitValue64_v2(stream, address, ctypes.c_uint64(1), 0) == 0
+        # Queue device work that does not finish while the stream is stalled.
+        DRIVER.stub_set(b"stall", ctypes.c_long(stream.value or 0))
+        assert DRIVER.cuMemsetD8Async(address, 0, ctypes.c_size_t(8), stream) == 0
 
         del lease, page
         time.sleep(0.1)
         assert set(client.drop(ns, hashes)) == {kvtier.ItemOutcome.DEFERRED}, (
             "the pages must stay leased while the device reads them"
         )
-        gate[0] = 1
+        DRIVER.stub_set(b"stall", ctypes.c_long(0))
         eventually("the lease to end", lambda: not client._reconnector.conn.leases)
         assert DRIVER.cuStreamDestroy_v2(stream) == 0
         assert DRIVER.cuMemHostUnregister(address) == 0

@@ -214,8 +214,6 @@ def test_invalid_pool_requests(node: Node, client: kvtier.Client, shared_node: N
     with client.fetch(ns, hashes) as lease, pytest.raises(kvtier.InvalidError, match="with target_tier="):
         lease.block_table()
 
-    with pytest.raises(kvtier.InvalidError, match="writes pages in RAM"):
-        client.reserve(ns, hashes, tier=Tier.HBM)
     with local_client(node) as without_pool:
         with pytest.raises(kvtier.InvalidError, match="device_pool"):
             fetch_to_hbm(without_pool, ns, hashes)

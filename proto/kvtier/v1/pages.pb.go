@@ -507,8 +507,6 @@ type Hello struct {
 	Ranks []uint32 `protobuf:"varint,8,rep,packed,name=ranks,proto3" json:"ranks,omitempty"`
 	// Also send the device pool's descriptors, which fetches to HBM need.
 	DevicePool bool `protobuf:"varint,9,opt,name=device_pool,json=devicePool,proto3" json:"device_pool,omitempty"`
-	// Requested device staging in bytes: engine-writable memory for Reserve with tier HBM. 0: none.
-	DeviceStagingBytes uint64 `protobuf:"varint,10,opt,name=device_staging_bytes,json=deviceStagingBytes,proto3" json:"device_staging_bytes,omitempty"`
 	// Also send a page of fence slots; see Fence.
 	Fences bool `protobuf:"varint,11,opt,name=fences,proto3" json:"fences,omitempty"`
 	// The GPU that the engine runs on: its UUID, or the node's name for it, such as "cuda:3". Empty:
@@ -614,13 +612,6 @@ func (x *Hello) GetDevicePool() bool {
 	return false
 }
 
-func (x *Hello) GetDeviceStagingBytes() uint64 {
-	if x != nil {
-		return x.DeviceStagingBytes
-	}
-	return 0
-}
-
 func (x *Hello) GetFences() bool {
 	if x != nil {
 		return x.Fences
@@ -642,21 +633,15 @@ func (x *Hello) GetInstance() *EngineInstance {
 	return nil
 }
 
-// Fence orders the node's work with an engine's device work. It is reached once a slot is at least
-// a value. Slots are little-endian 64-bit counters in a shared page; they start at 0 and never
-// decrease.
-//
-// The node waits for fences on the CPU, so an unreached fence only delays its own call. The node
-// signals a fence when the call ends, whether or not it succeeded.
+// Fence lets an engine cancel a commit without a call, even while the node hangs. It is reached once
+// a slot is at least a value. Slots are little-endian 64-bit counters in a shared page; they start
+// at 0, and only the engine raises them.
 type Fence struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Slot index.
 	Slot uint32 `protobuf:"varint,1,opt,name=slot,proto3" json:"slot,omitempty"`
-	// Value to wait for or to signal.
-	Value uint64 `protobuf:"varint,2,opt,name=value,proto3" json:"value,omitempty"`
-	// Wait timeout, at most 1 min. 0: 10 s. Ignored for signals, and for Release, because a timeout
-	// must never free memory.
-	Timeout       *durationpb.Duration `protobuf:"bytes,3,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	// Value at which the fence is reached.
+	Value         uint64 `protobuf:"varint,2,opt,name=value,proto3" json:"value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -703,13 +688,6 @@ func (x *Fence) GetValue() uint64 {
 		return x.Value
 	}
 	return 0
-}
-
-func (x *Fence) GetTimeout() *durationpb.Duration {
-	if x != nil {
-		return x.Timeout
-	}
-	return nil
 }
 
 // AttachResponse is a node message on the attachment stream.
@@ -987,14 +965,8 @@ type Welcome struct {
 	StagingBytes uint64 `protobuf:"varint,9,opt,name=staging_bytes,json=stagingBytes,proto3" json:"staging_bytes,omitempty"`
 	// Default lease TTL.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,10,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
-	// Extent id of the device staging. 0: none.
-	DeviceStagingExtent uint32 `protobuf:"varint,11,opt,name=device_staging_extent,json=deviceStagingExtent,proto3" json:"device_staging_extent,omitempty"`
-	// Granted device staging size in bytes.
-	DeviceStagingBytes uint64 `protobuf:"varint,12,opt,name=device_staging_bytes,json=deviceStagingBytes,proto3" json:"device_staging_bytes,omitempty"`
 	// Extent id of the fence page on the fd socket. 0: none.
-	FenceExtent uint32 `protobuf:"varint,13,opt,name=fence_extent,json=fenceExtent,proto3" json:"fence_extent,omitempty"`
-	// Number of fence slots.
-	FenceSlots    uint32 `protobuf:"varint,14,opt,name=fence_slots,json=fenceSlots,proto3" json:"fence_slots,omitempty"`
+	FenceExtent   uint32 `protobuf:"varint,13,opt,name=fence_extent,json=fenceExtent,proto3" json:"fence_extent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1106,30 +1078,9 @@ func (x *Welcome) GetLeaseTtl() *durationpb.Duration {
 	return nil
 }
 
-func (x *Welcome) GetDeviceStagingExtent() uint32 {
-	if x != nil {
-		return x.DeviceStagingExtent
-	}
-	return 0
-}
-
-func (x *Welcome) GetDeviceStagingBytes() uint64 {
-	if x != nil {
-		return x.DeviceStagingBytes
-	}
-	return 0
-}
-
 func (x *Welcome) GetFenceExtent() uint32 {
 	if x != nil {
 		return x.FenceExtent
-	}
-	return 0
-}
-
-func (x *Welcome) GetFenceSlots() uint32 {
-	if x != nil {
-		return x.FenceSlots
 	}
 	return 0
 }
@@ -2389,10 +2340,7 @@ type ReleaseRequest struct {
 	// Leases to end, at most 65,536. Unknown leases are ignored.
 	LeaseIds []uint64 `protobuf:"varint,2,rep,packed,name=lease_ids,json=leaseIds,proto3" json:"lease_ids,omitempty"`
 	// Group fetches to release.
-	AdoptTokens [][]byte `protobuf:"bytes,3,rep,name=adopt_tokens,json=adoptTokens,proto3" json:"adopt_tokens,omitempty"`
-	// Keeps the pages pinned until this fence is reached or the engine exits. Releasing again without
-	// a fence ends the wait. Absent: release immediately.
-	Wait          *Fence `protobuf:"bytes,4,opt,name=wait,proto3" json:"wait,omitempty"`
+	AdoptTokens   [][]byte `protobuf:"bytes,3,rep,name=adopt_tokens,json=adoptTokens,proto3" json:"adopt_tokens,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2444,13 +2392,6 @@ func (x *ReleaseRequest) GetLeaseIds() []uint64 {
 func (x *ReleaseRequest) GetAdoptTokens() [][]byte {
 	if x != nil {
 		return x.AdoptTokens
-	}
-	return nil
-}
-
-func (x *ReleaseRequest) GetWait() *Fence {
-	if x != nil {
-		return x.Wait
 	}
 	return nil
 }
@@ -2632,8 +2573,6 @@ type ReserveRequest struct {
 	// Random, unused 16-byte token chosen by the client. It lets the client abort even if the
 	// response is lost. Empty: the node chooses.
 	Reservation []byte `protobuf:"bytes,8,opt,name=reservation,proto3" json:"reservation,omitempty"`
-	// Where the engine writes: RAM (staging) or HBM (device staging). Unspecified: RAM.
-	Tier Tier `protobuf:"varint,9,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// Region that already contains the pages. Commit reads from it, and no staging is granted. 0:
 	// none.
 	RegionId uint32 `protobuf:"varint,10,opt,name=region_id,json=regionId,proto3" json:"region_id,omitempty"`
@@ -2730,13 +2669,6 @@ func (x *ReserveRequest) GetReservation() []byte {
 		return x.Reservation
 	}
 	return nil
-}
-
-func (x *ReserveRequest) GetTier() Tier {
-	if x != nil {
-		return x.Tier
-	}
-	return Tier_TIER_UNSPECIFIED
 }
 
 func (x *ReserveRequest) GetRegionId() uint32 {
@@ -2857,11 +2789,6 @@ type CommitRequest struct {
 	Durable bool `protobuf:"varint,4,opt,name=durable,proto3" json:"durable,omitempty"`
 	// Retention of the new blocks. Absent: the namespace's default.
 	Retention *Retention `protobuf:"bytes,5,opt,name=retention,proto3" json:"retention,omitempty"`
-	// Read the pages only after this fence. On timeout the call fails with EXPIRED and the rows stay
-	// open. Absent: the pages are ready.
-	Wait *Fence `protobuf:"bytes,6,opt,name=wait,proto3" json:"wait,omitempty"`
-	// Signalled once the node has finished reading the pages. Absent: none.
-	Signal *Fence `protobuf:"bytes,7,opt,name=signal,proto3" json:"signal,omitempty"`
 	// Cancellation fence. Rows not fully read when it is reached are discarded, so the
 	// engine can reuse its memory without waiting for the response. Absent: the pages stay unchanged
 	// until the response.
@@ -2931,20 +2858,6 @@ func (x *CommitRequest) GetDurable() bool {
 func (x *CommitRequest) GetRetention() *Retention {
 	if x != nil {
 		return x.Retention
-	}
-	return nil
-}
-
-func (x *CommitRequest) GetWait() *Fence {
-	if x != nil {
-		return x.Wait
-	}
-	return nil
-}
-
-func (x *CommitRequest) GetSignal() *Fence {
-	if x != nil {
-		return x.Signal
 	}
 	return nil
 }
@@ -4596,20 +4509,15 @@ func (x *RegisterRegionRequest) GetParts() []*RegionPart {
 	return nil
 }
 
-// RegionPart locates one part's pages. Piece j of block b starts at byte offset + b × block_stride
-// + j × piece_stride.
+// RegionPart locates one part's pages. The page of block b starts at offset + b × block_stride.
 type RegionPart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Part number.
 	Part uint32 `protobuf:"varint,1,opt,name=part,proto3" json:"part,omitempty"`
-	// Byte offset of the first piece of block 0.
+	// Byte offset of the page of block 0.
 	Offset uint64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
 	// Bytes between two blocks.
-	BlockStride uint64 `protobuf:"varint,3,opt,name=block_stride,json=blockStride,proto3" json:"block_stride,omitempty"`
-	// Pieces of a page, 1 to 4,096. 0: 1.
-	Pieces uint32 `protobuf:"varint,4,opt,name=pieces,proto3" json:"pieces,omitempty"`
-	// Bytes between two pieces. Ignored with one piece.
-	PieceStride   uint64 `protobuf:"varint,5,opt,name=piece_stride,json=pieceStride,proto3" json:"piece_stride,omitempty"`
+	BlockStride   uint64 `protobuf:"varint,3,opt,name=block_stride,json=blockStride,proto3" json:"block_stride,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4661,20 +4569,6 @@ func (x *RegionPart) GetOffset() uint64 {
 func (x *RegionPart) GetBlockStride() uint64 {
 	if x != nil {
 		return x.BlockStride
-	}
-	return 0
-}
-
-func (x *RegionPart) GetPieces() uint32 {
-	if x != nil {
-		return x.Pieces
-	}
-	return 0
-}
-
-func (x *RegionPart) GetPieceStride() uint64 {
-	if x != nil {
-		return x.PieceStride
 	}
 	return 0
 }
@@ -4817,217 +4711,6 @@ func (*DropRegionResponse) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
 }
 
-// FetchIntoRequest is the request for FetchInto.
-type FetchIntoRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Attachment, 16 bytes.
-	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
-	// Namespace id, 32 bytes.
-	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashes in chain order, 32 bytes each.
-	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// Chain position of the first requested block.
-	FirstBlock uint32 `protobuf:"varint,4,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// Requested part set. Empty: all parts of the region.
-	Parts []uint64 `protobuf:"varint,5,rep,name=parts,proto3" json:"parts,omitempty"`
-	// Region that the pages go to.
-	RegionId uint32 `protobuf:"varint,6,opt,name=region_id,json=regionId,proto3" json:"region_id,omitempty"`
-	// Destination block for each requested block, as distinct little-endian 32-bit numbers.
-	RegionBlocks []byte `protobuf:"bytes,7,opt,name=region_blocks,json=regionBlocks,proto3" json:"region_blocks,omitempty"`
-	// Time allowed for loading pages. 0: only pages in RAM or HBM.
-	Timeout *durationpb.Duration `protobuf:"bytes,8,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// Write the blocks only after this fence. On timeout the call fails with EXPIRED without writing.
-	// Absent: the blocks are free.
-	Wait *Fence `protobuf:"bytes,10,opt,name=wait,proto3" json:"wait,omitempty"`
-	// Signalled once the node has finished writing. Absent: none.
-	Signal *Fence `protobuf:"bytes,11,opt,name=signal,proto3" json:"signal,omitempty"`
-	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
-	// whatever can arrive in time.
-	PrefillTokensPerSecond float64 `protobuf:"fixed64,12,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
-}
-
-func (x *FetchIntoRequest) Reset() {
-	*x = FetchIntoRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FetchIntoRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FetchIntoRequest) ProtoMessage() {}
-
-func (x *FetchIntoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FetchIntoRequest.ProtoReflect.Descriptor instead.
-func (*FetchIntoRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
-}
-
-func (x *FetchIntoRequest) GetAttachment() []byte {
-	if x != nil {
-		return x.Attachment
-	}
-	return nil
-}
-
-func (x *FetchIntoRequest) GetNamespaceId() []byte {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return nil
-}
-
-func (x *FetchIntoRequest) GetBlockHashes() []byte {
-	if x != nil {
-		return x.BlockHashes
-	}
-	return nil
-}
-
-func (x *FetchIntoRequest) GetFirstBlock() uint32 {
-	if x != nil {
-		return x.FirstBlock
-	}
-	return 0
-}
-
-func (x *FetchIntoRequest) GetParts() []uint64 {
-	if x != nil {
-		return x.Parts
-	}
-	return nil
-}
-
-func (x *FetchIntoRequest) GetRegionId() uint32 {
-	if x != nil {
-		return x.RegionId
-	}
-	return 0
-}
-
-func (x *FetchIntoRequest) GetRegionBlocks() []byte {
-	if x != nil {
-		return x.RegionBlocks
-	}
-	return nil
-}
-
-func (x *FetchIntoRequest) GetTimeout() *durationpb.Duration {
-	if x != nil {
-		return x.Timeout
-	}
-	return nil
-}
-
-func (x *FetchIntoRequest) GetWait() *Fence {
-	if x != nil {
-		return x.Wait
-	}
-	return nil
-}
-
-func (x *FetchIntoRequest) GetSignal() *Fence {
-	if x != nil {
-		return x.Signal
-	}
-	return nil
-}
-
-func (x *FetchIntoRequest) GetPrefillTokensPerSecond() float64 {
-	if x != nil {
-		return x.PrefillTokensPerSecond
-	}
-	return 0
-}
-
-// FetchIntoResponse is the response of FetchInto.
-type FetchIntoResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Length of the copied prefix. The other destination blocks have undefined contents.
-	UsableBlocks uint32 `protobuf:"varint,1,opt,name=usable_blocks,json=usableBlocks,proto3" json:"usable_blocks,omitempty"`
-	// Tokens in those blocks.
-	UsableTokens uint64 `protobuf:"varint,2,opt,name=usable_tokens,json=usableTokens,proto3" json:"usable_tokens,omitempty"`
-	// One byte per block copied: the Tier that it was served from.
-	Tiers []byte `protobuf:"bytes,3,opt,name=tiers,proto3" json:"tiers,omitempty"`
-	// Missed blocks and their reasons, in ascending, non-overlapping ranges.
-	Misses        []*MissRange `protobuf:"bytes,4,rep,name=misses,proto3" json:"misses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FetchIntoResponse) Reset() {
-	*x = FetchIntoResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FetchIntoResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FetchIntoResponse) ProtoMessage() {}
-
-func (x *FetchIntoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FetchIntoResponse.ProtoReflect.Descriptor instead.
-func (*FetchIntoResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
-}
-
-func (x *FetchIntoResponse) GetUsableBlocks() uint32 {
-	if x != nil {
-		return x.UsableBlocks
-	}
-	return 0
-}
-
-func (x *FetchIntoResponse) GetUsableTokens() uint64 {
-	if x != nil {
-		return x.UsableTokens
-	}
-	return 0
-}
-
-func (x *FetchIntoResponse) GetTiers() []byte {
-	if x != nil {
-		return x.Tiers
-	}
-	return nil
-}
-
-func (x *FetchIntoResponse) GetMisses() []*MissRange {
-	if x != nil {
-		return x.Misses
-	}
-	return nil
-}
-
 var File_kvtier_v1_pages_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_pages_proto_rawDesc = "" +
@@ -5043,7 +4726,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05renew\x18\x06 \x01(\v2\x17.kvtier.v1.RenewRequestH\x00R\x05renew\x12.\n" +
 	"\arevoked\x18\a \x01(\v2\x12.kvtier.v1.RevokedH\x00R\arevoked\x12/\n" +
 	"\x05abort\x18\b \x01(\v2\x17.kvtier.v1.AbortRequestH\x00R\x05abortB\t\n" +
-	"\amessage\"\xd5\x03\n" +
+	"\amessage\"\xa3\x03\n" +
 	"\x05Hello\x12)\n" +
 	"\x10protocol_version\x18\x01 \x01(\rR\x0fprotocolVersion\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12%\n" +
@@ -5054,16 +4737,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x13previous_attachment\x18\a \x01(\fR\x12previousAttachment\x12\x14\n" +
 	"\x05ranks\x18\b \x03(\rR\x05ranks\x12\x1f\n" +
 	"\vdevice_pool\x18\t \x01(\bR\n" +
-	"devicePool\x120\n" +
-	"\x14device_staging_bytes\x18\n" +
-	" \x01(\x04R\x12deviceStagingBytes\x12\x16\n" +
+	"devicePool\x12\x16\n" +
 	"\x06fences\x18\v \x01(\bR\x06fences\x12\x16\n" +
 	"\x06device\x18\f \x01(\tR\x06device\x125\n" +
-	"\binstance\x18\r \x01(\v2\x19.kvtier.v1.EngineInstanceR\binstance\"f\n" +
+	"\binstance\x18\r \x01(\v2\x19.kvtier.v1.EngineInstanceR\binstance\"1\n" +
 	"\x05Fence\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value\x123\n" +
-	"\atimeout\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\x81\x05\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value\"\x81\x05\n" +
 	"\x0eAttachResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12.\n" +
@@ -5081,7 +4761,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	" \x01(\v2\x1b.kvtier.v1.PrefetchProgressH\x00R\bprefetch\x121\n" +
 	"\bstopping\x18\v \x01(\v2\x13.kvtier.v1.StoppingH\x00R\bstopping\x120\n" +
 	"\x05abort\x18\f \x01(\v2\x18.kvtier.v1.AbortResponseH\x00R\x05abortB\t\n" +
-	"\amessage\"\xbd\x04\n" +
+	"\amessage\"\xb6\x03\n" +
 	"\aWelcome\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5096,12 +4776,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x0estaging_extent\x18\b \x01(\rR\rstagingExtent\x12#\n" +
 	"\rstaging_bytes\x18\t \x01(\x04R\fstagingBytes\x126\n" +
 	"\tlease_ttl\x18\n" +
-	" \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x122\n" +
-	"\x15device_staging_extent\x18\v \x01(\rR\x13deviceStagingExtent\x120\n" +
-	"\x14device_staging_bytes\x18\f \x01(\x04R\x12deviceStagingBytes\x12!\n" +
-	"\ffence_extent\x18\r \x01(\rR\vfenceExtent\x12\x1f\n" +
-	"\vfence_slots\x18\x0e \x01(\rR\n" +
-	"fenceSlots\"\x84\x02\n" +
+	" \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12!\n" +
+	"\ffence_extent\x18\r \x01(\rR\vfenceExtent\"\x84\x02\n" +
 	"\x05Arena\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12#\n" +
 	"\x04tier\x18\x02 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
@@ -5204,14 +4880,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\blease_id\x18\x02 \x01(\x04R\aleaseId\x12\x1b\n" +
 	"\tfirst_row\x18\x03 \x01(\rR\bfirstRow\")\n" +
 	"\x11ListSlotsResponse\x12\x14\n" +
-	"\x05slots\x18\x01 \x01(\fR\x05slots\"\x96\x01\n" +
+	"\x05slots\x18\x01 \x01(\fR\x05slots\"p\n" +
 	"\x0eReleaseRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12\x1b\n" +
 	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x12!\n" +
-	"\fadopt_tokens\x18\x03 \x03(\fR\vadoptTokens\x12$\n" +
-	"\x04wait\x18\x04 \x01(\v2\x10.kvtier.v1.FenceR\x04wait\"%\n" +
+	"\fadopt_tokens\x18\x03 \x03(\fR\vadoptTokens\"%\n" +
 	"\x0fReleaseResponse\x12\x12\n" +
 	"\x04lost\x18\x01 \x03(\x04R\x04lost\"\x83\x01\n" +
 	"\fRenewRequest\x12\x1e\n" +
@@ -5221,7 +4896,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x126\n" +
 	"\tlease_ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\")\n" +
 	"\rRenewResponse\x12\x18\n" +
-	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\xb6\x03\n" +
+	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\x91\x03\n" +
 	"\x0eReserveRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5233,8 +4908,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\x12+\n" +
 	"\x03ttl\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x123\n" +
 	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12 \n" +
-	"\vreservation\x18\b \x01(\fR\vreservation\x12#\n" +
-	"\x04tier\x18\t \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1b\n" +
+	"\vreservation\x18\b \x01(\fR\vreservation\x12\x1b\n" +
 	"\tregion_id\x18\n" +
 	" \x01(\rR\bregionId\x12#\n" +
 	"\rregion_blocks\x18\v \x01(\fR\fregionBlocks\x12\x18\n" +
@@ -5244,7 +4918,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\boutcomes\x18\x02 \x01(\fR\boutcomes\x12\x14\n" +
 	"\x05slots\x18\x03 \x01(\fR\x05slots\x12=\n" +
 	"\rin_flight_for\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\vinFlightFor\x12\x18\n" +
-	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\"\xb6\x02\n" +
+	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\"\xe6\x01\n" +
 	"\rCommitRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5252,9 +4926,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vreservation\x18\x02 \x01(\fR\vreservation\x12\x12\n" +
 	"\x04rows\x18\x03 \x01(\fR\x04rows\x12\x18\n" +
 	"\adurable\x18\x04 \x01(\bR\adurable\x122\n" +
-	"\tretention\x18\x05 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12$\n" +
-	"\x04wait\x18\x06 \x01(\v2\x10.kvtier.v1.FenceR\x04wait\x12(\n" +
-	"\x06signal\x18\a \x01(\v2\x10.kvtier.v1.FenceR\x06signal\x121\n" +
+	"\tretention\x18\x05 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x121\n" +
 	"\vabort_fence\x18\b \x01(\v2\x10.kvtier.v1.FenceR\n" +
 	"abortFence\",\n" +
 	"\x0eCommitResponse\x12\x1a\n" +
@@ -5368,14 +5040,12 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x06handle\x18\x02 \x01(\rR\x06handle\x12!\n" +
 	"\fnamespace_id\x18\x03 \x01(\fR\vnamespaceId\x12\x16\n" +
 	"\x06blocks\x18\x04 \x01(\rR\x06blocks\x12+\n" +
-	"\x05parts\x18\x05 \x03(\v2\x15.kvtier.v1.RegionPartR\x05parts\"\x96\x01\n" +
+	"\x05parts\x18\x05 \x03(\v2\x15.kvtier.v1.RegionPartR\x05parts\"[\n" +
 	"\n" +
 	"RegionPart\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\rR\x04part\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12!\n" +
-	"\fblock_stride\x18\x03 \x01(\x04R\vblockStride\x12\x16\n" +
-	"\x06pieces\x18\x04 \x01(\rR\x06pieces\x12!\n" +
-	"\fpiece_stride\x18\x05 \x01(\x04R\vpieceStride\"5\n" +
+	"\fblock_stride\x18\x03 \x01(\x04R\vblockStride\"5\n" +
 	"\x16RegisterRegionResponse\x12\x1b\n" +
 	"\tregion_id\x18\x01 \x01(\rR\bregionId\"P\n" +
 	"\x11DropRegionRequest\x12\x1e\n" +
@@ -5383,28 +5053,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12\x1b\n" +
 	"\tregion_id\x18\x02 \x01(\rR\bregionId\"\x14\n" +
-	"\x12DropRegionResponse\"\xb5\x03\n" +
-	"\x10FetchIntoRequest\x12\x1e\n" +
-	"\n" +
-	"attachment\x18\x01 \x01(\fR\n" +
-	"attachment\x12!\n" +
-	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x1f\n" +
-	"\vfirst_block\x18\x04 \x01(\rR\n" +
-	"firstBlock\x12\x18\n" +
-	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1b\n" +
-	"\tregion_id\x18\x06 \x01(\rR\bregionId\x12#\n" +
-	"\rregion_blocks\x18\a \x01(\fR\fregionBlocks\x123\n" +
-	"\atimeout\x18\b \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12$\n" +
-	"\x04wait\x18\n" +
-	" \x01(\v2\x10.kvtier.v1.FenceR\x04wait\x12(\n" +
-	"\x06signal\x18\v \x01(\v2\x10.kvtier.v1.FenceR\x06signal\x129\n" +
-	"\x19prefill_tokens_per_second\x18\f \x01(\x01R\x16prefillTokensPerSecond\"\xa1\x01\n" +
-	"\x11FetchIntoResponse\x12#\n" +
-	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
-	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12,\n" +
-	"\x06misses\x18\x04 \x03(\v2\x14.kvtier.v1.MissRangeR\x06misses*t\n" +
+	"\x12DropRegionResponse*t\n" +
 	"\x10RevocationReason\x12!\n" +
 	"\x1dREVOCATION_REASON_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19REVOCATION_REASON_OVERDUE\x10\x01\x12\x1e\n" +
@@ -5435,7 +5084,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x14ITEM_OUTCOME_CLIPPED\x10\x02\x12\x19\n" +
 	"\x15ITEM_OUTCOME_DEFERRED\x10\x03\x12\x19\n" +
 	"\x15ITEM_OUTCOME_REJECTED\x10\x04\x12\x18\n" +
-	"\x14ITEM_OUTCOME_MISSING\x10\x052\xdd\v\n" +
+	"\x14ITEM_OUTCOME_MISSING\x10\x052\x95\v\n" +
 	"\fPagesService\x12A\n" +
 	"\x06Attach\x12\x18.kvtier.v1.AttachRequest\x1a\x19.kvtier.v1.AttachResponse(\x010\x01\x12^\n" +
 	"\x11RegisterNamespace\x12#.kvtier.v1.RegisterNamespaceRequest\x1a$.kvtier.v1.RegisterNamespaceResponse\x12=\n" +
@@ -5459,8 +5108,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"WritePages\x12\x1c.kvtier.v1.WritePagesRequest\x1a\x1d.kvtier.v1.WritePagesResponse(\x01\x12U\n" +
 	"\x0eRegisterRegion\x12 .kvtier.v1.RegisterRegionRequest\x1a!.kvtier.v1.RegisterRegionResponse\x12I\n" +
 	"\n" +
-	"DropRegion\x12\x1c.kvtier.v1.DropRegionRequest\x1a\x1d.kvtier.v1.DropRegionResponse\x12F\n" +
-	"\tFetchInto\x12\x1b.kvtier.v1.FetchIntoRequest\x1a\x1c.kvtier.v1.FetchIntoResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
+	"DropRegion\x12\x1c.kvtier.v1.DropRegionRequest\x1a\x1d.kvtier.v1.DropRegionResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
 
 var (
 	file_kvtier_v1_pages_proto_rawDescOnce sync.Once
@@ -5475,7 +5123,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(RevocationReason)(0),             // 0: kvtier.v1.RevocationReason
 	(FetchMode)(0),                    // 1: kvtier.v1.FetchMode
@@ -5539,14 +5187,12 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*RegisterRegionResponse)(nil),    // 59: kvtier.v1.RegisterRegionResponse
 	(*DropRegionRequest)(nil),         // 60: kvtier.v1.DropRegionRequest
 	(*DropRegionResponse)(nil),        // 61: kvtier.v1.DropRegionResponse
-	(*FetchIntoRequest)(nil),          // 62: kvtier.v1.FetchIntoRequest
-	(*FetchIntoResponse)(nil),         // 63: kvtier.v1.FetchIntoResponse
-	(*EngineInstance)(nil),            // 64: kvtier.v1.EngineInstance
-	(*durationpb.Duration)(nil),       // 65: google.protobuf.Duration
-	(*ErrorDetail)(nil),               // 66: kvtier.v1.ErrorDetail
-	(Tier)(0),                         // 67: kvtier.v1.Tier
-	(*Layout)(nil),                    // 68: kvtier.v1.Layout
-	(Reason)(0),                       // 69: kvtier.v1.Reason
+	(*EngineInstance)(nil),            // 62: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 63: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 64: google.protobuf.Duration
+	(Tier)(0),                         // 65: kvtier.v1.Tier
+	(*Layout)(nil),                    // 66: kvtier.v1.Layout
+	(Reason)(0),                       // 67: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	5,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
@@ -5556,112 +5202,101 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	28, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
 	13, // 5: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
 	34, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	64, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	65, // 8: kvtier.v1.Fence.timeout:type_name -> google.protobuf.Duration
-	8,  // 9: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	20, // 10: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	23, // 11: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
-	27, // 12: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	29, // 13: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	66, // 14: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	10, // 15: kvtier.v1.AttachResponse.extents_added:type_name -> kvtier.v1.ExtentsAdded
-	12, // 16: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	38, // 17: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	14, // 18: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	35, // 19: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	9,  // 20: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	65, // 21: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	67, // 22: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	11, // 23: kvtier.v1.ExtentsAdded.extents:type_name -> kvtier.v1.Extent
-	0,  // 24: kvtier.v1.Revocation.reason:type_name -> kvtier.v1.RevocationReason
-	65, // 25: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	68, // 26: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	1,  // 27: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	1,  // 28: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	67, // 29: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	65, // 30: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	65, // 31: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	21, // 32: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	65, // 33: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	69, // 34: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	6,  // 35: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
-	65, // 36: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	65, // 37: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	65, // 38: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	67, // 39: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
-	65, // 40: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	41, // 41: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	6,  // 42: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
-	6,  // 43: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
-	6,  // 44: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	67, // 45: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	65, // 46: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	69, // 47: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	65, // 48: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	41, // 49: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	67, // 50: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	65, // 51: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	1,  // 52: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	52, // 53: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	53, // 54: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	21, // 55: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	55, // 56: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	53, // 57: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	41, // 58: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	58, // 59: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	65, // 60: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
-	6,  // 61: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
-	6,  // 62: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
-	21, // 63: kvtier.v1.FetchIntoResponse.misses:type_name -> kvtier.v1.MissRange
-	4,  // 64: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	15, // 65: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	17, // 66: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	19, // 67: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
-	22, // 68: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
-	24, // 69: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	26, // 70: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
-	28, // 71: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
-	30, // 72: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	32, // 73: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	34, // 74: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	36, // 75: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	39, // 76: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	42, // 77: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	44, // 78: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	46, // 79: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	48, // 80: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	50, // 81: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	54, // 82: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	57, // 83: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	60, // 84: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
-	62, // 85: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
-	7,  // 86: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	16, // 87: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	18, // 88: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	20, // 89: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
-	23, // 90: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
-	25, // 91: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	27, // 92: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
-	29, // 93: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
-	31, // 94: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	33, // 95: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	35, // 96: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	37, // 97: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	40, // 98: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	43, // 99: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	45, // 100: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	47, // 101: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	49, // 102: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	51, // 103: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	56, // 104: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	59, // 105: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	61, // 106: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
-	63, // 107: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
-	86, // [86:108] is the sub-list for method output_type
-	64, // [64:86] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	62, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	8,  // 8: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	20, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	23, // 10: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
+	27, // 11: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	29, // 12: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	63, // 13: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	10, // 14: kvtier.v1.AttachResponse.extents_added:type_name -> kvtier.v1.ExtentsAdded
+	12, // 15: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	38, // 16: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	14, // 17: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	35, // 18: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	9,  // 19: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	64, // 20: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	65, // 21: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	11, // 22: kvtier.v1.ExtentsAdded.extents:type_name -> kvtier.v1.Extent
+	0,  // 23: kvtier.v1.Revocation.reason:type_name -> kvtier.v1.RevocationReason
+	64, // 24: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	66, // 25: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	1,  // 26: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	1,  // 27: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	65, // 28: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	64, // 29: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	64, // 30: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	21, // 31: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	64, // 32: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	67, // 33: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	64, // 34: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	64, // 35: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	64, // 36: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	64, // 37: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	41, // 38: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	6,  // 39: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	65, // 40: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	64, // 41: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	67, // 42: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	64, // 43: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	41, // 44: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	65, // 45: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	64, // 46: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	1,  // 47: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	52, // 48: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	53, // 49: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	21, // 50: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	55, // 51: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	53, // 52: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	41, // 53: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	58, // 54: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	4,  // 55: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	15, // 56: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	17, // 57: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	19, // 58: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
+	22, // 59: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
+	24, // 60: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	26, // 61: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
+	28, // 62: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
+	30, // 63: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	32, // 64: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	34, // 65: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	36, // 66: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	39, // 67: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	42, // 68: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	44, // 69: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	46, // 70: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	48, // 71: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	50, // 72: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	54, // 73: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	57, // 74: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	60, // 75: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
+	7,  // 76: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	16, // 77: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	18, // 78: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	20, // 79: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
+	23, // 80: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
+	25, // 81: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	27, // 82: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
+	29, // 83: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
+	31, // 84: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	33, // 85: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	35, // 86: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	37, // 87: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	40, // 88: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	43, // 89: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	45, // 90: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	47, // 91: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	49, // 92: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	51, // 93: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	56, // 94: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	59, // 95: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	61, // 96: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
+	76, // [76:97] is the sub-list for method output_type
+	55, // [55:76] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -5706,7 +5341,7 @@ func file_kvtier_v1_pages_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   60,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

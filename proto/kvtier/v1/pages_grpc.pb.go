@@ -53,7 +53,6 @@ const (
 	PagesService_WritePages_FullMethodName        = "/kvtier.v1.PagesService/WritePages"
 	PagesService_RegisterRegion_FullMethodName    = "/kvtier.v1.PagesService/RegisterRegion"
 	PagesService_DropRegion_FullMethodName        = "/kvtier.v1.PagesService/DropRegion"
-	PagesService_FetchInto_FullMethodName         = "/kvtier.v1.PagesService/FetchInto"
 )
 
 // PagesServiceClient is the client API for PagesService service.
@@ -107,13 +106,11 @@ type PagesServiceClient interface {
 	// WritePages stores pages streamed by a client that is not co-located. The first message is the
 	// header.
 	WritePages(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[WritePagesRequest, WritePagesResponse], error)
-	// RegisterRegion registers engine memory that the node copies pages to and from. Send its
+	// RegisterRegion registers an engine's memory file, from which Commit reads pages. Send its
 	// descriptor over the fd socket first.
 	RegisterRegion(ctx context.Context, in *RegisterRegionRequest, opts ...grpc.CallOption) (*RegisterRegionResponse, error)
 	// DropRegion unregisters a region. The node has stopped using it on return. Idempotent.
 	DropRegion(ctx context.Context, in *DropRegionRequest, opts ...grpc.CallOption) (*DropRegionResponse, error)
-	// FetchInto copies the usable prefix into a region. It leaves no lease behind.
-	FetchInto(ctx context.Context, in *FetchIntoRequest, opts ...grpc.CallOption) (*FetchIntoResponse, error)
 }
 
 type pagesServiceClient struct {
@@ -349,16 +346,6 @@ func (c *pagesServiceClient) DropRegion(ctx context.Context, in *DropRegionReque
 	return out, nil
 }
 
-func (c *pagesServiceClient) FetchInto(ctx context.Context, in *FetchIntoRequest, opts ...grpc.CallOption) (*FetchIntoResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(FetchIntoResponse)
-	err := c.cc.Invoke(ctx, PagesService_FetchInto_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // PagesServiceServer is the server API for PagesService service.
 // All implementations must embed UnimplementedPagesServiceServer
 // for forward compatibility.
@@ -410,13 +397,11 @@ type PagesServiceServer interface {
 	// WritePages stores pages streamed by a client that is not co-located. The first message is the
 	// header.
 	WritePages(grpc.ClientStreamingServer[WritePagesRequest, WritePagesResponse]) error
-	// RegisterRegion registers engine memory that the node copies pages to and from. Send its
+	// RegisterRegion registers an engine's memory file, from which Commit reads pages. Send its
 	// descriptor over the fd socket first.
 	RegisterRegion(context.Context, *RegisterRegionRequest) (*RegisterRegionResponse, error)
 	// DropRegion unregisters a region. The node has stopped using it on return. Idempotent.
 	DropRegion(context.Context, *DropRegionRequest) (*DropRegionResponse, error)
-	// FetchInto copies the usable prefix into a region. It leaves no lease behind.
-	FetchInto(context.Context, *FetchIntoRequest) (*FetchIntoResponse, error)
 	mustEmbedUnimplementedPagesServiceServer()
 }
 
@@ -489,9 +474,6 @@ func (UnimplementedPagesServiceServer) RegisterRegion(context.Context, *Register
 }
 func (UnimplementedPagesServiceServer) DropRegion(context.Context, *DropRegionRequest) (*DropRegionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DropRegion not implemented")
-}
-func (UnimplementedPagesServiceServer) FetchInto(context.Context, *FetchIntoRequest) (*FetchIntoResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method FetchInto not implemented")
 }
 func (UnimplementedPagesServiceServer) mustEmbedUnimplementedPagesServiceServer() {}
 func (UnimplementedPagesServiceServer) testEmbeddedByValue()                      {}
@@ -863,24 +845,6 @@ func _PagesService_DropRegion_Handler(srv interface{}, ctx context.Context, dec 
 	return interceptor(ctx, in, info, handler)
 }
 
-func _PagesService_FetchInto_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(FetchIntoRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PagesServiceServer).FetchInto(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PagesService_FetchInto_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PagesServiceServer).FetchInto(ctx, req.(*FetchIntoRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // PagesService_ServiceDesc is the grpc.ServiceDesc for PagesService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -959,10 +923,6 @@ var PagesService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DropRegion",
 			Handler:    _PagesService_DropRegion_Handler,
-		},
-		{
-			MethodName: "FetchInto",
-			Handler:    _PagesService_FetchInto_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

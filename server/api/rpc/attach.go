@@ -368,7 +368,7 @@ func (s *attachStream) serveAdopt(requestID uint64, m *kvtierv1.AdoptRequest) er
 	return err
 }
 
-// serveRelease ends leases, either now or once the request's fence is signalled.
+// serveRelease ends leases.
 func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest) error {
 	timer := s.metrics.release.start()
 	tokens, err := s.reader.decoder.decodeRelease(m)
@@ -377,17 +377,7 @@ func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest
 		return s.sendError(requestID, err)
 	}
 
-	// A release with a fence takes effect later, so its response lists no lost leases.
-	var lost []uint64
-	if m.GetWait() != nil {
-		if err := releaseAfter(s.att, m, tokens); err != nil {
-			timer.end(err)
-			return s.sendError(requestID, err)
-		}
-	} else {
-		lost = s.att.Release(m.GetLeaseIds(), tokens, nil)
-	}
-
+	lost := s.att.Release(m.GetLeaseIds(), tokens, nil)
 	if requestID == 0 {
 		timer.end(nil)
 		return nil

@@ -188,7 +188,7 @@ func (n *testNode) attach(t testing.TB) (clientStream, []byte) {
 	t.Helper()
 	stream, err := n.client.Attach(t.Context())
 	must(t, err)
-	hello := &kvtierv1.Hello{ProtocolVersion: 1, Fences: true, GroupId: "g", GroupSecret: make([]byte, 16)}
+	hello := &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: make([]byte, 16)}
 	send(t, stream, 1, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Hello{Hello: hello}})
 	m := recv(t, stream)
 	if m.GetWelcome() == nil || m.GetRequestId() != 1 {
@@ -295,34 +295,6 @@ func TestStreamServesEachMessageType(t *testing.T) {
 	adopted := recv(t, stream).GetAdopt()
 	if !slices.Equal(adopted.GetParts(), []uint64{1}) || !bytes.Equal(adopted.GetSlots(), first.GetSlots()) {
 		t.Errorf("adopt: got %v, want part 0 and the slots of the first fetch", adopted)
-	}
-
-	// A release can wait for a fence, whose parameters are validated.
-	fenced := &kvtierv1.ReleaseRequest{
-		LeaseIds: []uint64{adopted.GetLeaseId()},
-		Wait:     &kvtierv1.Fence{Slot: 3, Value: 4},
-	}
-
-	send(t, stream, 51, releaseMessage(fenced))
-	m := recv(t, stream)
-	if m.GetRequestId() != 51 || m.GetRelease() == nil || node.Attachments.Stats().FencedLeases != 1 {
-		t.Errorf("release with a fence: got %v, want a response to request 51 and one fenced lease", m)
-	}
-
-	for name, makeInvalid := range map[string]func(r *kvtierv1.ReleaseRequest){
-		"with adopt tokens": func(r *kvtierv1.ReleaseRequest) { r.AdoptTokens = [][]byte{make([]byte, 16)} },
-		"slot out of range": func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 1 << 20, Value: 4} },
-		"value too large":   func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 3, Value: 1 << 63} },
-		"timeout too long": func(r *kvtierv1.ReleaseRequest) {
-			r.Wait = &kvtierv1.Fence{Slot: 3, Value: 4, Timeout: durationpb.New(2 * time.Minute)}
-		},
-	} {
-		bad := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{3}, Wait: fenced.GetWait()}
-		makeInvalid(bad)
-		send(t, stream, 52, releaseMessage(bad))
-		if m := recv(t, stream); m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {
-			t.Errorf("release with a fence, %s: got %v, want INVALID", name, m)
-		}
 	}
 
 	// Invalid requests get an error and leave the stream open.

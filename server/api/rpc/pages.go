@@ -227,9 +227,6 @@ func (p *pagesService) Release(ctx context.Context, m *kvtierv1.ReleaseRequest) 
 	if err != nil {
 		return nil, err
 	}
-	if m.GetWait() != nil {
-		return &kvtierv1.ReleaseResponse{}, releaseAfter(att, m, tokens)
-	}
 	return &kvtierv1.ReleaseResponse{Lost: att.Release(m.GetLeaseIds(), tokens, nil)}, nil
 }
 
@@ -284,12 +281,6 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	}
 
 	dec.hashes = req.Hashes
-	target, err := decodeMemoryTier("tier", m.GetTier())
-	if err != nil {
-		return nil, err
-	}
-
-	req.Target = target
 	if req.Blocks, err = decodeIndexes(m.GetRegionBlocks()); err != nil {
 		return nil, err
 	}
@@ -330,11 +321,8 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 	if req.Retention, err = decodeRetention(m.GetRetention()); err != nil {
 		return nil, err
 	}
-	if req.Wait, req.Signal, err = decodeFences(m.GetWait(), m.GetSignal()); err != nil {
-		return nil, err
-	}
-	if req.AbortFence, _, err = decodeFences(m.GetAbortFence(), nil); err != nil {
-		return nil, err
+	if f := m.GetAbortFence(); f != nil {
+		req.AbortFence = &attach.Fence{Slot: f.GetSlot(), Value: f.GetValue()}
 	}
 
 	outcomes, err := att.Commit(ctx, &req)

@@ -49,7 +49,6 @@ var rules = map[string]rule{
 	"/kvtier.v1.PagesService/WritePages":        {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/RegisterRegion":    {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/DropRegion":        {permission: auth.UsePages},
-	"/kvtier.v1.PagesService/FetchInto":         {permission: auth.UsePages},
 
 	"/kvtier.v1.ClusterService/Locate": {permission: auth.ReadTenant},
 

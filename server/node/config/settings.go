@@ -49,7 +49,7 @@ func (c *Config) Settings() (all []Setting) {
 		"`host:port` for metrics and health checks only, without credentials, or off")
 
 	f.Var(&c.RAMBytes, "ram", "size of the RAM tier, including staging; 0 selects the default")
-	f.Var(&c.HBMBytes, "hbm", "size of the HBM tier on each device, including device staging; 0 disables it")
+	f.Var(&c.HBMBytes, "hbm", "size of the HBM tier on each device; 0 disables it")
 	f.Var(stringList(&c.Devices), "device",
 		"`GPU` to serve, repeatable: all, cuda:N, host:N (emulated), or auto (cuda:0, or host:0 without a GPU)")
 	f.Var(&c.NVMeBytes, "nvme",

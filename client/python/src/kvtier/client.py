@@ -632,7 +632,6 @@ class Client:
         ttl: float = 0.0,
         timeout: float = 0.0,
         durable: bool = False,
-        tier: Tier = Tier.RAM,
         call_timeout: float | None = None,
     ) -> Reservation:
         """Reserve staging memory for as many leading blocks as fit.
@@ -646,7 +645,6 @@ class Client:
             timeout: Time that the node may spend freeing space, or 0 for the default of 1 second.
             durable: The commit will be durable. A stored block is then reported as EXISTS only if
                 it reaches the disk within timeout, and as NOT_DURABLE otherwise.
-            tier: Must be RAM. Only the Go client writes to device memory.
             call_timeout: Limit on the whole call.
 
         Returns:
@@ -656,12 +654,6 @@ class Client:
             InvalidError: An argument is invalid.
             UnknownNamespaceError: ns is not registered on the node.
         """
-        if tier not in (Tier.NONE, Tier.RAM):
-            raise InvalidError(
-                f"reserve: tier is {tier.name}, but this client writes pages in RAM only: write to RAM "
-                "and fetch with target_tier=Tier.HBM, or use the Go client (ReserveRequest.Tier)"
-            )
-
         conn = self._connection()
         if conn.streamed:
             parts = parts or ns.layout.parts_of_ranks(self.ranks)

@@ -150,13 +150,13 @@ class HostRows:
             if self._attachment != conn.attachment:
                 assert conn.extents is not None
                 self._fences = conn.extents.fences()
-                self._free_fences = list(range(len(self._fences) - 1))
+                self._free_fences = list(range(len(self._fences)))
                 self._regions = {}
                 self._attachment = conn.attachment
 
             region = self._regions.get(ns.id) or self._register(conn, ns)
             if not self._free_fences:
-                raise InvalidError(f"more than {len(self._fences) - 1} calls at once")
+                raise InvalidError(f"more than {len(self._fences)} calls at once")
             return conn, region, self._fences, self._free_fences.pop()
 
     def _register(self, conn: Connection, ns: Namespace) -> int:

@@ -41,12 +41,11 @@ struct Event {
   u64 at = 0; // completes once the stream has finished this many operations
 };
 struct Op {
-  std::function<int()> run; // OK, NOT_READY or an error
+  std::function<int()> run; // OK or an error
 };
 struct Stream {
   std::deque<Op> queue;
   u64 queued = 0, done = 0;
-  bool running = false;
 };
 struct Range {
   u64 size = 0;
@@ -80,6 +79,7 @@ std::recursive_mutex lock_;
 //   - eager=1: work runs as soon as it is queued.
 //   - wait=1: calls that may synchronize the device always do.
 //   - capture=1: a graph capture is active in global mode.
+//   - stall=s: the stream with handle s runs nothing.
 //   - pace=n: a stream advances by n operations per query.
 //
 // CUDA_STUB_DEVICES, CUDA_STUB_MEMORY (in bytes) and CUDA_STUB_VMM=0 configure other processes.
@@ -87,7 +87,7 @@ long from_env(const char *name, long otherwise) {
   const char *v = getenv(name);
   return v ? atol(v) : otherwise;
 }
-const std::map<std::string, long> defaults{{"devices", from_env("CUDA_STUB_DEVICES", 1)}, {"version", 12080}, {"memory", from_env("CUDA_STUB_MEMORY", 1l << 30)}, {"batch", 1}, {"vmm", from_env("CUDA_STUB_VMM", 1)}, {"fd", 1}, {"eager", 0}, {"wait", 0}, {"capture", 0}, {"pace", 0}, {"compute", 9}};
+const std::map<std::string, long> defaults{{"devices", from_env("CUDA_STUB_DEVICES", 1)}, {"version", 12080}, {"memory", from_env("CUDA_STUB_MEMORY", 1l << 30)}, {"batch", 1}, {"vmm", from_env("CUDA_STUB_VMM", 1)}, {"fd", 1}, {"eager", 0}, {"wait", 0}, {"capture", 0}, {"pace", 0}, {"stall", 0}, {"compute", 9}};
 std::map<std::string, long> settings = defaults;
 struct Fault {
   std::string call;
@@ -172,20 +172,12 @@ int raise_illegal_address(const char *what) {
 
 // advance runs s until it has completed `to` operations or is blocked.
 void advance(Stream *s, u64 to) {
-  if (s->running) return; // a wait cycle makes no progress
-  s->running = true;
+  if (settings["stall"] == (long)s) return;
   while (s->done < to && !sticky_error && !s->queue.empty()) {
-    int e = s->queue.front().run();
-    if (e == NOT_READY) break;
+    s->queue.front().run();
     s->queue.pop_front();
     s->done++;
   }
-  s->running = false;
-}
-
-void advance_others(Stream *except) {
-  for (auto s : streams)
-    if (s != except) advance(s, s->queued);
 }
 
 // yield_lock briefly releases the lock, which the caller holds exactly once.
@@ -197,7 +189,7 @@ void yield_lock() {
 
 // run_until_idle runs all runnable work and reports whether none is left.
 bool run_until_idle() {
-  advance_others(nullptr);
+  for (auto s : streams) advance(s, s->queued);
   for (auto s : streams)
     if (!s->queue.empty()) return false;
   return true;
@@ -732,36 +724,6 @@ API int cuEventQuery(Event *e) {
   return !e->stream || !streams.count(e->stream) ? OK : observe(e->stream, e->at);
 }
 
-API int cuStreamWaitEvent(Stream *s, Event *e, u32) {
-  BEGIN(NEED_HEALTHY)
-  if (!events.count(e)) return BAD_HANDLE;
-  Stream *source = e->stream;
-  u64 at = e->at;
-  return queue(s, [source, at] { return !source || !streams.count(source) ? (int)OK : observe(source, at); });
-}
-
-API int cuStreamWriteValue64_v2(Stream *s, Ptr p, u64 v, u32 flags) {
-  BEGIN(NEED_HEALTHY)
-  if (p % 8 || flags || !is_mapped(p, 8, true)) return INVALID;
-  return queue(s, [=] {
-    if (!is_mapped(p, 8, true)) return raise_illegal_address("write value");
-    __atomic_store_n((u64 *)p, v, __ATOMIC_SEQ_CST);
-    return (int)OK;
-  });
-}
-
-API int cuStreamWaitValue64_v2(Stream *s, Ptr p, u64 v, u32 flags) {
-  BEGIN(NEED_HEALTHY)
-  if (p % 8 || flags || !is_mapped(p, 8, false)) return INVALID;
-  return queue(s, [=] {
-    if (!is_mapped(p, 8, false)) return raise_illegal_address("wait value");
-    // Compare with wraparound.
-    auto is_below_value = [=] { return (long long)(__atomic_load_n((u64 *)p, __ATOMIC_SEQ_CST) - v) < 0; };
-    if (is_below_value()) advance_others(s); // hardware would run them meanwhile
-    return is_below_value() ? (int)NOT_READY : (int)OK;
-  });
-}
-
 // Copies.
 
 static bool is_host_memory(Ptr p) {
@@ -968,9 +930,9 @@ API int cuGetProcAddress_v2(const char *name, void **fn, int version, u64, int *
       E(cuMemAddressReserve, cuMemAddressReserve, 10020), E(cuMemAddressFree, cuMemAddressFree, 10020), E(cuMemMap, cuMemMap, 10020),
       E(cuMemUnmap, cuMemUnmap, 10020), E(cuMemSetAccess, cuMemSetAccess, 10020), E(cuMemExportToShareableHandle, cuMemExportToShareableHandle, 10020),
       E(cuMemImportFromShareableHandle, cuMemImportFromShareableHandle, 10020), E(cuStreamCreate, cuStreamCreate, 2000),
-      E(cuStreamDestroy, cuStreamDestroy_v2, 4000), E(cuStreamQuery, cuStreamQuery, 2000), E(cuStreamWaitEvent, cuStreamWaitEvent, 3020),
+      E(cuStreamDestroy, cuStreamDestroy_v2, 4000), E(cuStreamQuery, cuStreamQuery, 2000),
       E(cuEventCreate, cuEventCreate, 2000), E(cuEventDestroy, cuEventDestroy_v2, 4000), E(cuEventRecord, cuEventRecord, 2000), E(cuEventQuery, cuEventQuery, 2000),
-      E(cuStreamWriteValue64, cuStreamWriteValue64_v2, 11070), E(cuStreamWaitValue64, cuStreamWaitValue64_v2, 11070), E(cuMemcpyAsync, cuMemcpyAsync, 4000),
+      E(cuMemcpyAsync, cuMemcpyAsync, 4000),
       E(cuMemsetD8Async, cuMemsetD8Async, 3020), E(cuModuleLoadDataEx, cuModuleLoadDataEx, 2010), E(cuModuleUnload, cuModuleUnload, 2000),
       E(cuModuleGetFunction, cuModuleGetFunction, 2000), E(cuLaunchKernel, cuLaunchKernel, 4000), E(cuMemcpyBatchAsync, cuMemcpyBatchAsync, 12080),
 #undef E

@@ -22,8 +22,8 @@ KIND_RAM = 1
 KIND_STAGING = 2
 KIND_POOL = 3  # an extent of the device pool
 KIND_POOL_TABLE = 4  # generation table, sent before the pool extent with the same ID
-KIND_FENCES = 7  # a page of counters that both sides write
-_KIND_FILE = 8  # client memory that the node reads directly
+KIND_FENCES = 5  # a page of counters that the client raises
+_KIND_FILE = 6  # client memory that the node reads directly
 MAX_EXTENTS = 64  # per frame
 
 _F_GET_SEALS = 1034  # missing from the fcntl module in conda builds

@@ -11,7 +11,6 @@ import importlib.util
 import mmap
 import os
 import statistics
-import struct
 import subprocess
 import sys
 import tempfile
@@ -27,7 +26,7 @@ from kvtier._transport.target import Target
 from kvtier.client import Client
 from kvtier.errors import KvtierError
 from kvtier.hostrows import HostRows
-from kvtier.types import Layout, Namespace, Part, pack_hashes
+from kvtier.types import Layout, Namespace, Part
 from kvtier.v1 import pages_pb2 as pb
 from kvtier.v1.pages_pb2_grpc import PagesServiceStub
 
@@ -209,23 +208,6 @@ def bench_store(client: Client, page_bytes: int, pages: int, rounds: int) -> Non
     )
 
 
-def _fetch_into(client: Client, ns: Namespace, host: HostRows, hashes: Sequence[bytes], rows: Sequence[int]) -> int:
-    """Have the node copy pages into the given rows of host, and return the number of usable blocks.
-
-    The engine adapters avoid FetchInto. A node that hangs might write to the destination later, so
-    they could not safely reuse it.
-    """
-    conn = client._connection()
-    request = pb.FetchIntoRequest(
-        attachment=conn.attachment,
-        namespace_id=ns.id,
-        block_hashes=pack_hashes(hashes),
-        region_id=host._regions[ns.id],
-        region_blocks=struct.pack(f"<{len(rows)}I", *rows),
-    )
-    return int(conn.unary(conn.pages.FetchInto, request, "fetch into", client.timeouts.call).usable_blocks)
-
-
 def bench_host_rows(socket: str, page_bytes: int, pages: int, rounds: int) -> None:
     """Compare the node's direct access to an engine's memory with one copy and one XXH3 pass.
 
@@ -233,23 +215,21 @@ def bench_host_rows(socket: str, page_bytes: int, pages: int, rounds: int) -> No
     file is divided into equal rows, each of which holds one page here.
     """
     fd = os.memfd_create("kvtier-bench-rows")
-    os.posix_fallocate(fd, 0, 2 * pages * page_bytes)
+    os.posix_fallocate(fd, 0, pages * page_bytes)
     with (
         mmap.mmap(fd, 0) as memory,
         Client(socket, engine="kvtier.bench", stall_timeout=2.0, fences=True) as client,
     ):
         client.wait_ready(10)
         ns = client.register(_layout(page_bytes))
-        host = HostRows(client, fd, page_bytes, 2 * pages)
+        host = HostRows(client, fd, page_bytes, pages)
         os.close(fd)
 
-        # Pages are stored from the first half of the file and loaded into the second.
-        halves = np.frombuffer(memory, np.uint8).reshape(2, pages, page_bytes)
-        halves[0] = np.frombuffer(os.urandom(page_bytes), np.uint8)
+        rows = np.frombuffer(memory, np.uint8).reshape(pages, page_bytes)
+        rows[:] = np.frombuffer(os.urandom(page_bytes), np.uint8)
         baseline_copy = np.ones((pages, page_bytes), np.uint8)
         hashes: list[bytes] = []
         store_times = []
-        load_times = []
         baselines = []
 
         for i in range(-2, rounds):  # the first two rounds warm up
@@ -259,30 +239,24 @@ def bench_host_rows(socket: str, page_bytes: int, pages: int, rounds: int) -> No
             start = time.perf_counter()
             outcomes = host.store(ns, hashes, range(pages))
             committed = time.perf_counter()
-            usable = _fetch_into(client, ns, host, hashes, range(pages, 2 * pages))
-            fetched = time.perf_counter()
-            _copy_and_checksum(baseline_copy, halves[0])
+            _copy_and_checksum(baseline_copy, rows)
             if i >= 0:
-                baselines.append(time.perf_counter() - fetched)
+                baselines.append(time.perf_counter() - committed)
                 store_times.append(committed - start)
-                load_times.append(fetched - committed)
 
-            assert usable == pages == sum(o.stored for o in outcomes), (usable, outcomes)
-            assert np.array_equal(halves[0], halves[1])
-            halves[1] = 0
+            assert all(o.stored for o in outcomes), outcomes
 
         client.drop(ns, hashes)
         host.close()
-        del halves
+        del rows
 
-    for label, samples in (("store", store_times), ("FetchInto", load_times)):
-        measured = statistics.median(samples)
-        _report(
-            f"{label}, {pages} host rows of {page_bytes >> 10} KiB",
-            f"{page_bytes * pages / measured / 1e9:.2f} GB/s",
-            f"{statistics.median(baselines) / measured:.2f} x",
-            "1 memcpy and XXH3",
-        )
+    measured = statistics.median(store_times)
+    _report(
+        f"store, {pages} host rows of {page_bytes >> 10} KiB",
+        f"{page_bytes * pages / measured / 1e9:.2f} GB/s",
+        f"{statistics.median(baselines) / measured:.2f} x",
+        "1 memcpy and XXH3",
+    )
 
 
 def bench_transformers(client: Client, tokens: int, rounds: int) -> None:

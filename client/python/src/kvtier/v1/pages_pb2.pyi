@@ -96,7 +96,7 @@ class AttachRequest(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., adopt: _Optional[_Union[AdoptRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "device_staging_bytes", "fences", "device", "instance")
+    __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "fences", "device", "instance")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     ENGINE_VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -106,7 +106,6 @@ class Hello(_message.Message):
     PREVIOUS_ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     RANKS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_POOL_FIELD_NUMBER: _ClassVar[int]
-    DEVICE_STAGING_BYTES_FIELD_NUMBER: _ClassVar[int]
     FENCES_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
@@ -119,21 +118,18 @@ class Hello(_message.Message):
     previous_attachment: bytes
     ranks: _containers.RepeatedScalarFieldContainer[int]
     device_pool: bool
-    device_staging_bytes: int
     fences: bool
     device: str
     instance: _types_pb2.EngineInstance
-    def __init__(self, protocol_version: _Optional[int] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., group_id: _Optional[str] = ..., group_secret: _Optional[bytes] = ..., staging_bytes: _Optional[int] = ..., previous_attachment: _Optional[bytes] = ..., ranks: _Optional[_Iterable[int]] = ..., device_pool: bool = ..., device_staging_bytes: _Optional[int] = ..., fences: bool = ..., device: _Optional[str] = ..., instance: _Optional[_Union[_types_pb2.EngineInstance, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., group_id: _Optional[str] = ..., group_secret: _Optional[bytes] = ..., staging_bytes: _Optional[int] = ..., previous_attachment: _Optional[bytes] = ..., ranks: _Optional[_Iterable[int]] = ..., device_pool: bool = ..., fences: bool = ..., device: _Optional[str] = ..., instance: _Optional[_Union[_types_pb2.EngineInstance, _Mapping]] = ...) -> None: ...
 
 class Fence(_message.Message):
-    __slots__ = ("slot", "value", "timeout")
+    __slots__ = ("slot", "value")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
-    TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     slot: int
     value: int
-    timeout: _duration_pb2.Duration
-    def __init__(self, slot: _Optional[int] = ..., value: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, slot: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
 
 class AttachResponse(_message.Message):
     __slots__ = ("request_id", "welcome", "fetch", "adopt", "release", "renew", "error", "extents_added", "revocation", "prefetch", "stopping", "abort")
@@ -164,7 +160,7 @@ class AttachResponse(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., fetch: _Optional[_Union[FetchResponse, _Mapping]] = ..., adopt: _Optional[_Union[AdoptResponse, _Mapping]] = ..., release: _Optional[_Union[ReleaseResponse, _Mapping]] = ..., renew: _Optional[_Union[RenewResponse, _Mapping]] = ..., error: _Optional[_Union[_types_pb2.ErrorDetail, _Mapping]] = ..., extents_added: _Optional[_Union[ExtentsAdded, _Mapping]] = ..., revocation: _Optional[_Union[Revocation, _Mapping]] = ..., prefetch: _Optional[_Union[PrefetchProgress, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., abort: _Optional[_Union[AbortResponse, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("attachment", "protocol_version", "node", "incarnation", "fd_socket", "fd_socket_name", "tenant", "arenas", "staging_extent", "staging_bytes", "lease_ttl", "device_staging_extent", "device_staging_bytes", "fence_extent", "fence_slots")
+    __slots__ = ("attachment", "protocol_version", "node", "incarnation", "fd_socket", "fd_socket_name", "tenant", "arenas", "staging_extent", "staging_bytes", "lease_ttl", "fence_extent")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -176,10 +172,7 @@ class Welcome(_message.Message):
     STAGING_EXTENT_FIELD_NUMBER: _ClassVar[int]
     STAGING_BYTES_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
-    DEVICE_STAGING_EXTENT_FIELD_NUMBER: _ClassVar[int]
-    DEVICE_STAGING_BYTES_FIELD_NUMBER: _ClassVar[int]
     FENCE_EXTENT_FIELD_NUMBER: _ClassVar[int]
-    FENCE_SLOTS_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     protocol_version: int
     node: bytes
@@ -191,11 +184,8 @@ class Welcome(_message.Message):
     staging_extent: int
     staging_bytes: int
     lease_ttl: _duration_pb2.Duration
-    device_staging_extent: int
-    device_staging_bytes: int
     fence_extent: int
-    fence_slots: int
-    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., fd_socket: _Optional[str] = ..., fd_socket_name: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., device_staging_extent: _Optional[int] = ..., device_staging_bytes: _Optional[int] = ..., fence_extent: _Optional[int] = ..., fence_slots: _Optional[int] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., fd_socket: _Optional[str] = ..., fd_socket_name: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., fence_extent: _Optional[int] = ...) -> None: ...
 
 class Arena(_message.Message):
     __slots__ = ("id", "tier", "device", "slot_align_bytes", "extent_bytes", "max_extents", "device_uuid", "device_name")
@@ -402,16 +392,14 @@ class ListSlotsResponse(_message.Message):
     def __init__(self, slots: _Optional[bytes] = ...) -> None: ...
 
 class ReleaseRequest(_message.Message):
-    __slots__ = ("attachment", "lease_ids", "adopt_tokens", "wait")
+    __slots__ = ("attachment", "lease_ids", "adopt_tokens")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
     ADOPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    WAIT_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
     adopt_tokens: _containers.RepeatedScalarFieldContainer[bytes]
-    wait: Fence
-    def __init__(self, attachment: _Optional[bytes] = ..., lease_ids: _Optional[_Iterable[int]] = ..., adopt_tokens: _Optional[_Iterable[bytes]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., lease_ids: _Optional[_Iterable[int]] = ..., adopt_tokens: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ReleaseResponse(_message.Message):
     __slots__ = ("lost",)
@@ -436,7 +424,7 @@ class RenewResponse(_message.Message):
     def __init__(self, unknown: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReserveRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "ttl", "timeout", "reservation", "tier", "region_id", "region_blocks", "durable")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "ttl", "timeout", "reservation", "region_id", "region_blocks", "durable")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
@@ -445,7 +433,6 @@ class ReserveRequest(_message.Message):
     TTL_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     RESERVATION_FIELD_NUMBER: _ClassVar[int]
-    TIER_FIELD_NUMBER: _ClassVar[int]
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
@@ -457,11 +444,10 @@ class ReserveRequest(_message.Message):
     ttl: _duration_pb2.Duration
     timeout: _duration_pb2.Duration
     reservation: bytes
-    tier: _types_pb2.Tier
     region_id: int
     region_blocks: bytes
     durable: bool
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ...) -> None: ...
 
 class ReserveResponse(_message.Message):
     __slots__ = ("reservation", "outcomes", "slots", "in_flight_for", "parts")
@@ -478,24 +464,20 @@ class ReserveResponse(_message.Message):
     def __init__(self, reservation: _Optional[bytes] = ..., outcomes: _Optional[bytes] = ..., slots: _Optional[bytes] = ..., in_flight_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CommitRequest(_message.Message):
-    __slots__ = ("attachment", "reservation", "rows", "durable", "retention", "wait", "signal", "abort_fence")
+    __slots__ = ("attachment", "reservation", "rows", "durable", "retention", "abort_fence")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     RESERVATION_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
-    WAIT_FIELD_NUMBER: _ClassVar[int]
-    SIGNAL_FIELD_NUMBER: _ClassVar[int]
     ABORT_FENCE_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     reservation: bytes
     rows: bytes
     durable: bool
     retention: Retention
-    wait: Fence
-    signal: Fence
     abort_fence: Fence
-    def __init__(self, attachment: _Optional[bytes] = ..., reservation: _Optional[bytes] = ..., rows: _Optional[bytes] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ..., abort_fence: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., reservation: _Optional[bytes] = ..., rows: _Optional[bytes] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., abort_fence: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
 
 class CommitResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -741,18 +723,14 @@ class RegisterRegionRequest(_message.Message):
     def __init__(self, attachment: _Optional[bytes] = ..., handle: _Optional[int] = ..., namespace_id: _Optional[bytes] = ..., blocks: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[RegionPart, _Mapping]]] = ...) -> None: ...
 
 class RegionPart(_message.Message):
-    __slots__ = ("part", "offset", "block_stride", "pieces", "piece_stride")
+    __slots__ = ("part", "offset", "block_stride")
     PART_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     BLOCK_STRIDE_FIELD_NUMBER: _ClassVar[int]
-    PIECES_FIELD_NUMBER: _ClassVar[int]
-    PIECE_STRIDE_FIELD_NUMBER: _ClassVar[int]
     part: int
     offset: int
     block_stride: int
-    pieces: int
-    piece_stride: int
-    def __init__(self, part: _Optional[int] = ..., offset: _Optional[int] = ..., block_stride: _Optional[int] = ..., pieces: _Optional[int] = ..., piece_stride: _Optional[int] = ...) -> None: ...
+    def __init__(self, part: _Optional[int] = ..., offset: _Optional[int] = ..., block_stride: _Optional[int] = ...) -> None: ...
 
 class RegisterRegionResponse(_message.Message):
     __slots__ = ("region_id",)
@@ -771,41 +749,3 @@ class DropRegionRequest(_message.Message):
 class DropRegionResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
-
-class FetchIntoRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "region_id", "region_blocks", "timeout", "wait", "signal", "prefill_tokens_per_second")
-    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
-    NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
-    FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
-    PARTS_FIELD_NUMBER: _ClassVar[int]
-    REGION_ID_FIELD_NUMBER: _ClassVar[int]
-    REGION_BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    TIMEOUT_FIELD_NUMBER: _ClassVar[int]
-    WAIT_FIELD_NUMBER: _ClassVar[int]
-    SIGNAL_FIELD_NUMBER: _ClassVar[int]
-    PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
-    attachment: bytes
-    namespace_id: bytes
-    block_hashes: bytes
-    first_block: int
-    parts: _containers.RepeatedScalarFieldContainer[int]
-    region_id: int
-    region_blocks: bytes
-    timeout: _duration_pb2.Duration
-    wait: Fence
-    signal: Fence
-    prefill_tokens_per_second: float
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ...) -> None: ...
-
-class FetchIntoResponse(_message.Message):
-    __slots__ = ("usable_blocks", "usable_tokens", "tiers", "misses")
-    USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    USABLE_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    TIERS_FIELD_NUMBER: _ClassVar[int]
-    MISSES_FIELD_NUMBER: _ClassVar[int]
-    usable_blocks: int
-    usable_tokens: int
-    tiers: bytes
-    misses: _containers.RepeatedCompositeFieldContainer[MissRange]
-    def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ...) -> None: ...

@@ -140,11 +140,6 @@ class PagesServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.DropRegionRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_pages__pb2.DropRegionResponse.FromString,
                 _registered_method=True)
-        self.FetchInto = channel.unary_unary(
-                '/kvtier.v1.PagesService/FetchInto',
-                request_serializer=kvtier_dot_v1_dot_pages__pb2.FetchIntoRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_pages__pb2.FetchIntoResponse.FromString,
-                _registered_method=True)
 
 
 class PagesServiceServicer(object):
@@ -292,7 +287,7 @@ class PagesServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RegisterRegion(self, request, context):
-        """RegisterRegion registers engine memory that the node copies pages to and from. Send its
+        """RegisterRegion registers an engine's memory file, from which Commit reads pages. Send its
         descriptor over the fd socket first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -301,13 +296,6 @@ class PagesServiceServicer(object):
 
     def DropRegion(self, request, context):
         """DropRegion unregisters a region. The node has stopped using it on return. Idempotent.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def FetchInto(self, request, context):
-        """FetchInto copies the usable prefix into a region. It leaves no lease behind.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -420,11 +408,6 @@ def add_PagesServiceServicer_to_server(servicer, server):
                     servicer.DropRegion,
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.DropRegionRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_pages__pb2.DropRegionResponse.SerializeToString,
-            ),
-            'FetchInto': grpc.unary_unary_rpc_method_handler(
-                    servicer.FetchInto,
-                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.FetchIntoRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_pages__pb2.FetchIntoResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -995,33 +978,6 @@ class PagesService(object):
             '/kvtier.v1.PagesService/DropRegion',
             kvtier_dot_v1_dot_pages__pb2.DropRegionRequest.SerializeToString,
             kvtier_dot_v1_dot_pages__pb2.DropRegionResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def FetchInto(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvtier.v1.PagesService/FetchInto',
-            kvtier_dot_v1_dot_pages__pb2.FetchIntoRequest.SerializeToString,
-            kvtier_dot_v1_dot_pages__pb2.FetchIntoResponse.FromString,
             options,
             channel_credentials,
             insecure,
