@@ -18,11 +18,12 @@ import (
 //  3. Hand the pins to the caller as PinnedPages, and record the hits and misses.
 
 // Lookup reports how much of a chain could be served, and from which tiers. It pins nothing, so the
-// result is only a hint. It uses the request's Namespace, Hashes and Parts; Mode and SkipHitStats
-// only affect Traffic. It returns paging.ErrUnknownNamespace, paging.ErrInvalid or paging.ErrClosed.
+// result is only a hint. It uses the request's Namespace, Hashes, FirstBlock and Parts; Mode and
+// SkipHitStats only affect Traffic. It returns paging.ErrUnknownNamespace, paging.ErrInvalid or
+// paging.ErrClosed.
 func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	hashes := req.Hashes
-	f := h.newFetch(FetchRequest{Namespace: req.Namespace, Hashes: hashes, Parts: req.Parts})
+	f := h.newFetch(FetchRequest{Namespace: req.Namespace, Hashes: hashes, FirstBlock: req.FirstBlock, Parts: req.Parts})
 	defer h.recycleFetch(f)
 	h.observePrompt(&f.req)
 

@@ -1597,10 +1597,12 @@ type LookupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashes in chain order from the first block, 32 bytes each, at most 2^20.
+	// Block hashes in chain order, 32 bytes each, at most 2^20.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Part set that must be present. Empty: all parts of the layout.
 	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
+	// Chain position of the first requested block. Earlier blocks need not be stored.
+	FirstBlock uint32 `protobuf:"varint,4,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
 	// How the caller will fetch. With SET, stored blocks after the first gap do not count as misses.
 	Mode FetchMode `protobuf:"varint,5,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Leave the call out of the hit rate, because it serves no prompt or repeats another one.
@@ -1658,6 +1660,13 @@ func (x *LookupRequest) GetParts() []uint64 {
 		return x.Parts
 	}
 	return nil
+}
+
+func (x *LookupRequest) GetFirstBlock() uint32 {
+	if x != nil {
+		return x.FirstBlock
+	}
+	return 0
 }
 
 func (x *LookupRequest) GetMode() FetchMode {
@@ -4814,11 +4823,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12%\n" +
 	"\x0estaging_extent\x18\x02 \x01(\rR\rstagingExtent\x12#\n" +
-	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xb7\x01\n" +
+	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xd8\x01\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
-	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12(\n" +
+	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1f\n" +
+	"\vfirst_block\x18\x04 \x01(\rR\n" +
+	"firstBlock\x12(\n" +
 	"\x04mode\x18\x05 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1c\n" +
 	"\tuncounted\x18\x06 \x01(\bR\tuncounted\"p\n" +
 	"\x0eLookupResponse\x12#\n" +

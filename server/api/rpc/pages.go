@@ -134,6 +134,7 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 
 	res, err := p.Hierarchy.Lookup(tier.FetchRequest{
 		Namespace: c.namespace, Hashes: c.hashes, Parts: c.parts, Mode: mode, SkipHitStats: m.GetUncounted(),
+		FirstBlock: int(m.GetFirstBlock()),
 	})
 	if err != nil {
 		return nil, err

@@ -180,8 +180,6 @@ def fetch(
     if parts & ~ns.layout.all_parts:
         raise InvalidError(f"fetch: invalid part mask {parts:#x} for a layout of {len(ns.layout.parts)} parts")
 
-    pack_hashes(hashes)  # validates the hashes
-
     # Request only the blocks that fit the budget, and report the rest as misses.
     affordable_blocks, acquired_bytes = budget.acquire(
         _fetch_bytes_per_block(ns.layout, first, len(hashes), parts, mode)
@@ -551,7 +549,6 @@ def reserve(
     if not parts or parts & ~layout.all_parts:
         raise InvalidError(f"reserve: invalid part mask {parts:#x} for a layout of {len(layout.parts)} parts")
 
-    pack_hashes(hashes)  # validates the hashes
     outcomes = [WriteOutcome.NOT_REACHED] * len(hashes)
     selected_parts = [layout.parts[part] for part in part_numbers(parts)]
     if not durable and all(p.blocks_per_page == 1 and not p.last_blocks for p in selected_parts):

@@ -35,9 +35,11 @@ from kvtier.lease import Lease, LeaseState
 from kvtier.prefetch import Ticket
 from kvtier.reservation import Reservation, Writer, check_lengths, reservation_from_response
 from kvtier.types import (
+    BLOCK_HASH_BYTES,
     MAX_CALL_BLOCKS,
     PROTOCOL_VERSION,
     EngineInstance,
+    Hashes,
     ItemOutcome,
     Layout,
     Mode,
@@ -47,6 +49,7 @@ from kvtier.types import (
     Retention,
     Tier,
     WriteOutcome,
+    count_blocks,
     decode_item_outcomes,
     decode_misses,
     decode_parts,
@@ -57,6 +60,7 @@ from kvtier.types import (
     pack_hashes,
     part_numbers,
     to_duration,
+    unpack_hashes,
 )
 from kvtier.v1 import pages_pb2 as pb
 
@@ -86,7 +90,8 @@ class Client:
     raise UnavailableError (the node is down or hung), ExpiredError (the call timed out),
     ClosedError or ForkedError. Engines should treat all of them as cache misses.
 
-    All durations are in seconds. `parts` arguments are bit masks over `Layout.parts`.
+    All durations are in seconds. `parts` arguments are bit masks over `Layout.parts`. Arguments of
+    type Hashes are a sequence of 32-byte hashes or, which is faster, their concatenation.
     """
 
     def __init__(
@@ -370,15 +375,36 @@ class Client:
 
     # Reading.
 
+    def peek(self, ns: Namespace, hashes: Hashes, *, first_block: int = 0, counted: bool = True) -> Prefix | None:
+        """Look up a prefix of all parts in the node's presence index. Never blocks or makes an RPC.
+
+        A miss is final. A hit is a hint that `fetch` confirms.
+
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes from the start of the chain.
+            first_block: The caller has the blocks before this one, so they need not be stored.
+            counted: As for `lookup`. The node is told in the background.
+
+        Returns:
+            What `lookup` would return, or None if only the node can tell.
+
+        Raises:
+            InvalidError: An argument is invalid.
+        """
+        return None
+
     def lookup(
         self,
         ns: Namespace,
-        hashes: Sequence[bytes],
+        hashes: Hashes,
         parts: int = 0,
         call_timeout: float | None = None,
         *,
+        first_block: int = 0,
         mode: Mode = Mode.PREFIX,
         counted: bool = True,
+        ask_node: bool = False,
     ) -> Prefix:
         """Report which blocks are cached, without loading or pinning them.
 
@@ -387,22 +413,27 @@ class Client:
             hashes: Block hashes from the start of the chain.
             parts: Required parts, or 0 for all.
             call_timeout: Overrides the client's RPC timeout.
+            first_block: The caller has the blocks before this one, so they need not be stored.
             mode: How the caller will fetch, which decides what the node counts as a miss.
             counted: Count the misses in the node's hit rate. Pass False if the lookup is not for an
                 inference request, or if another rank makes the same lookup.
+            ask_node: Make an RPC even if the presence index has an answer.
 
         Returns:
-            The usable prefix length and the tier of each block.
+            The usable prefix length and the tier of each block, both from first_block on.
 
         Raises:
             UnknownNamespaceError: ns is not registered on the node.
         """
-        if not hashes:
+        packed = _pack_from(hashes, first_block)
+        blocks = count_blocks(packed)
+        if not blocks:
             return Prefix(0, 0, ())
 
         request = pb.LookupRequest(
             namespace_id=ns.id,
-            block_hashes=pack_hashes(hashes),
+            block_hashes=packed,
+            first_block=first_block,
             parts=encode_parts(parts),
             mode=enum_value(mode),
             uncounted=not counted,
@@ -411,14 +442,14 @@ class Client:
         response: pb.LookupResponse = conn.unary(
             conn.pages.Lookup, request, "lookup", call_timeout or self.timeouts.call
         )
-        if len(response.tiers) != len(hashes) or response.usable_blocks > len(hashes):
-            raise InvalidError(f"lookup: {len(response.tiers)} tiers for {len(hashes)} blocks")
+        if len(response.tiers) != blocks or response.usable_blocks > blocks:
+            raise InvalidError(f"lookup: {len(response.tiers)} tiers for {blocks} blocks")
         return Prefix(response.usable_blocks, response.usable_tokens, decode_tiers(response.tiers))
 
     def fetch(
         self,
         ns: Namespace,
-        hashes: Sequence[bytes],
+        hashes: Hashes,
         *,
         first_block: int = 0,
         parts: int = 0,
@@ -469,7 +500,7 @@ class Client:
                 self.read_budget,
                 conn,
                 ns,
-                hashes,
+                unpack_hashes(pack_hashes(hashes)),
                 first_block,
                 parts,
                 mode,
@@ -501,7 +532,7 @@ class Client:
         grant = response.fetch
         try:
             return self._build_lease(
-                conn, ns, grant, decode_parts(grant.parts) or parts, grant.tiers, len(hashes), deadline
+                conn, ns, grant, decode_parts(grant.parts) or parts, grant.tiers, count_blocks(hashes), deadline
             )
         except BaseException:
             conn.abandon(grant.lease_id, grant.adopt_token)
@@ -625,7 +656,7 @@ class Client:
     def reserve(
         self,
         ns: Namespace,
-        hashes: Sequence[bytes],
+        hashes: Hashes,
         *,
         first_block: int = 0,
         parts: int = 0,
@@ -661,7 +692,7 @@ class Client:
                 self.write_budget,
                 conn,
                 ns,
-                hashes,
+                unpack_hashes(pack_hashes(hashes)),
                 first_block,
                 parts,
                 durable,
@@ -685,7 +716,7 @@ class Client:
             conn.reserves_in_flight += 1
         try:
             response: pb.ReserveResponse = conn.unary(conn.pages.Reserve, request, "reserve", rpc_timeout)
-            return reservation_from_response(conn, ns, len(hashes), response)
+            return reservation_from_response(conn, ns, count_blocks(hashes), response)
         except BaseException:
             # The client chose the ID, so it can abort even if the response never arrived.
             conn.abandon_reservation(request.reservation)
@@ -750,8 +781,9 @@ class Client:
     def prefetch(
         self,
         ns: Namespace,
-        hashes: Sequence[bytes],
+        hashes: Hashes,
         *,
+        first_block: int = 0,
         parts: int = 0,
         tier: Tier = Tier.NONE,
         priority: int = 0,
@@ -762,6 +794,7 @@ class Client:
         Args:
             ns: A registered namespace.
             hashes: Block hashes.
+            first_block: Chain position of hashes[0].
             parts: Parts to load, or 0 for all.
             tier: RAM (the default) or HBM. With HBM, pages are loaded to this client's device. If the
                 client has no device, each part is loaded to the devices of the ranks that read it.
@@ -786,6 +819,7 @@ class Client:
             attachment=conn.attachment,
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes),
+            first_block=first_block,
             parts=encode_parts(parts),
             tier=enum_value(tier),
             priority=priority,
@@ -797,7 +831,9 @@ class Client:
             conn.prefetches_in_flight += 1
         try:
             response: pb.PrefetchResponse = conn.unary(conn.pages.Prefetch, request, "prefetch", self.timeouts.call)
-            ticket = Ticket(conn, response.ticket, len(hashes), response.admitted_blocks, response.refused_blocks)
+            ticket = Ticket(
+                conn, response.ticket, count_blocks(hashes), response.admitted_blocks, response.refused_blocks
+            )
             if response.ticket:
                 conn.register_ticket(ticket)
             else:
@@ -878,6 +914,14 @@ class Client:
         if len(outcomes) != len(hashes):
             raise InvalidError(f"{operation}: got {len(outcomes)} outcomes for {len(hashes)} blocks")
         return decode_item_outcomes(outcomes)
+
+
+def _pack_from(hashes: Hashes, first_block: int) -> bytes:
+    """Pack the hashes of a chain from first_block on. The result may be empty."""
+    if first_block < 0:
+        raise InvalidError(f"first_block is {first_block}, want at least 0")
+    rest = hashes[first_block * BLOCK_HASH_BYTES :] if isinstance(hashes, bytes) else hashes[first_block:]
+    return pack_hashes(rest) if rest else b""
 
 
 def _decode_rows(encoded: bytes, columns: int) -> SlotTable:

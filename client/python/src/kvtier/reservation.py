@@ -64,7 +64,9 @@ class Reservation:
         self.outcomes = decode_write_outcomes(outcomes)
         self.in_flight_for = in_flight_for
         self.parts = parts
-        self.blocks = [i for i, o in enumerate(self.outcomes) if o is WriteOutcome.GRANTED]
+        self.blocks: list[int] = np.flatnonzero(
+            np.frombuffer(bytes(outcomes), np.uint8) == WriteOutcome.GRANTED
+        ).tolist()
         self._columns = {part: i for i, part in enumerate(part_numbers(parts))}
         self.conn = conn
         self._sink: Sink | None = None

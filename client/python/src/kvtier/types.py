@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+import numpy as np
 from google.protobuf import duration_pb2
 
 from kvtier.errors import InvalidError
@@ -22,6 +23,8 @@ MAX_PARTS = 256
 UNIT_BYTES = 4096  # alignment of pages in the node's memory
 MAX_CHUNK_BYTES = 1 << 20  # page data per streamed message
 MAX_STREAM_TIMEOUT = 600.0  # seconds
+
+Hashes = Sequence[bytes] | bytes  # block hashes, one by one or concatenated
 
 
 class Tier(enum.IntEnum):
@@ -254,7 +257,7 @@ class MissRange:
 
 @dataclass(frozen=True)
 class Prefix:
-    """The result of `Client.lookup`."""
+    """The result of `Client.lookup` or `Client.peek`. It describes the blocks from first_block on."""
 
     usable_blocks: int
     usable_tokens: int
@@ -298,28 +301,50 @@ def from_duration(d: duration_pb2.Duration) -> float:
     return d.seconds + d.nanos / 1e9
 
 
-def pack_hashes(hashes: Sequence[bytes]) -> bytes:
-    """Concatenate block hashes for a request.
+def pack_hashes(hashes: Hashes) -> bytes:
+    """Concatenate block hashes for a request, unless they are packed already.
 
     Raises:
-        InvalidError: The list is empty or too long, or a hash has the wrong length.
+        InvalidError: There are no hashes or too many, or a hash has the wrong length.
     """
     if not hashes:
         raise InvalidError("no block hashes given")
-    if len(hashes) > MAX_CALL_BLOCKS:
-        raise InvalidError(f"{len(hashes)} blocks in one call, at most {MAX_CALL_BLOCKS} allowed: split the request")
 
-    packed = b"".join(hashes)
-    if len(packed) != BLOCK_HASH_BYTES * len(hashes) or any(len(h) != BLOCK_HASH_BYTES for h in hashes):
+    if isinstance(hashes, bytes):
+        if len(hashes) % BLOCK_HASH_BYTES:
+            raise InvalidError(f"packed block hashes have {len(hashes)} bytes, want a multiple of {BLOCK_HASH_BYTES}")
+    elif set(map(len, hashes)) == {BLOCK_HASH_BYTES}:
+        hashes = b"".join(hashes)
+    else:
         index = next(i for i, h in enumerate(hashes) if len(h) != BLOCK_HASH_BYTES)
         raise InvalidError(
             f"block hash {index} has {len(hashes[index])} bytes, want {BLOCK_HASH_BYTES}: see kvtier.hashing.block_hash"
         )
-    return packed
+
+    if (blocks := count_blocks(hashes)) > MAX_CALL_BLOCKS:
+        raise InvalidError(f"{blocks} blocks in one call, at most {MAX_CALL_BLOCKS} allowed: split the request")
+    return hashes
+
+
+def unpack_hashes(packed: bytes) -> list[bytes]:
+    """Split packed block hashes."""
+    return [packed[start : start + BLOCK_HASH_BYTES] for start in range(0, len(packed), BLOCK_HASH_BYTES)]
+
+
+def count_blocks(hashes: Hashes) -> int:
+    """Return the number of block hashes."""
+    return len(hashes) // BLOCK_HASH_BYTES if isinstance(hashes, bytes) else len(hashes)
+
+
+# The enum member for each byte value. Indexing these decodes a long result without a call per block.
+_TIERS = np.array([Tier._value2member_map_.get(value, Tier.NONE) for value in range(256)], object)
+_WRITE_OUTCOMES = np.array(
+    [WriteOutcome._value2member_map_.get(value, WriteOutcome.UNKNOWN) for value in range(256)], object
+)
 
 
 def decode_tiers(values: bytes) -> tuple[Tier, ...]:
-    return tuple(Tier(value) if value <= Tier.REMOTE else Tier.NONE for value in values)
+    return tuple(_TIERS.take(np.frombuffer(values, np.uint8)).tolist())
 
 
 def decode_reason(value: int) -> Reason:
@@ -327,8 +352,8 @@ def decode_reason(value: int) -> Reason:
 
 
 def decode_write_outcomes(values: Iterable[int]) -> list[WriteOutcome]:
-    known = WriteOutcome._value2member_map_
-    return [WriteOutcome(o) if o in known else WriteOutcome.UNKNOWN for o in values]
+    outcomes: list[WriteOutcome] = _WRITE_OUTCOMES.take(np.frombuffer(bytes(values), np.uint8)).tolist()
+    return outcomes
 
 
 def decode_item_outcomes(values: Iterable[int]) -> list[ItemOutcome]:
