@@ -139,7 +139,7 @@ class LeaseState:
         if not self._table_exported and not self.has_views:
             self.finish()
 
-    def release(self, notification: str) -> bool:
+    def release(self, notification: str, device_idle: bool) -> bool:
         """End an already checked lease. Returns False, atomically, if a view still exists."""
         with self._lock:
             if self.has_views:
@@ -148,10 +148,10 @@ class LeaseState:
                 self.end_reason = ClosedError("the lease was released")
                 self._notification = notification
             self._final_check_done = True
-        self.finish()
+        self.finish(device_idle)
         return True
 
-    def finish(self) -> None:
+    def finish(self, device_idle: bool = False) -> None:
         """Release the pages once the device is idle. Only the first call has an effect."""
         try:
             self._once.pop()
@@ -170,7 +170,7 @@ class LeaseState:
             self._maps = {}
             on_synced = partial(self.conn.forget_lease, self.id, self._notification)
 
-        if pool is None:
+        if pool is None or device_idle:
             on_synced()
         else:
             pool.after_sync(on_synced)
@@ -186,10 +186,10 @@ class LeaseState:
         self._final_check_done = True  # no Lease is left to read the result
         self.finish()
 
-    def is_stale(self) -> bool:
-        """Wait for device reads, then return whether any slot has been reused."""
+    def is_stale(self, device_idle: bool = False) -> bool:
+        """Wait for device reads unless device_idle, then return whether any slot has been reused."""
         pool = self.pool
-        if pool is not None:
+        if pool is not None and not device_idle:
             pool.synchronize()
         self._check_generations()
         return self.lost
@@ -419,11 +419,13 @@ class Lease:
         if self._state is not None and self._state.is_stale():
             raise LostError(f"lease {self.id}: a slot was reused while it was read")
 
-    def release(self, wait: bool = True) -> None:
+    def release(self, wait: bool = True, device_idle: bool = False) -> None:
         """Check and end the lease. Idempotent.
 
         Args:
             wait: Also wait for the node to confirm that the pages were intact, if it is reachable.
+            device_idle: The caller has waited for every kernel that reads these pages. Otherwise,
+                releasing pages on a GPU waits for all work on that device.
 
         Raises:
             LostError: A slot was reused. Discard what was read.
@@ -439,11 +441,11 @@ class Lease:
         if state.has_views:
             raise ViewsInUseError(f"lease {self.id}: arrays made from it still exist")
 
-        stale = state.is_stale()  # raises during a graph capture, before anything is released
+        stale = state.is_stale(device_idle)  # raises during a graph capture, before anything is released
 
         # When waiting, release_lease below notifies the node, so the state must not notify it too.
         wait_for_node = wait and state.end_reason is None
-        if not state.release("" if wait_for_node else RELEASE):  # another thread created a view in the meantime
+        if not state.release("" if wait_for_node else RELEASE, device_idle):  # another thread has created a view
             raise ViewsInUseError(f"lease {self.id}: arrays made from it still exist")
 
         self._released = True

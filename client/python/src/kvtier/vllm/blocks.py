@@ -128,8 +128,8 @@ class Copier(Protocol):
     def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, staging: ByteArray) -> None:
         """Copy each block to the page at its address, which lies in staging."""
 
-    def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
-        """Copy the page at each address to its block."""
+    def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, on_device: bool = False) -> None:
+        """Copy the page at each address to its block. on_device means that the pages are in the device pool."""
 
     def close(self) -> None:
         """Release the memory that copies used."""
@@ -142,7 +142,7 @@ class HostCopier:
         for cache, pages in self._paired_views(blocks, ids, addresses):
             pages[:] = cache
 
-    def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
+    def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, on_device: bool = False) -> None:
         for cache, pages in self._paired_views(blocks, ids, addresses):
             cache[:] = pages
 
@@ -190,7 +190,7 @@ class DeviceCopier:
                     slots = torch.from_numpy(_view_slots(blocks, targets[start], end - start))
                     slots.copy_(batch[start:end], non_blocking=True)
 
-    def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
+    def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, on_device: bool = False) -> None:
         with self._on_stream():
             if not self._pinned:
                 pin_memory = self._device.type != "cpu"
