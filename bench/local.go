@@ -36,8 +36,8 @@ const (
 	copyRepeats      = 30  // calls per measurement that copies the pages
 )
 
-// Local compares a fetch of 64 resident pages with an empty call on the same socket, both on the
-// attachment stream and as unary RPCs. Releases are asynchronous and timed separately.
+// Local compares a fetch of 64 resident pages with an empty call on the same socket.
+// Releases are asynchronous and timed separately.
 func Local(ctx context.Context, cfg LocalConfig) (_ *LocalReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, 0)
 	if err != nil {
@@ -111,14 +111,13 @@ type localBench struct {
 	cfg     *LocalConfig
 	rng     *rand.Rand
 	stream  *client.Client // sends its calls on the attachment stream
-	unary   *client.Client // sends its calls as unary RPCs
 	ns      paging.NamespaceID
 	content workload.Content
 	chains  [][]paging.BlockHash
 	maps    workload.SharedMappings
 
 	// Latencies of fetches and empty calls on each client, and of asynchronous releases.
-	fetch, empty, unaryFetch, unaryEmpty, release report.Latency
+	fetch, empty, release report.Latency
 
 	wrongPages int64 // pages with wrong contents
 }
@@ -128,24 +127,15 @@ func (l *localBench) open(ctx context.Context, socket string) (err error) {
 	if l.stream, err = workload.OpenClient(ctx, client.Config{Socket: socket, Engine: "bench-stream"}); err != nil {
 		return err
 	}
-	if l.unary, err = workload.OpenClient(ctx,
-		client.Config{Socket: socket, Engine: "bench-unary", UnaryCalls: true}); err != nil {
-		return err
-	}
 
 	ns := workload.NewNamespace("local", 16, l.cfg.PageBytes)
-	if l.ns, err = l.stream.RegisterNamespace(ctx, ns); err != nil {
-		return err
-	}
-	_, err = l.unary.RegisterNamespace(ctx, ns)
+	l.ns, err = l.stream.RegisterNamespace(ctx, ns)
 	return err
 }
 
 func (l *localBench) close() {
-	for _, c := range []*client.Client{l.stream, l.unary} {
-		if c != nil {
-			c.Close() //nolint:errcheck // results are already recorded
-		}
+	if l.stream != nil {
+		l.stream.Close() //nolint:errcheck // results are already recorded
 	}
 }
 
@@ -198,20 +188,18 @@ func (l *localBench) pageID(hash paging.BlockHash, part int) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: l.ns, Hash: hash}, Part: part}
 }
 
-// measure interleaves the four kinds of call, rotating their order to even out CPU cache effects.
+// measure interleaves the two kinds of call, rotating their order to even out CPU cache effects.
 func (l *localBench) measure(ctx context.Context) error {
 	timedCalls := []func(context.Context, int) error{
 		func(ctx context.Context, i int) error { return l.timeFetch(ctx, l.stream, &l.fetch, i) },
 		func(ctx context.Context, _ int) error { return l.timeEmptyCall(ctx, l.stream, &l.empty) },
-		func(ctx context.Context, i int) error { return l.timeFetch(ctx, l.unary, &l.unaryFetch, i) },
-		func(ctx context.Context, _ int) error { return l.timeEmptyCall(ctx, l.unary, &l.unaryEmpty) },
 	}
 
 	step := report.Stepper(l.cfg.Progress, int64(localWarmupCalls+l.cfg.Calls))
 	for i := range localWarmupCalls + l.cfg.Calls {
 		// Discard the latencies of the warm-up calls.
 		if i == localWarmupCalls {
-			for _, latency := range []*report.Latency{&l.fetch, &l.empty, &l.unaryFetch, &l.unaryEmpty, &l.release} {
+			for _, latency := range []*report.Latency{&l.fetch, &l.empty, &l.release} {
 				latency.Reset()
 			}
 		}
@@ -291,11 +279,9 @@ func (l *localBench) report() *LocalReport {
 	r := &LocalReport{
 		PageBytes: l.cfg.PageBytes, ResidentBlocks: l.cfg.Chains * fetchPages, Calls: l.cfg.Calls,
 		Fetch64US: l.fetch.Quantiles(), EmptyCallUS: l.empty.Quantiles(),
-		UnaryFetch64US: l.unaryFetch.Quantiles(), UnaryEmptyCallUS: l.unaryEmpty.Quantiles(),
 		ReleaseUS: l.release.Quantiles(), WrongPages: l.wrongPages,
 	}
 	r.Ratio = r.Fetch64US.P50 / r.EmptyCallUS.P50
-	r.UnaryRatio = r.UnaryFetch64US.P50 / r.UnaryEmptyCallUS.P50
 	return r
 }
 
@@ -398,22 +384,19 @@ func (l *localBench) measureCopies(
 
 // LocalReport is the result of "bench local".
 type LocalReport struct {
-	PageBytes        int64             `json:"page_bytes"`
-	ResidentBlocks   int               `json:"resident_blocks"`
-	Calls            int               `json:"calls"` // per measurement
-	Fetch64US        report.Quantiles  `json:"fetch64_us"`
-	EmptyCallUS      report.Quantiles  `json:"empty_call_us"`
-	Ratio            float64           `json:"ratio"`
-	UnaryFetch64US   report.Quantiles  `json:"unary_fetch64_us"`
-	UnaryEmptyCallUS report.Quantiles  `json:"unary_empty_call_us"`
-	UnaryRatio       float64           `json:"unary_ratio"`
-	ReleaseUS        report.Quantiles  `json:"release_us"` // asynchronous release
-	BytesCopied      int64             `json:"bytes_copied"`
-	WrongPages       int64             `json:"wrong_pages"`
-	IdleBytes        int64             `json:"idle_bytes"`      // idleBytes memory, excluding arenas
-	FetchCopy64US    report.Quantiles  `json:"fetch_copy64_us"` // includes copying every byte
-	RedisGet64US     *report.Quantiles `json:"redis_get64_us,omitempty"`
-	RedisDepth       int               `json:"redis_depth,omitempty"` // fastest pipeline depth
+	PageBytes      int64             `json:"page_bytes"`
+	ResidentBlocks int               `json:"resident_blocks"`
+	Calls          int               `json:"calls"` // per measurement
+	Fetch64US      report.Quantiles  `json:"fetch64_us"`
+	EmptyCallUS    report.Quantiles  `json:"empty_call_us"`
+	Ratio          float64           `json:"ratio"`
+	ReleaseUS      report.Quantiles  `json:"release_us"` // asynchronous release
+	BytesCopied    int64             `json:"bytes_copied"`
+	WrongPages     int64             `json:"wrong_pages"`
+	IdleBytes      int64             `json:"idle_bytes"`      // idleBytes memory, excluding arenas
+	FetchCopy64US  report.Quantiles  `json:"fetch_copy64_us"` // includes copying every byte
+	RedisGet64US   *report.Quantiles `json:"redis_get64_us,omitempty"`
+	RedisDepth     int               `json:"redis_depth,omitempty"` // fastest pipeline depth
 }
 
 // Rows implements Report.
@@ -431,10 +414,6 @@ func (r *LocalReport) Rows() []report.Row {
 		report.NewRow("fetch, stream", r.Fetch64US.String(), "maps the pages; no byte is read"),
 		report.NewRow("empty call, stream", r.EmptyCallUS.String(), ""),
 		report.NewRow("ratio", report.FormatRatio(r.Ratio), report.FormatTarget(r.Ratio <= 1.3, "at most 1.30")),
-		report.NewRow("fetch, unary", r.UnaryFetch64US.String(), ""),
-		report.NewRow("empty call, unary", r.UnaryEmptyCallUS.String(), ""),
-		report.NewRow("ratio", report.FormatRatio(r.UnaryRatio),
-			report.FormatTarget(r.UnaryRatio <= 1.3, "at most 1.30")),
 		report.NewRow("release, async", r.ReleaseUS.String(), "not included in fetch latency"),
 		report.NewRow("bytes copied", fmt.Sprint(r.BytesCopied), "must be 0"),
 		report.NewRow("idle node", units.FormatBytes(r.IdleBytes),

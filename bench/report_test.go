@@ -103,7 +103,7 @@ func TestDocumentedKeys(t *testing.T) {
 		"policy": "hit token_hit",
 		"replay": "requests blocks hit_blocks hit_by_tier token_hit wrong_pages " +
 			"failed_requests fetch_us commit_us bytes_by_path",
-		"local": "fetch64_us empty_call_us ratio unary_ratio release_us bytes_copied redis_get64_us",
+		"local": "fetch64_us empty_call_us ratio release_us bytes_copied redis_get64_us",
 		"nvme": "write_bytes_per_s read_bytes_per_s raw_write_bytes_per_s raw_read_bytes_per_s write_ratio read_ratio " +
 			"write_amplification space_amplification read_under_write_us",
 		"commit":  "commit_bytes_per_s memcpy_checksum_bytes_per_s ratio",

@@ -139,48 +139,22 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 	}
 }
 
-func TestUnaryCalls(t *testing.T) {
-	t.Parallel()
-
-	n := startFakeNode(t)
-	cfg := localConfig(n)
-	cfg.UnaryCalls = true
-	c := openClient(t, cfg)
-	ns := registerNamespace(t, c)
-	hashes := chain(1, 8)
-	mustWrite(t, c, ns, hashes)
-	lease := mustFetch(t, c, ns, hashes)
-	if err := verifyLease(lease, hashes, testParts); err != nil {
-		t.Error(err)
-	}
-
-	if err := c.Renew(t.Context(), 0, lease); err != nil {
-		t.Error(err)
-	}
-	if err := lease.Release(t.Context()); err != nil {
-		t.Error(err)
-	}
-	if got := n.leaseCount(); got != 0 {
-		t.Errorf("got %d leases after the release, want 0", got)
-	}
-}
-
-// A stopping node drops attachments before it closes connections. Both stream and unary calls must
-// report ErrUnavailable.
+// A stopping node drops attachments before it closes connections. Calls must report
+// ErrUnavailable.
 func TestStoppingNodeIsUnavailable(t *testing.T) {
 	t.Parallel()
 
-	for _, unary := range []bool{false, true} {
-		n := startFakeNode(t)
-		cfg := localConfig(n)
-		cfg.UnaryCalls = unary
-		c := openClient(t, cfg)
-		ns := registerNamespace(t, c)
-		n.stopping.Store(true)
-		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
-		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("unary=%v: Fetch = %v, want ErrUnavailable", unary, err)
-		}
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+	n.stopping.Store(true)
+	_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
+	if !errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("Fetch = %v, want ErrUnavailable", err)
+	}
+	_, err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)})
+	if !errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("Reserve = %v, want ErrUnavailable", err)
 	}
 }
 

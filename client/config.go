@@ -82,9 +82,6 @@ type Config struct {
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// MaxLeaseDuration limits how long a lease is renewed automatically. The default is 10 minutes.
 	MaxLeaseDuration time.Duration
-	// UnaryCalls sends Fetch, Adopt, Release and Renew as unary RPCs instead of over the Attach
-	// stream. This is slower and is meant for benchmarks.
-	UnaryCalls bool
 
 	// Logger receives connection state changes. Nothing is logged if it is nil.
 	Logger *slog.Logger

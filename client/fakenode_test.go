@@ -63,7 +63,6 @@ type fakeNode struct {
 	cancelCtx  context.CancelFunc
 
 	mu          sync.Mutex // guards the fields below
-	incarnation uint64
 	lastExtent  paging.ExtentID
 	lastLease   uint64
 	lastTicket  uint64
@@ -180,10 +179,8 @@ func (n *fakeNode) start(t testing.TB) {
 	}
 }
 
-// listenAndServe starts the node in the background, with no pages and a new incarnation number.
 func (n *fakeNode) listenAndServe() error {
 	n.mu.Lock()
-	n.incarnation++
 	n.attachments = map[shm.AttachmentID]*fakeAttachment{}
 	n.namespaces = map[paging.NamespaceID]*paging.Namespace{}
 	n.pages = map[pageKey]*storedPage{}
@@ -429,12 +426,8 @@ func (n *fakeNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 		Attachment:      a.id[:],
 		ProtocolVersion: wire.ProtocolVersion,
 		Node:            make([]byte, 16),
-		Incarnation:     n.incarnation,
 		FdSocket:        filepath.Join(n.dir, "fd"),
 		Tenant:          testTenant,
-		Arenas:          []*kvtierv1.Arena{{Id: 1, Tier: kvtierv1.Tier_TIER_RAM, Device: "host"}},
-		StagingExtent:   uint32(a.staging.id),
-		StagingBytes:    uint64(stagingBytes),
 		LeaseTtl:        durationpb.New(n.ttl),
 	}
 	n.mu.Unlock()
@@ -524,7 +517,6 @@ func (n *fakeNode) revokeAllLeases() {
 		a.send(&kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Revocation{
 			Revocation: &kvtierv1.Revocation{
 				LeaseIds: ids,
-				Reason:   kvtierv1.RevocationReason_REVOCATION_REASON_OPERATOR,
 			},
 		}})
 	}

@@ -142,35 +142,11 @@ func (n *fakeNode) findAttachment(id []byte) (*fakeAttachment, error) {
 	return nil, kvstatus.Status(paging.ErrUnknownAttachment)
 }
 
-func (n *fakeNode) Fetch(_ context.Context, r *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
-	a, err := n.findAttachment(r.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
-	resp, err := n.fetch(a, r)
-	return resp, kvstatus.Status(err)
+func (n *fakeNode) Ping(context.Context, *kvtierv1.PingRequest) (*kvtierv1.PingResponse, error) {
+	return &kvtierv1.PingResponse{}, nil
 }
 
-func (n *fakeNode) Renew(_ context.Context, r *kvtierv1.RenewRequest) (*kvtierv1.RenewResponse, error) {
-	if len(r.GetLeaseIds()) == 0 {
-		return &kvtierv1.RenewResponse{}, nil
-	}
-	a, err := n.findAttachment(r.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
-	return a.renew(r), nil
-}
-
-func (n *fakeNode) Release(_ context.Context, r *kvtierv1.ReleaseRequest) (*kvtierv1.ReleaseResponse, error) {
-	a, err := n.findAttachment(r.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
-	return a.release(r), nil
-}
-
-// fetch leases the requested pages to a. It serves both the unary RPC and the Attach stream.
+// fetch leases the requested pages to a.
 func (n *fakeNode) fetch(a *fakeAttachment, r *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -152,22 +152,12 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 	// A revocation can overtake the response. Read the revocation count before sending, so that
 	// leaseTable.register can tell whether one for this lease may have been lost.
 	req := &kvtierv1.AdoptRequest{AdoptToken: token, Parts: parts.Words()}
-	var resp *kvtierv1.AdoptResponse
 	revocationCount := transport.leases.earlyRevocationCount.Load()
-	if c.cfg.UnaryCalls {
-		req.Attachment = transport.id
-		err = transport.Unary(ctx, "Adopt RPC", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-			resp, err = transport.Pages.Adopt(ctx, req)
-			return err
-		})
-	} else {
-		var msg *kvtierv1.AttachResponse
-		msg, err = transport.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: req}},
-			c.cfg.CallTimeout)
-		resp = msg.GetAdopt()
-		if err == nil && resp == nil {
-			err = errUnexpectedResponse
-		}
+	msg, err := transport.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: req}},
+		c.cfg.CallTimeout)
+	resp := msg.GetAdopt()
+	if err == nil && resp == nil {
+		err = errUnexpectedResponse
 	}
 	if err != nil {
 		return nil, fmt.Errorf("adopt: %w", err)
@@ -218,17 +208,14 @@ func (c *Client) Renew(ctx context.Context, ttl time.Duration, leases ...*Lease)
 		if err := lease.Err(); err != nil {
 			return fmt.Errorf("renew: %w", err)
 		}
-		if l.shm != nil { // remote leases do not expire
-			req.LeaseIds = append(req.LeaseIds, lease.ID)
-		}
+		req.LeaseIds = append(req.LeaseIds, lease.ID)
 	}
 
-	// A remote client has no Attach stream, so it always uses the unary RPC.
+	// A remote client has no Attach stream, and its leases do not expire.
 	var resp *kvtierv1.RenewResponse
-	if l.shm == nil || c.cfg.UnaryCalls {
-		req.Attachment = l.attachmentID()
-		err = l.Unary(ctx, "Renew RPC", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-			resp, err = l.Pages.Renew(ctx, req)
+	if l.shm == nil {
+		err = l.Unary(ctx, "ping", c.cfg.CallTimeout, func(ctx context.Context) error {
+			_, err := l.Pages.Ping(ctx, &kvtierv1.PingRequest{})
 			return err
 		})
 	} else {

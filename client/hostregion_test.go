@@ -164,9 +164,6 @@ func TestHostRegion(t *testing.T) {
 	if m := node.Metrics().Hierarchy; m.GatherErrors != 3 {
 		t.Errorf("%d rows could not be read, want 3", m.GatherErrors)
 	}
-	if err := region.Unregister(t.Context()); err != nil {
-		t.Error(err)
-	}
 }
 
 // A region does not survive a restart of the node, and can be registered again.

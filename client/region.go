@@ -83,16 +83,6 @@ func (c *Client) RegisterRegion(ctx context.Context, r RegionRequest) (*Region, 
 	return &Region{ID: resp.GetRegionId(), transport: transport}, nil
 }
 
-// Unregister removes the region and waits until the node has stopped using it. Its reservations
-// must have ended. Unregister is idempotent.
-func (r *Region) Unregister(ctx context.Context) error {
-	return r.transport.Unary(ctx, "drop region", r.transport.client.cfg.CallTimeout, func(ctx context.Context) error {
-		req := &kvtierv1.DropRegionRequest{Attachment: r.transport.id, RegionId: r.ID}
-		_, err := r.transport.Pages.DropRegion(ctx, req)
-		return err
-	})
-}
-
 // packIndexes encodes indexes as little-endian uint32 values.
 func packIndexes(blocks []int) []byte {
 	b := make([]byte, 0, 4*len(blocks))

@@ -42,28 +42,15 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes 
 
 	// A revocation can overtake the response. Read the revocation count before sending, so that
 	// leaseTable.register can tell whether one for this lease may have been lost.
-	var resp *kvtierv1.FetchResponse
 	revocationCount := t.leases.earlyRevocationCount.Load()
 	callTimeout := timeout + t.client.cfg.CallTimeout
-	if t.client.cfg.UnaryCalls {
-		req.Attachment = t.id
-		err := t.Unary(ctx, "Fetch RPC", callTimeout, func(ctx context.Context) (err error) {
-			resp, err = t.Pages.Fetch(ctx, req)
-			return err
-		})
-		if err != nil {
-			return nil, err
-		}
-	} else {
-		streamReq := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: req}}
-		msg, err := t.Call(ctx, streamReq, callTimeout)
-		if err != nil {
-			return nil, err
-		}
-		resp = msg.GetFetch()
-		if resp == nil {
-			return nil, errUnexpectedResponse
-		}
+	msg, err := t.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: req}}, callTimeout)
+	if err != nil {
+		return nil, err
+	}
+	resp := msg.GetFetch()
+	if resp == nil {
+		return nil, errUnexpectedResponse
 	}
 
 	lease := &Lease{
@@ -191,14 +178,6 @@ func (t *shmTransport) release(
 ) (resp *kvtierv1.ReleaseResponse, err error) {
 	if t.BreakerOpen() {
 		return nil, paging.ErrUnavailable
-	}
-	if t.client.cfg.UnaryCalls {
-		req.Attachment = t.id
-		err = t.Unary(ctx, "release", t.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
-			resp, err = t.Pages.Release(ctx, req)
-			return err
-		})
-		return resp, err
 	}
 
 	msg, err := t.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: req}},

@@ -77,11 +77,8 @@ var allowedCallers = map[string]roles{
 	"PagesService.Attach.abort":      engines,
 	"PagesService.RegisterNamespace": engines,
 	"PagesService.Lookup":            engines,
-	"PagesService.Fetch":             engines,
-	"PagesService.Adopt":             engines,
 	"PagesService.ListSlots":         engines,
-	"PagesService.Release":           engines,
-	"PagesService.Renew":             engines,
+	"PagesService.Ping":              engines,
 	"PagesService.Reserve":           engines,
 	"PagesService.Commit":            engines,
 	"PagesService.Abort":             engines,
@@ -96,7 +93,6 @@ var allowedCallers = map[string]roles{
 	"PagesService.WritePages.header": engines,
 	"PagesService.WritePages.chunk":  engines,
 	"PagesService.RegisterRegion":    engines,
-	"PagesService.DropRegion":        engines,
 
 	"ClusterService.Locate": tenantReaders,
 
@@ -442,8 +438,8 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 	e.put(ns, tenantBlocks)
 
 	lease := e.fetch(ns, tenantBlocks, time.Hour).GetLeaseId()
-	adoptToken := must(e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{
-		Attachment: e.id, NamespaceId: ns, BlockHashes: hashes, ForGroup: true, LeaseTtl: durationpb.New(time.Hour),
+	adoptToken := must(e.callFetch(&kvtierv1.FetchRequest{
+		NamespaceId: ns, BlockHashes: hashes, ForGroup: true, LeaseTtl: durationpb.New(time.Hour),
 	})).GetAdoptToken()
 	ticket := must(e.pages.Prefetch(e.ctx,
 		&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: hashes})).GetTicket()
@@ -530,7 +526,7 @@ func (res *tenantResources) validRequest(d protoreflect.MessageDescriptor) *dyna
 		// These fields change what a request does, so only a probe of that field sets them.
 		optional := name == "previous_attachment" || name == "group_id" ||
 			(d.Name() == "ReserveRequest" && (name == "reservation" || name == "region_id")) ||
-			(d.Name() == "ReleaseRequest" && name != "attachment")
+			d.Name() == "ReleaseRequest"
 		if field := d.Fields().ByName(name); field != nil && !optional && fitsField(field, value) {
 			setField(m, field, value)
 		}
@@ -620,7 +616,7 @@ func describeResponse(m protoreflect.Message) string {
 				text = describeResponse(v.Message())
 			case field.Kind() == protoreflect.BytesKind && len(v.Bytes()) >= 16:
 				text = fmt.Sprint(len(v.Bytes()), " bytes")
-			case field.Name() == "epoch" || field.Name() == "staging_extent":
+			case field.Name() == "epoch":
 				continue // these counters depend on the order of the calls
 			}
 			parts = append(parts, fmt.Sprintf("%s: %s", field.Name(), text))
@@ -719,25 +715,21 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 	}
 
 	// Tenant a's resources are unchanged and still usable.
-	if after := victim.describeState(node); after != before || probes < 55 {
-		t.Errorf("after %d probes (want at least 55), tenant a has\n%s\nwant\n%s", probes, after, before)
+	if after := victim.describeState(node); after != before || probes < 50 {
+		t.Errorf("after %d probes (want at least 50), tenant a has\n%s\nwant\n%s", probes, after, before)
 	}
 	if outcomes := victim.commit(victim.fields["reservation"].([]byte)); len(outcomes) != 1 ||
 		outcomes[0] != byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED) {
 		t.Errorf("commit of tenant a's reservation: got outcomes %v, want one committed block", outcomes)
 	}
-	must(victim.pages.DropRegion(victim.ctx,
-		&kvtierv1.DropRegionRequest{Attachment: victim.id, RegionId: victim.fields["region_id"].(uint32)}))
-	must(victim.pages.Adopt(victim.ctx,
-		&kvtierv1.AdoptRequest{Attachment: victim.id, AdoptToken: victim.fields["adopt_token"].([]byte)}))
+	must(victim.callAdopt(&kvtierv1.AdoptRequest{AdoptToken: victim.fields["adopt_token"].([]byte)}))
 }
 
 // describeState describes the engine's session, lease and blocks.
 func (res *tenantResources) describeState(n testNode) string {
 	session := must(kvtierv1.NewSessionsServiceClient(res.conn).GetSession(res.ctx,
 		&kvtierv1.GetSessionRequest{Session: res.fields["session"].(string)})).GetSession()
-	renewed := must(res.pages.Renew(res.ctx,
-		&kvtierv1.RenewRequest{Attachment: res.id, LeaseIds: []uint64{res.fields["lease_id"].(uint64)}}))
+	renewed := must(res.callRenew(&kvtierv1.RenewRequest{LeaseIds: []uint64{res.fields["lease_id"].(uint64)}}))
 	out := fmt.Sprintln(session.GetEpoch(), session.GetBlocks(), session.GetRetention(), renewed.GetUnknown())
 
 	for _, hash := range tenantBlocks {

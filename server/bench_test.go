@@ -14,17 +14,10 @@ import (
 // BenchmarkFetch64 compares a 64-block hit on a node in another process with a no-op call. Each
 // fetch uses a different prefix, and releases are not timed.
 func BenchmarkFetch64(b *testing.B) {
-	for name, unary := range map[string]bool{"stream": false, "unary": true} {
-		b.Run(name, func(b *testing.B) { benchmarkFetch(b, unary) })
-	}
-}
-
-// benchmarkFetch sends its calls as unary RPCs if unary is set, and otherwise on the Attach stream.
-func benchmarkFetch(b *testing.B, unary bool) {
 	cfg := servertest.Config(b)
 	startChild(b, "node", cfg.Socket)
 	c, err := client.Open(b.Context(),
-		client.Config{Socket: cfg.Socket, UnaryCalls: unary, StallTimeout: 5 * time.Second})
+		client.Config{Socket: cfg.Socket, StallTimeout: 5 * time.Second})
 	if err != nil {
 		b.Fatal(err)
 	}

@@ -204,8 +204,8 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	hashes := blockHashes(0, 2)
 	engine.put(ns, hashes)
 	fetchForGroup := func() *kvtierv1.FetchResponse {
-		res, err := engine.pages.Fetch(engine.ctx, &kvtierv1.FetchRequest{
-			Attachment: engine.id, NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true,
+		res, err := engine.callFetch(&kvtierv1.FetchRequest{
+			NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true,
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -216,8 +216,7 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 
 	// Releasing a token unpins its pages.
 	released := fetchForGroup()
-	_, err := engine.pages.Release(engine.ctx,
-		&kvtierv1.ReleaseRequest{Attachment: engine.id, AdoptTokens: [][]byte{released.GetAdoptToken()}})
+	_, err := engine.callRelease(&kvtierv1.ReleaseRequest{AdoptTokens: [][]byte{released.GetAdoptToken()}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -230,10 +229,7 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 
 	// The token is useless to another group, or without the secret.
 	other := node.attachRaw(t, noToken, &kvtierv1.Hello{GroupId: "h", GroupSecret: groupSecret})
-	_, err = other.pages.Adopt(
-		other.ctx,
-		&kvtierv1.AdoptRequest{Attachment: other.id, AdoptToken: kept.GetAdoptToken()},
-	)
+	_, err = other.callAdopt(&kvtierv1.AdoptRequest{AdoptToken: kept.GetAdoptToken()})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("adopt by another group: got %v, want ErrNotFound", err)
 	}

@@ -133,12 +133,12 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 
 	// The attachment is unusable, even from a new connection.
 	newClient := kvtierv1.NewPagesServiceClient(dialRaw(t, node.Config.Socket, noToken))
-	_, err := newClient.Fetch(
+	_, err := newClient.Reserve(
 		t.Context(),
-		&kvtierv1.FetchRequest{Attachment: engine.id, NamespaceId: ns, BlockHashes: packHashes(hashes)},
+		&kvtierv1.ReserveRequest{Attachment: engine.id, NamespaceId: ns, BlockHashes: packHashes(hashes)},
 	)
 	if !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
-		t.Errorf("fetch by a quarantined attachment: got %v, want ErrUnknownAttachment", err)
+		t.Errorf("reserve by a quarantined attachment: got %v, want ErrUnknownAttachment", err)
 	}
 
 	engine.fdConn.Close()

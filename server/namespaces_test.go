@@ -45,7 +45,7 @@ func TestIdleEngineKeepsNamespaces(t *testing.T) {
 			ns.Tenant = caller.Tenant
 			id, err := s.Hierarchy().RegisterNamespace(ns)
 			if err == nil {
-				_, _, err = att.AddNamespace(t.Context(), id, &ns.Layout)
+				err = att.AddNamespace(t.Context(), id, &ns.Layout)
 			}
 			if err != nil {
 				t.Fatal(err)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
 )
@@ -98,7 +99,7 @@ func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *
 	if err := engine.fdConn.SendHello(engine.ctx, shm.AttachmentID(engine.id)); err != nil {
 		t.Fatal(err)
 	}
-	engine.awaitExtent(response.GetWelcome().GetStagingExtent())
+	engine.receiveExtents()
 	return engine
 }
 
@@ -106,22 +107,65 @@ func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *
 func (e *rawEngine) awaitExtent(id uint32) *shm.Memory {
 	e.t.Helper()
 	for e.mapped[paging.ExtentID(id)] == nil {
-		ctx, cancel := context.WithTimeout(e.ctx, time.Minute)
-		extents, err := e.fdConn.RecvExtents(ctx)
-		cancel()
-		if err != nil {
-			e.t.Fatalf("wait for extent %d: %v", id, err)
-		}
-
-		for i := range extents {
-			mem, err := extents[i].Map()
-			if err != nil {
-				e.t.Fatal(err)
-			}
-			e.mapped[extents[i].ID] = mem
-		}
+		e.receiveExtents()
 	}
 	return e.mapped[paging.ExtentID(id)]
+}
+
+// receiveExtents maps the next batch of descriptors.
+func (e *rawEngine) receiveExtents() {
+	e.t.Helper()
+	ctx, cancel := context.WithTimeout(e.ctx, time.Minute)
+	defer cancel()
+	extents, err := e.fdConn.RecvExtents(ctx)
+	if err != nil {
+		e.t.Fatalf("wait for extents: %v", err)
+	}
+
+	for i := range extents {
+		mem, err := extents[i].Map()
+		if err != nil {
+			e.t.Fatal(err)
+		}
+		e.mapped[extents[i].ID] = mem
+	}
+}
+
+// call sends a request on the Attach stream and returns its response. It skips events.
+func (e *rawEngine) call(req *kvtierv1.AttachRequest) (*kvtierv1.AttachResponse, error) {
+	req.RequestId = 2
+	_ = e.stream.Send(req) // Recv reports why it failed
+	for {
+		resp, err := e.stream.Recv()
+		switch {
+		case err != nil:
+			return nil, kvstatus.Err(err)
+		case resp.GetError() != nil:
+			return nil, kvstatus.FromDetail(resp.GetError())
+		case resp.GetRequestId() == req.GetRequestId():
+			return resp, nil
+		}
+	}
+}
+
+func (e *rawEngine) callFetch(req *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
+	resp, err := e.call(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: req}})
+	return resp.GetFetch(), err
+}
+
+func (e *rawEngine) callAdopt(req *kvtierv1.AdoptRequest) (*kvtierv1.AdoptResponse, error) {
+	resp, err := e.call(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: req}})
+	return resp.GetAdopt(), err
+}
+
+func (e *rawEngine) callRelease(req *kvtierv1.ReleaseRequest) (*kvtierv1.ReleaseResponse, error) {
+	resp, err := e.call(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: req}})
+	return resp.GetRelease(), err
+}
+
+func (e *rawEngine) callRenew(req *kvtierv1.RenewRequest) (*kvtierv1.RenewResponse, error) {
+	resp, err := e.call(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: req}})
+	return resp.GetRenew(), err
 }
 
 // decodeSlots decodes the packed slot references of a response.
@@ -238,14 +282,11 @@ func (e *rawEngine) put(ns []byte, hashes []paging.BlockHash) []byte {
 // fetch leases blocks for ttl.
 func (e *rawEngine) fetch(ns []byte, hashes []paging.BlockHash, ttl time.Duration) *kvtierv1.FetchResponse {
 	e.t.Helper()
-	res, err := e.pages.Fetch(
-		e.ctx,
-		&kvtierv1.FetchRequest{
-			Attachment:  e.id,
-			NamespaceId: ns,
-			BlockHashes: packHashes(hashes),
-			LeaseTtl:    durationpb.New(ttl),
-		},
+	res, err := e.callFetch(&kvtierv1.FetchRequest{
+		NamespaceId: ns,
+		BlockHashes: packHashes(hashes),
+		LeaseTtl:    durationpb.New(ttl),
+	},
 	)
 	if err != nil {
 		e.t.Fatal(err)
@@ -256,7 +297,7 @@ func (e *rawEngine) fetch(ns []byte, hashes []paging.BlockHash, ttl time.Duratio
 // release ends leases and returns the IDs of those that had been lost.
 func (e *rawEngine) release(leases ...uint64) []uint64 {
 	e.t.Helper()
-	res, err := e.pages.Release(e.ctx, &kvtierv1.ReleaseRequest{Attachment: e.id, LeaseIds: leases})
+	res, err := e.callRelease(&kvtierv1.ReleaseRequest{LeaseIds: leases})
 	if err != nil {
 		e.t.Fatal(err)
 	}

@@ -28,8 +28,7 @@ func TestInvalidRequests(t *testing.T) {
 	unknownNS[0] ^= 1
 
 	fetch := func(req *kvtierv1.FetchRequest) func(context.Context) error {
-		req.Attachment = engine.id
-		return func(ctx context.Context) error { _, err := engine.pages.Fetch(ctx, req); return err }
+		return func(context.Context) error { _, err := engine.callFetch(req); return err }
 	}
 
 	reserve := func(req *kvtierv1.ReserveRequest) func(context.Context) error {
@@ -98,8 +97,8 @@ func TestInvalidRequests(t *testing.T) {
 			"10m",
 		},
 		{"unknown attachment", func(ctx context.Context) error {
-			_, err := engine.pages.Fetch(
-				ctx, &kvtierv1.FetchRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockHashes: hashes},
+			_, err := engine.pages.Reserve(
+				ctx, &kvtierv1.ReserveRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockHashes: hashes},
 			)
 			return err
 		}, paging.ErrUnknownAttachment, "attachment"},
@@ -157,16 +156,15 @@ func TestExpiredDeadline(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	ns := e.register(4096, onePart)
-	e.put(ns, blockHashes(0, 1))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Nanosecond)
 	defer cancel()
 
-	_, err := e.pages.Fetch(ctx,
-		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 1))})
+	_, err := e.pages.Reserve(ctx,
+		&kvtierv1.ReserveRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 1))})
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("got %v, want expired", err)
 	}
-	if m := n.Metrics(); m.Leases != 0 {
-		t.Errorf("%d leases held after a fetch that expired", m.Leases)
+	if m := n.Metrics(); m.Reservations != 0 {
+		t.Errorf("%d reservations held after a call that expired", m.Reservations)
 	}
 }

@@ -124,7 +124,7 @@ func TestImpossibleGuaranteesAreRefused(t *testing.T) {
 	for name, configure := range map[string]func(*config.Config){
 		"RAM": func(c *config.Config) { c.Tenants[0].RAMBytes, c.Tenants[1].RAMBytes = 16<<20, 16<<20 },
 		"HBM": func(c *config.Config) {
-			c.HBMBytes, c.Tenants[0].HBMBytes, c.Tenants[1].HBMBytes = 16<<20, 8<<20, 8<<20
+			c.HBMBytes, c.Tenants[0].HBMBytes, c.Tenants[1].HBMBytes = 16<<20, 9<<20, 9<<20
 		},
 		"NVMe": func(c *config.Config) {
 			c.Dir, c.NVMeBytes, c.Tenants[0].NVMeBytes, c.Tenants[1].NVMeBytes = t.TempDir(), 64<<20, 40<<20, 40<<20
@@ -244,7 +244,6 @@ func TestTenantCannotTakeAllRecords(t *testing.T) {
 	// Although only one block hits, each lease keeps a table of 65,536 slots (4,096 blocks of 16
 	// parts) in memory.
 	request := &kvtierv1.FetchRequest{
-		Attachment:  hostile.id,
 		NamespaceId: ns,
 		BlockHashes: packHashes(blockHashes(0, 4096)),
 		Mode:        kvtierv1.FetchMode_FETCH_MODE_SET,
@@ -254,7 +253,7 @@ func TestTenantCannotTakeAllRecords(t *testing.T) {
 		if leases > 32 {
 			t.Fatal("a tenant holds 100 MB of lease records on a node with 32 MiB")
 		}
-		_, err = hostile.pages.Fetch(hostile.ctx, request)
+		_, err = hostile.callFetch(request)
 	}
 	if !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) {
 		t.Fatalf("fetch beyond the tenant's share: got %v, want ErrUnavailable", err)

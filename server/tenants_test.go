@@ -104,12 +104,10 @@ func TestTenantIsolation(t *testing.T) {
 	}
 
 	// B tries to use A's attachment, lease and reservation IDs.
-	_, err = engineB.pages.Fetch(
-		engineB.ctx,
-		&kvtierv1.FetchRequest{Attachment: engineA.id, NamespaceId: nsA, BlockHashes: packHashes(hashes)},
-	)
+	_, err = engineB.pages.Reserve(engineB.ctx,
+		&kvtierv1.ReserveRequest{Attachment: engineA.id, NamespaceId: nsA, BlockHashes: packHashes(hashes)})
 	if !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
-		t.Errorf("fetch with A's attachment: got %v, want ErrUnknownAttachment", err)
+		t.Errorf("reserve with A's attachment: got %v, want ErrUnknownAttachment", err)
 	}
 
 	engineB.release(lease.GetLeaseId())

@@ -224,7 +224,7 @@ func TestLocalIsZeroCopy(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	measured := r.Fetch64US.P50 != 0 && r.EmptyCallUS.P50 != 0 && r.Ratio != 0 && r.UnaryRatio != 0
+	measured := r.Fetch64US.P50 != 0 && r.EmptyCallUS.P50 != 0 && r.Ratio != 0
 	if err := r.Err(); err != nil || !measured {
 		t.Errorf("got error %v and report %+v, want no error and nonzero measurements", err, r)
 	}

@@ -146,9 +146,6 @@ func (a *Attachment) Detach() {
 	// The reservations end here, but their staging slots are not reused: the process may still write
 	// to them.
 	reservations := a.reservations.removeAll()
-	for _, rsv := range reservations {
-		rsv.dropRegionRef(&a.regions)
-	}
 	namespaces := a.namespaces
 	a.namespaces = nil
 	a.mu.Unlock()
@@ -193,7 +190,7 @@ func (a *Attachment) freeIfUnmapped() {
 	a.sendFDMu.Lock()
 	a.mgr.memory.freeFences(fenceMem)
 	a.mgr.memory.freeStaging(extents)
-	a.mgr.memory.freeRegions(regions...)
+	a.mgr.memory.freeRegions(regions)
 	a.sendFDMu.Unlock()
 
 	if len(unregistered) == 0 {
@@ -218,7 +215,7 @@ func (a *Attachment) takeMemoryLocked() ([]stagingExtent, []*region) {
 	if a.staging.commits > 0 {
 		return nil, nil
 	}
-	return extents, a.regions.takeIdle()
+	return extents, a.regions.takeAll()
 }
 
 // freeFences unmaps fence slots whose last user finished after the attachment was gone.
@@ -258,12 +255,7 @@ func (a *Attachment) sweep(now time.Time) {
 
 // AddNamespace prepares the attachment for a newly registered namespace. It protects the namespace
 // from expiry, because a standby engine can be idle for days, and grows staging to fit its pages.
-// It returns the new staging extent and the total staging size, or zeros if staging did not grow.
-func (a *Attachment) AddNamespace(
-	ctx context.Context,
-	id paging.NamespaceID,
-	layout *paging.Layout,
-) (paging.ExtentID, uint64, error) {
+func (a *Attachment) AddNamespace(ctx context.Context, id paging.NamespaceID, layout *paging.Layout) error {
 	a.mu.Lock()
 	if a.state == attached && len(a.namespaces) < MaxKeptNamespaces && !slices.Contains(a.namespaces, id) {
 		a.namespaces = append(a.namespaces, id)

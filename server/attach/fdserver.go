@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/internal/loglimit"
 	"github.com/kvtier/kvtier/tier/arena"
@@ -206,7 +205,7 @@ func (s *fdServer) sendExtentsLoop(
 }
 
 // sendUpdates asks the engine to unmap the extents that an arena wants back. It also sends new
-// descriptors, and then announces those on the Attach stream. sentPrivate records which of the
+// descriptors. sentPrivate records which of the
 // engine's own extents (staging and fences) were already sent.
 func (s *fdServer) sendUpdates(
 	ctx context.Context,
@@ -242,35 +241,5 @@ func (s *fdServer) sendUpdates(
 	if len(unsent) == 0 {
 		return nil
 	}
-	if err := conn.SendExtents(ctx, unsent); err != nil {
-		return err
-	}
-
-	// Announce the extents only now that their descriptors are on the way.
-	var added []*kvtierv1.Extent
-	for _, e := range unsent {
-		if e.Kind != shm.KindPoolTable && e.Kind != shm.KindFences { // these hold no pages
-			added = append(added, &kvtierv1.Extent{Id: uint32(e.ID), Arena: arenaOf(e.Kind), Bytes: uint64(e.Bytes)})
-		}
-	}
-	a.outbox.addExtents(added)
-	return nil
-}
-
-// Arena IDs on the wire.
-const (
-	ramArena     = 1
-	stagingArena = 2
-	poolArena    = 3
-)
-
-// arenaOf returns the wire ID of the arena that holds extents of the given kind.
-func arenaOf(k shm.Kind) uint32 {
-	switch k {
-	case shm.KindStaging:
-		return stagingArena
-	case shm.KindPool:
-		return poolArena
-	}
-	return ramArena
+	return conn.SendExtents(ctx, unsent)
 }

@@ -152,7 +152,7 @@ func (m *Manager) Attach(
 		ended:        make(chan struct{}),
 		outbox:       outbox{signal: make(chan struct{}, 1)},
 		prefetches:   prefetchTable{byTicket: map[uint64]*prefetch{}},
-		regions:      regionTable{memory: &m.memory, serving: m.serving},
+		regions:      regionTable{serving: m.serving},
 		reservations: reservationTable{quota: quota},
 		leases:       leaseTable{quota: quota},
 	}
@@ -203,8 +203,6 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 		FdSocket:        m.cfg.FDSocket,
 		Tenant:          a.caller.Tenant,
 		Arenas:          a.describeArenas(),
-		StagingExtent:   uint32(a.staging.newestExtent()),
-		StagingBytes:    uint64(a.staging.bytes),
 		LeaseTtl:        durationpb.New(m.cfg.LeaseTTL),
 	}
 

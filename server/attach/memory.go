@@ -59,30 +59,23 @@ func (p *memoryPool) nextExtentID() paging.ExtentID {
 	return firstStagingID + paging.ExtentID(p.extentCount.Add(1))
 }
 
-// describeArenas lists the arenas for the Welcome message.
+// describeArenas describes the device pool, if there is one, for the Welcome message.
 func (a *Attachment) describeArenas() []*kvtierv1.Arena {
-	arenas := []*kvtierv1.Arena{
-		{Id: ramArena, Tier: kvtierv1.Tier_TIER_RAM, Device: "host", SlotAlignBytes: paging.UnitBytes},
-		{Id: stagingArena, Device: "host", SlotAlignBytes: paging.UnitBytes},
-	}
-
 	device := cmp.Or(a.gpu, a.mgr.devices.defaultForRank(0))
 	if device == nil || device.HBM == nil {
-		return arenas
+		return nil
 	}
 
 	pool := device.HBM.Pool()
 	hbm := &kvtierv1.Arena{
-		Id:             poolArena,
-		Tier:           kvtierv1.Tier_TIER_HBM,
-		Device:         pool.Driver,
-		DeviceName:     pool.Name,
-		SlotAlignBytes: paging.UnitBytes,
-		ExtentBytes:    uint64(pool.ExtentBytes),
-		MaxExtents:     uint32(pool.MaxExtents),
+		Tier:        kvtierv1.Tier_TIER_HBM,
+		Device:      pool.Driver,
+		DeviceName:  pool.Name,
+		ExtentBytes: uint64(pool.ExtentBytes),
+		MaxExtents:  uint32(pool.MaxExtents),
 	}
 	if pool.UUID != ([16]byte{}) {
 		hbm.DeviceUuid = pool.UUID[:]
 	}
-	return append(arenas, hbm)
+	return []*kvtierv1.Arena{hbm}
 }

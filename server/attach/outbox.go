@@ -9,23 +9,18 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// maxAnnouncedExtents limits how many new-extent notifications are kept for an engine that is not
-// reading its stream.
-const maxAnnouncedExtents = 1 << 14
-
 // outbox buffers the notifications for one engine until the handler of its Attach stream sends
-// them. It holds announcements of new extents (shared memory allocations), revocations (requests
-// to return leases that are past their deadline), and the shutdown notice.
+// them. It holds revocations (requests to return leases that are past their deadline) and the
+// shutdown notice.
 //
 // Producers never wait for the engine: they add a notification and wake the handler, which calls
 // takeMessages. The outbox stays bounded even if the engine stops reading.
 type outbox struct {
 	signal chan struct{} // wakes the stream handler; capacity 1
 
-	mu              sync.Mutex         // acquired after Attachment.mu
-	extents         []*kvtierv1.Extent // extents whose descriptors were sent; oldest first
-	revoked         []uint64           // IDs of the leases that the engine should return
-	shutdownTimeout time.Duration      // nonzero if a shutdown notice is pending
+	mu              sync.Mutex    // acquired after Attachment.mu
+	revoked         []uint64      // IDs of the leases that the engine should return
+	shutdownTimeout time.Duration // nonzero if a shutdown notice is pending
 }
 
 // wake signals ch unless it is nil or already signaled.
@@ -34,15 +29,6 @@ func wake(ch chan<- struct{}) {
 	case ch <- struct{}{}:
 	default:
 	}
-}
-
-// addExtents queues notifications of new extents, dropping the oldest beyond maxAnnouncedExtents.
-func (o *outbox) addExtents(extents []*kvtierv1.Extent) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.extents = append(o.extents, extents...)
-	o.extents = o.extents[max(0, len(o.extents)-maxAnnouncedExtents):]
-	wake(o.signal)
 }
 
 // addRevocations queues requests to return the given leases. If the queue outgrows maxLeases, it is
@@ -73,12 +59,8 @@ func (o *outbox) takeMessages(progress []*kvtierv1.PrefetchProgress) (out []*kvt
 	o.mu.Lock()
 	defer o.mu.Unlock()
 
-	if len(o.extents) > 0 {
-		added := &kvtierv1.ExtentsAdded{Extents: o.extents}
-		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_ExtentsAdded{ExtentsAdded: added}})
-	}
 	if len(o.revoked) > 0 {
-		r := &kvtierv1.Revocation{LeaseIds: o.revoked, Reason: kvtierv1.RevocationReason_REVOCATION_REASON_OVERDUE}
+		r := &kvtierv1.Revocation{LeaseIds: o.revoked}
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Revocation{Revocation: r}})
 	}
 
@@ -91,7 +73,6 @@ func (o *outbox) takeMessages(progress []*kvtierv1.PrefetchProgress) (out []*kvt
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Stopping{Stopping: notice}})
 	}
 
-	o.extents = nil
 	o.revoked = nil
 	o.shutdownTimeout = 0
 	return out

@@ -19,8 +19,6 @@ type region struct {
 	blocks     uint32
 	parts      paging.PartSet
 	placements [paging.MaxParts]*kvtierv1.RegionPart
-	users      int  // calls and reservations using the region
-	dropped    bool // free the region when its last user finishes
 }
 
 // locateRow returns the locations of a block's pages in the region. columns lists all parts of the

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"slices"
 	"sync"
@@ -22,19 +23,19 @@ const (
 
 // regionTable holds an engine's regions: the memory files that it has shared so that the node can
 // read pages from them. The engine first sends a descriptor over the fd socket, labeled with a
-// handle, and then calls RegisterRegion with the same handle.
+// handle, and then calls RegisterRegion with the same handle. A region lasts as long as the
+// attachment.
 //
 // It is safe for concurrent use.
 type regionTable struct {
-	memory  *memoryPool     // frees the regions
 	serving context.Context // limits the wait for a descriptor to close
 
-	mu       sync.Mutex // acquired after Attachment.mu; also guards users and dropped of each region
+	mu       sync.Mutex // acquired after Attachment.mu
 	byID     map[uint32]*region
 	lastID   uint32
 	pending  []regionFD    // received but not yet registered; oldest first, at most maxRegions
 	arrived  chan struct{} // closed when pending grows
-	detached bool          // no new descriptors, regions or references are accepted
+	detached bool          // no new descriptors or regions are accepted
 }
 
 // regionFD is a descriptor received over the fd socket.
@@ -79,9 +80,6 @@ func (a *Attachment) RegisterRegion(
 // ReceiveRegionFD takes ownership of a descriptor sent by the engine and keeps it for
 // RegisterRegion.
 func (a *Attachment) ReceiveRegionFD(e shm.Extent) { a.regions.receiveFD(e) }
-
-// DropRegion unregisters a region. It returns paging.ErrUnavailable while the region is in use.
-func (a *Attachment) DropRegion(id uint32) error { return a.regions.drop(id) }
 
 // receiveFD takes ownership of a descriptor sent by the engine and keeps it for awaitFD.
 func (t *regionTable) receiveFD(e shm.Extent) {
@@ -175,7 +173,7 @@ func (t *regionTable) add(r *region) (uint32, error) {
 		return 0, errDetached
 	}
 	if len(t.byID) >= maxRegions {
-		return 0, fmt.Errorf("attachment has reached the limit of %d regions; drop some: %w",
+		return 0, fmt.Errorf("attachment has reached the limit of %d regions; attach again: %w",
 			maxRegions, paging.ErrUnavailable)
 	}
 
@@ -187,9 +185,8 @@ func (t *regionTable) add(r *region) (uint32, error) {
 	return t.lastID, nil
 }
 
-// acquire validates an access to a region and takes a reference to it. On success the caller must
-// call release.
-func (t *regionTable) acquire(
+// find validates an access to a region and returns the region.
+func (t *regionTable) find(
 	id uint32,
 	ns paging.NamespaceID,
 	parts paging.PartSet,
@@ -219,58 +216,11 @@ func (t *regionTable) acquire(
 				i, b, r.blocks, paging.ErrInvalid)
 		}
 	}
-	r.users++
 	return r, nil
 }
 
-// release undoes acquire. It frees the region if takeIdle had to leave it to its last user.
-func (t *regionTable) release(r *region) {
-	t.mu.Lock()
-	r.users--
-	lastUser := r.dropped && r.users == 0
-	t.mu.Unlock()
-
-	if lastUser {
-		t.memory.freeRegions(r)
-	}
-}
-
-// addReservationRefs adds delta to the references to r, on behalf of an open reservation. Unlike
-// release, it never has to free the region: all reservations end before takeIdle is called.
-func (t *regionTable) addReservationRefs(r *region, delta int) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	r.users += delta
-}
-
-// drop unregisters and frees a region that is not in use. Unknown IDs are ignored.
-func (t *regionTable) drop(id uint32) error {
-	t.mu.Lock()
-
-	// Detach ends the references of reservations even if a commit is still reading the region. From
-	// then on only takeIdle, which runs after the last commit, may free it.
-	if t.detached {
-		t.mu.Unlock()
-		return errDetached
-	}
-
-	r := t.byID[id]
-	if r != nil && r.users > 0 {
-		defer t.mu.Unlock()
-		return fmt.Errorf("region %d is in use by %d calls or reservations; finish them first: %w",
-			id, r.users, paging.ErrUnavailable)
-	}
-	delete(t.byID, id)
-	t.mu.Unlock()
-
-	if r != nil {
-		t.memory.freeRegions(r)
-	}
-	return nil
-}
-
 // freeRegions closes the files of regions, and logs any error.
-func (p *memoryPool) freeRegions(regions ...*region) {
+func (p *memoryPool) freeRegions(regions []*region) {
 	for _, r := range regions {
 		if err := r.file.Close(); err != nil {
 			p.log.Error("failed to close an engine's memory file", "error", err)
@@ -278,7 +228,7 @@ func (p *memoryPool) freeRegions(regions ...*region) {
 	}
 }
 
-// detach stops the table from accepting descriptors, regions and references.
+// detach stops the table from accepting descriptors and regions.
 func (t *regionTable) detach() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -294,19 +244,11 @@ func (t *regionTable) takePending() []regionFD {
 	return pending
 }
 
-// takeIdle empties the table and returns the idle regions for the caller to close. A
-// region still in use is freed by its last user.
-func (t *regionTable) takeIdle() (idle []*region) {
+// takeAll empties the table and returns the regions for the caller to close.
+func (t *regionTable) takeAll() []*region {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-
-	for _, r := range t.byID {
-		if r.users > 0 {
-			r.dropped = true
-		} else {
-			idle = append(idle, r)
-		}
-	}
+	regions := slices.Collect(maps.Values(t.byID))
 	t.byID = nil
-	return idle
+	return regions
 }

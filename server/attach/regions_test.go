@@ -50,21 +50,3 @@ func TestRegionRejectsOverlappingParts(t *testing.T) {
 		}
 	}
 }
-
-// A running commit has no reference to its region once the engine has detached. A DropRegion call
-// that arrives late must therefore not free the memory that the commit is reading.
-func TestRegionIsNotDroppedAfterDetach(t *testing.T) {
-	table := regionTable{memory: &memoryPool{}}
-	id, err := table.add(&region{})
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	table.detach()
-	if err := table.drop(id); !errors.Is(err, paging.ErrUnknownAttachment) {
-		t.Errorf("drop = %v, want ErrUnknownAttachment", err)
-	}
-	if idle := table.takeIdle(); len(idle) != 1 {
-		t.Errorf("%d regions are left to free after the last commit, want 1", len(idle))
-	}
-}

@@ -84,10 +84,9 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 	rsv := &reservation{parts: req.Parts, deadline: r.Deadline, costPages: requestCostPages(len(req.Hashes))}
 	if r.Region != 0 { // pages in a region need no staging
 		rsv.blocks = r.Blocks
-		if rsv.region, err = a.regions.acquire(r.Region, r.Namespace, rsv.parts, r.Blocks, len(r.Hashes)); err != nil {
+		if rsv.region, err = a.regions.find(r.Region, r.Namespace, rsv.parts, r.Blocks, len(r.Hashes)); err != nil {
 			return nil, err
 		}
-		defer a.regions.release(rsv.region)
 	} else if a.autoStaging {
 		a.ensureStagingForBlock(ctx, layout, req.Parts)
 	}
@@ -195,9 +194,6 @@ func (a *Attachment) openReservation(
 	}
 
 	rsv.unfinishedRows = len(rsv.rows)
-	if rsv.region != nil {
-		a.regions.addReservationRefs(rsv.region, 1) // dropped by dropRegionRef
-	}
 	return token[:], nil
 }
 
@@ -326,7 +322,7 @@ func (a *Attachment) endCommit(token ID, rsv *reservation, rows []uint32) {
 		a.sendFDMu.Lock()
 		defer a.sendFDMu.Unlock()
 		a.mgr.memory.freeStaging(unused)
-		a.mgr.memory.freeRegions(regions...)
+		a.mgr.memory.freeRegions(regions)
 	}
 }
 
@@ -344,7 +340,6 @@ func (a *Attachment) finishRowsLocked(token ID, rsv *reservation, rows []uint32)
 
 	if rsv.unfinishedRows == 0 {
 		rsv.space.Abort() // does not affect committed rows
-		rsv.dropRegionRef(&a.regions)
 		a.reservations.remove(token, rsv)
 	}
 }

@@ -25,7 +25,6 @@ type reservation struct {
 	costPages      int      // charged to the bookkeeping quota while in the reservationTable
 	region         *region  // region that already holds the pages; nil if they are staged
 	blocks         []uint32 // region block for each block hash
-	regionReleased bool     // the region reference has been dropped
 }
 
 // reservationRow is one block that the client was allowed to write.
@@ -71,14 +70,6 @@ func (rsv *reservation) checkRows(rows []uint32) error {
 		seen[row] = true
 	}
 	return nil
-}
-
-// dropRegionRef drops the region reference of a finished reservation. It is idempotent.
-func (rsv *reservation) dropRegionRef(regions *regionTable) {
-	if rsv.region != nil && !rsv.regionReleased {
-		rsv.regionReleased = true
-		regions.addReservationRefs(rsv.region, -1)
-	}
 }
 
 var errUnknownReservation = fmt.Errorf("reservation has ended or belongs to another attachment: %w", paging.ErrNotFound)

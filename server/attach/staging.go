@@ -38,14 +38,6 @@ type stagingExtent struct {
 	tenant string
 }
 
-// newestExtent returns the most recently added extent, or 0.
-func (s *hostStaging) newestExtent() paging.ExtentID {
-	if len(s.extents) == 0 {
-		return 0
-	}
-	return s.extents[len(s.extents)-1].id
-}
-
 // bytesAt returns the n bytes at p.
 func (s *hostStaging) bytesAt(p paging.Location, n uint64) []byte {
 	for _, e := range s.extents {
@@ -214,9 +206,8 @@ func (a *Attachment) growStagingUpTo(ctx context.Context, bytes, minimum int64) 
 	}
 }
 
-// ensureStaging grows staging to hold pages of the given size. It returns the new extent and the
-// total size, or zeros if nothing was added.
-func (a *Attachment) ensureStaging(ctx context.Context, pageBytes int64) (paging.ExtentID, uint64, error) {
+// ensureStaging grows staging to hold pages of the given size.
+func (a *Attachment) ensureStaging(ctx context.Context, pageBytes int64) error {
 	a.growMu.Lock()
 	defer a.growMu.Unlock()
 
@@ -225,15 +216,9 @@ func (a *Attachment) ensureStaging(ctx context.Context, pageBytes int64) (paging
 	a.mu.Unlock()
 
 	if bytes == 0 {
-		return 0, 0, nil
+		return nil
 	}
-	if err := a.growStagingUpTo(ctx, bytes, roundUpToUnit(pageBytes)); err != nil {
-		return 0, 0, err
-	}
-
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return a.staging.newestExtent(), uint64(a.staging.bytes), nil
+	return a.growStagingUpTo(ctx, bytes, roundUpToUnit(pageBytes))
 }
 
 // ensureStagingForBlock grows staging to hold one block, if the budget allows. It is not called until

@@ -114,12 +114,12 @@ func (c *Conn) ServeAttachStream() {
 func (c *Conn) ProbeAndMonitor(ctx context.Context, address string) error {
 	const probes = 4
 
-	// Any authenticated caller may send an empty Renew. Taking the minimum filters out scheduling
+	// Any authenticated caller may send a Ping. Taking the minimum filters out scheduling
 	// noise.
 	rtt := time.Duration(math.MaxInt64)
 	for i := range probes {
 		start := time.Now()
-		_, err := c.Pages.Renew(ctx, &kvtierv1.RenewRequest{})
+		_, err := c.Pages.Ping(ctx, &kvtierv1.PingRequest{})
 		sentinelErr := kvstatus.Err(err)
 		switch {
 		case err == nil:

@@ -122,7 +122,7 @@ func (c *Conn) recordCall() {
 	}
 }
 
-// ping sends an empty Renew request as a liveness probe, unless a probe is already pending. It uses
+// ping sends a Ping request as a liveness probe, unless a probe is already pending. It uses
 // a unary call, because on the Attach stream the probe would wait behind the slow request.
 func (c *Conn) ping() {
 	if !c.pinging.CompareAndSwap(false, true) {
@@ -133,7 +133,7 @@ func (c *Conn) ping() {
 		defer c.pinging.Store(false)
 		ctx, cancel := context.WithTimeout(c.Ctx, c.opts.CallTimeout)
 		defer cancel()
-		if _, err := c.Pages.Renew(ctx, &kvtierv1.RenewRequest{}, grpc.WaitForReady(true)); IsNodeResponse(err) {
+		if _, err := c.Pages.Ping(ctx, &kvtierv1.PingRequest{}, grpc.WaitForReady(true)); IsNodeResponse(err) {
 			c.responses.Add(1)
 		}
 	})

@@ -2480,7 +2480,7 @@ type NodeTraffic struct {
 	Usage *CacheUsage `protobuf:"bytes,7,opt,name=usage,proto3" json:"usage,omitempty"`
 	// In order of tenant and model. A tenant's models beyond the first 32 share the name "(other)".
 	Models []*ModelUsage `protobuf:"bytes,8,rep,name=models,proto3" json:"models,omitempty"`
-	// Duration of Fetch and ReadPages calls, in ascending order. The bounds are the same on
+	// Duration of fetches and ReadPages calls, in ascending order. The bounds are the same on
 	// all nodes.
 	FetchLatency  []*LatencyBucket `protobuf:"bytes,9,rep,name=fetch_latency,json=fetchLatency,proto3" json:"fetch_latency,omitempty"`
 	unknownFields protoimpl.UnknownFields

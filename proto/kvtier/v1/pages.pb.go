@@ -35,59 +35,6 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// RevocationReason explains why a lease is revoked.
-type RevocationReason int32
-
-const (
-	// Never sent.
-	RevocationReason_REVOCATION_REASON_UNSPECIFIED RevocationReason = 0
-	// Its deadline passed.
-	RevocationReason_REVOCATION_REASON_OVERDUE RevocationReason = 1
-	// An operator asked for it.
-	RevocationReason_REVOCATION_REASON_OPERATOR RevocationReason = 2
-)
-
-// Enum value maps for RevocationReason.
-var (
-	RevocationReason_name = map[int32]string{
-		0: "REVOCATION_REASON_UNSPECIFIED",
-		1: "REVOCATION_REASON_OVERDUE",
-		2: "REVOCATION_REASON_OPERATOR",
-	}
-	RevocationReason_value = map[string]int32{
-		"REVOCATION_REASON_UNSPECIFIED": 0,
-		"REVOCATION_REASON_OVERDUE":     1,
-		"REVOCATION_REASON_OPERATOR":    2,
-	}
-)
-
-func (x RevocationReason) Enum() *RevocationReason {
-	p := new(RevocationReason)
-	*p = x
-	return p
-}
-
-func (x RevocationReason) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (RevocationReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[0].Descriptor()
-}
-
-func (RevocationReason) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[0]
-}
-
-func (x RevocationReason) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use RevocationReason.Descriptor instead.
-func (RevocationReason) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{0}
-}
-
 // FetchMode selects which of the requested blocks are returned.
 type FetchMode int32
 
@@ -125,11 +72,11 @@ func (x FetchMode) String() string {
 }
 
 func (FetchMode) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[1].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[0].Descriptor()
 }
 
 func (FetchMode) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[1]
+	return &file_kvtier_v1_pages_proto_enumTypes[0]
 }
 
 func (x FetchMode) Number() protoreflect.EnumNumber {
@@ -138,7 +85,7 @@ func (x FetchMode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FetchMode.Descriptor instead.
 func (FetchMode) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{1}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{0}
 }
 
 // WriteOutcome is what happened to one block of a write.
@@ -222,11 +169,11 @@ func (x WriteOutcome) String() string {
 }
 
 func (WriteOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[2].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[1].Descriptor()
 }
 
 func (WriteOutcome) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[2]
+	return &file_kvtier_v1_pages_proto_enumTypes[1]
 }
 
 func (x WriteOutcome) Number() protoreflect.EnumNumber {
@@ -235,7 +182,7 @@ func (x WriteOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteOutcome.Descriptor instead.
 func (WriteOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{1}
 }
 
 // ItemOutcome is the result of Retain, Demote, Drop or Pin for one block.
@@ -287,11 +234,11 @@ func (x ItemOutcome) String() string {
 }
 
 func (ItemOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[3].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[2].Descriptor()
 }
 
 func (ItemOutcome) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[3]
+	return &file_kvtier_v1_pages_proto_enumTypes[2]
 }
 
 func (x ItemOutcome) Number() protoreflect.EnumNumber {
@@ -300,7 +247,7 @@ func (x ItemOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ItemOutcome.Descriptor instead.
 func (ItemOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
 }
 
 // AttachRequest is a client message on the attachment stream.
@@ -441,22 +388,23 @@ type AttachRequest_Hello struct {
 }
 
 type AttachRequest_Fetch struct {
-	// Same as the unary call.
+	// Loads the usable prefix, or a set of blocks, into the target tier and returns a lease on the
+	// pages. Blocks that do not arrive in time are misses, not errors.
 	Fetch *FetchRequest `protobuf:"bytes,3,opt,name=fetch,proto3,oneof"`
 }
 
 type AttachRequest_Adopt struct {
-	// Same as the unary call.
+	// Leases a worker's parts of a group fetch (see for_group). It does no lookup or I/O.
 	Adopt *AdoptRequest `protobuf:"bytes,4,opt,name=adopt,proto3,oneof"`
 }
 
 type AttachRequest_Release struct {
-	// Same as the unary call.
+	// Ends leases. Idempotent. It needs no response.
 	Release *ReleaseRequest `protobuf:"bytes,5,opt,name=release,proto3,oneof"`
 }
 
 type AttachRequest_Renew struct {
-	// Same as the unary call.
+	// Extends leases.
 	Renew *RenewRequest `protobuf:"bytes,6,opt,name=renew,proto3,oneof"`
 }
 
@@ -705,7 +653,6 @@ type AttachResponse struct {
 	//	*AttachResponse_Release
 	//	*AttachResponse_Renew
 	//	*AttachResponse_Error
-	//	*AttachResponse_ExtentsAdded
 	//	*AttachResponse_Revocation
 	//	*AttachResponse_Prefetch
 	//	*AttachResponse_Stopping
@@ -813,15 +760,6 @@ func (x *AttachResponse) GetError() *ErrorDetail {
 	return nil
 }
 
-func (x *AttachResponse) GetExtentsAdded() *ExtentsAdded {
-	if x != nil {
-		if x, ok := x.Message.(*AttachResponse_ExtentsAdded); ok {
-			return x.ExtentsAdded
-		}
-	}
-	return nil
-}
-
 func (x *AttachResponse) GetRevocation() *Revocation {
 	if x != nil {
 		if x, ok := x.Message.(*AttachResponse_Revocation); ok {
@@ -892,11 +830,6 @@ type AttachResponse_Error struct {
 	Error *ErrorDetail `protobuf:"bytes,7,opt,name=error,proto3,oneof"`
 }
 
-type AttachResponse_ExtentsAdded struct {
-	// Event: extents were added; their descriptors come over the fd socket.
-	ExtentsAdded *ExtentsAdded `protobuf:"bytes,8,opt,name=extents_added,json=extentsAdded,proto3,oneof"`
-}
-
 type AttachResponse_Revocation struct {
 	// Event: stop reading these leases and reply with Revoked.
 	Revocation *Revocation `protobuf:"bytes,9,opt,name=revocation,proto3,oneof"`
@@ -929,8 +862,6 @@ func (*AttachResponse_Renew) isAttachResponse_Message() {}
 
 func (*AttachResponse_Error) isAttachResponse_Message() {}
 
-func (*AttachResponse_ExtentsAdded) isAttachResponse_Message() {}
-
 func (*AttachResponse_Revocation) isAttachResponse_Message() {}
 
 func (*AttachResponse_Prefetch) isAttachResponse_Message() {}
@@ -948,8 +879,6 @@ type Welcome struct {
 	ProtocolVersion uint32 `protobuf:"varint,2,opt,name=protocol_version,json=protocolVersion,proto3" json:"protocol_version,omitempty"`
 	// Node id, 16 bytes. Stable across restarts.
 	Node []byte `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
-	// Incremented at each start of the node.
-	Incarnation uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// Path of the fd socket.
 	FdSocket string `protobuf:"bytes,5,opt,name=fd_socket,json=fdSocket,proto3" json:"fd_socket,omitempty"`
 	// Its file name, if it is in the directory of the gRPC socket. Clients look for it there first,
@@ -957,12 +886,8 @@ type Welcome struct {
 	FdSocketName string `protobuf:"bytes,15,opt,name=fd_socket_name,json=fdSocketName,proto3" json:"fd_socket_name,omitempty"`
 	// Tenant of the attachment, as authenticated.
 	Tenant string `protobuf:"bytes,6,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// Arenas that slots may refer to.
+	// The device pool, if the node has one for this engine.
 	Arenas []*Arena `protobuf:"bytes,7,rep,name=arenas,proto3" json:"arenas,omitempty"`
-	// Extent id of the staging memory in slot references.
-	StagingExtent uint32 `protobuf:"varint,8,opt,name=staging_extent,json=stagingExtent,proto3" json:"staging_extent,omitempty"`
-	// Granted staging size in bytes.
-	StagingBytes uint64 `protobuf:"varint,9,opt,name=staging_bytes,json=stagingBytes,proto3" json:"staging_bytes,omitempty"`
 	// Default lease TTL.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,10,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
 	// Extent id of the fence page on the fd socket. 0: none.
@@ -1022,13 +947,6 @@ func (x *Welcome) GetNode() []byte {
 	return nil
 }
 
-func (x *Welcome) GetIncarnation() uint64 {
-	if x != nil {
-		return x.Incarnation
-	}
-	return 0
-}
-
 func (x *Welcome) GetFdSocket() string {
 	if x != nil {
 		return x.FdSocket
@@ -1057,20 +975,6 @@ func (x *Welcome) GetArenas() []*Arena {
 	return nil
 }
 
-func (x *Welcome) GetStagingExtent() uint32 {
-	if x != nil {
-		return x.StagingExtent
-	}
-	return 0
-}
-
-func (x *Welcome) GetStagingBytes() uint64 {
-	if x != nil {
-		return x.StagingBytes
-	}
-	return 0
-}
-
 func (x *Welcome) GetLeaseTtl() *durationpb.Duration {
 	if x != nil {
 		return x.LeaseTtl
@@ -1088,14 +992,10 @@ func (x *Welcome) GetFenceExtent() uint32 {
 // Arena describes the memory of one tier.
 type Arena struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Arena number.
-	Id uint32 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Tier that it holds.
 	Tier Tier `protobuf:"varint,2,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// Kind of device: "host" or "cuda".
 	Device string `protobuf:"bytes,3,opt,name=device,proto3" json:"device,omitempty"`
-	// Alignment of slot offsets and sizes, in bytes. 0: unknown.
-	SlotAlignBytes uint32 `protobuf:"varint,4,opt,name=slot_align_bytes,json=slotAlignBytes,proto3" json:"slot_align_bytes,omitempty"`
 	// Device pool only: size of each extent in bytes.
 	ExtentBytes uint64 `protobuf:"varint,5,opt,name=extent_bytes,json=extentBytes,proto3" json:"extent_bytes,omitempty"`
 	// Device pool only: extent count at full size, at most 1,024. An extent's pool index is its id
@@ -1139,13 +1039,6 @@ func (*Arena) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *Arena) GetId() uint32 {
-	if x != nil {
-		return x.Id
-	}
-	return 0
-}
-
 func (x *Arena) GetTier() Tier {
 	if x != nil {
 		return x.Tier
@@ -1158,13 +1051,6 @@ func (x *Arena) GetDevice() string {
 		return x.Device
 	}
 	return ""
-}
-
-func (x *Arena) GetSlotAlignBytes() uint32 {
-	if x != nil {
-		return x.SlotAlignBytes
-	}
-	return 0
 }
 
 func (x *Arena) GetExtentBytes() uint64 {
@@ -1195,130 +1081,18 @@ func (x *Arena) GetDeviceName() string {
 	return ""
 }
 
-// ExtentsAdded lists new extents for the client to map.
-type ExtentsAdded struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The extents.
-	Extents       []*Extent `protobuf:"bytes,1,rep,name=extents,proto3" json:"extents,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExtentsAdded) Reset() {
-	*x = ExtentsAdded{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExtentsAdded) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExtentsAdded) ProtoMessage() {}
-
-func (x *ExtentsAdded) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExtentsAdded.ProtoReflect.Descriptor instead.
-func (*ExtentsAdded) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *ExtentsAdded) GetExtents() []*Extent {
-	if x != nil {
-		return x.Extents
-	}
-	return nil
-}
-
-// Extent is one mappable piece of an arena.
-type Extent struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Extent id as in slot references; unique for one incarnation.
-	Id uint32 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Arena it belongs to.
-	Arena uint32 `protobuf:"varint,2,opt,name=arena,proto3" json:"arena,omitempty"`
-	// Bytes of the whole descriptor, its generation table included.
-	Bytes         uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Extent) Reset() {
-	*x = Extent{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Extent) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Extent) ProtoMessage() {}
-
-func (x *Extent) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Extent.ProtoReflect.Descriptor instead.
-func (*Extent) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{7}
-}
-
-func (x *Extent) GetId() uint32 {
-	if x != nil {
-		return x.Id
-	}
-	return 0
-}
-
-func (x *Extent) GetArena() uint32 {
-	if x != nil {
-		return x.Arena
-	}
-	return 0
-}
-
-func (x *Extent) GetBytes() uint64 {
-	if x != nil {
-		return x.Bytes
-	}
-	return 0
-}
-
 // Revocation asks the client to stop reading leases.
 type Revocation struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The leases.
-	LeaseIds []uint64 `protobuf:"varint,1,rep,packed,name=lease_ids,json=leaseIds,proto3" json:"lease_ids,omitempty"`
-	// The reason.
-	Reason        RevocationReason `protobuf:"varint,2,opt,name=reason,proto3,enum=kvtier.v1.RevocationReason" json:"reason,omitempty"`
+	LeaseIds      []uint64 `protobuf:"varint,1,rep,packed,name=lease_ids,json=leaseIds,proto3" json:"lease_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Revocation) Reset() {
 	*x = Revocation{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1330,7 +1104,7 @@ func (x *Revocation) String() string {
 func (*Revocation) ProtoMessage() {}
 
 func (x *Revocation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1343,7 +1117,7 @@ func (x *Revocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
 func (*Revocation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Revocation) GetLeaseIds() []uint64 {
@@ -1351,13 +1125,6 @@ func (x *Revocation) GetLeaseIds() []uint64 {
 		return x.LeaseIds
 	}
 	return nil
-}
-
-func (x *Revocation) GetReason() RevocationReason {
-	if x != nil {
-		return x.Reason
-	}
-	return RevocationReason_REVOCATION_REASON_UNSPECIFIED
 }
 
 // Revoked confirms that the client has stopped reading revoked leases.
@@ -1371,7 +1138,7 @@ type Revoked struct {
 
 func (x *Revoked) Reset() {
 	*x = Revoked{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1383,7 +1150,7 @@ func (x *Revoked) String() string {
 func (*Revoked) ProtoMessage() {}
 
 func (x *Revoked) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1396,7 +1163,7 @@ func (x *Revoked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoked.ProtoReflect.Descriptor instead.
 func (*Revoked) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Revoked) GetLeaseIds() []uint64 {
@@ -1417,7 +1184,7 @@ type Stopping struct {
 
 func (x *Stopping) Reset() {
 	*x = Stopping{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1429,7 +1196,7 @@ func (x *Stopping) String() string {
 func (*Stopping) ProtoMessage() {}
 
 func (x *Stopping) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1442,7 +1209,7 @@ func (x *Stopping) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stopping.ProtoReflect.Descriptor instead.
 func (*Stopping) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Stopping) GetTimeout() *durationpb.Duration {
@@ -1450,6 +1217,80 @@ func (x *Stopping) GetTimeout() *durationpb.Duration {
 		return x.Timeout
 	}
 	return nil
+}
+
+// PingRequest is the request for Ping.
+type PingRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PingRequest) Reset() {
+	*x = PingRequest{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PingRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PingRequest) ProtoMessage() {}
+
+func (x *PingRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PingRequest.ProtoReflect.Descriptor instead.
+func (*PingRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{9}
+}
+
+// PingResponse is the response of Ping.
+type PingResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PingResponse) Reset() {
+	*x = PingResponse{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PingResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PingResponse) ProtoMessage() {}
+
+func (x *PingResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PingResponse.ProtoReflect.Descriptor instead.
+func (*PingResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{10}
 }
 
 // RegisterNamespaceRequest is the request for RegisterNamespace.
@@ -1532,11 +1373,7 @@ func (x *RegisterNamespaceRequest) GetAttachment() []byte {
 type RegisterNamespaceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
-	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Extent id of grown staging. Valid if staging_bytes is not 0.
-	StagingExtent uint32 `protobuf:"varint,2,opt,name=staging_extent,json=stagingExtent,proto3" json:"staging_extent,omitempty"`
-	// Bytes of staging now. 0: unchanged.
-	StagingBytes  uint64 `protobuf:"varint,3,opt,name=staging_bytes,json=stagingBytes,proto3" json:"staging_bytes,omitempty"`
+	NamespaceId   []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1576,20 +1413,6 @@ func (x *RegisterNamespaceResponse) GetNamespaceId() []byte {
 		return x.NamespaceId
 	}
 	return nil
-}
-
-func (x *RegisterNamespaceResponse) GetStagingExtent() uint32 {
-	if x != nil {
-		return x.StagingExtent
-	}
-	return 0
-}
-
-func (x *RegisterNamespaceResponse) GetStagingBytes() uint64 {
-	if x != nil {
-		return x.StagingBytes
-	}
-	return 0
 }
 
 // LookupRequest is the request for Lookup.
@@ -1750,8 +1573,6 @@ func (x *LookupResponse) GetTiers() []byte {
 // FetchRequest is the request for Fetch.
 type FetchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Attachment, 16 bytes. Ignored on the attachment stream.
-	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block hashes in chain order, 32 bytes each. At most 2^20 blocks and 2^24 pages.
@@ -1762,7 +1583,7 @@ type FetchRequest struct {
 	Mode FetchMode `protobuf:"varint,6,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Target tier: RAM, or HBM if the attachment has the device pool. Unspecified: RAM.
 	WantedTier Tier `protobuf:"varint,7,opt,name=wanted_tier,json=wantedTier,proto3,enum=kvtier.v1.Tier" json:"wanted_tier,omitempty"`
-	// Time allowed for loading pages. 0: resident pages only. A unary call's deadline also applies.
+	// Time allowed for loading pages. 0: resident pages only.
 	Timeout *durationpb.Duration `protobuf:"bytes,8,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// Time to live of the lease. 0: the node's default.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,9,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
@@ -1807,13 +1628,6 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
-}
-
-func (x *FetchRequest) GetAttachment() []byte {
-	if x != nil {
-		return x.Attachment
-	}
-	return nil
 }
 
 func (x *FetchRequest) GetNamespaceId() []byte {
@@ -2088,8 +1902,6 @@ func (x *MissRange) GetReason() Reason {
 // AdoptRequest is the request for Adopt.
 type AdoptRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Attachment, 16 bytes. Ignored on the attachment stream.
-	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Token of the fetch.
 	AdoptToken []byte `protobuf:"bytes,2,opt,name=adopt_token,json=adoptToken,proto3" json:"adopt_token,omitempty"`
 	// Requested part set. Empty: the parts of the attachment's ranks.
@@ -2126,13 +1938,6 @@ func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
 func (*AdoptRequest) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
-}
-
-func (x *AdoptRequest) GetAttachment() []byte {
-	if x != nil {
-		return x.Attachment
-	}
-	return nil
 }
 
 func (x *AdoptRequest) GetAdoptToken() []byte {
@@ -2344,8 +2149,6 @@ func (x *ListSlotsResponse) GetSlots() []byte {
 // ReleaseRequest is the request for Release.
 type ReleaseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Attachment, 16 bytes. Ignored on the attachment stream.
-	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Leases to end, at most 65,536. Unknown leases are ignored.
 	LeaseIds []uint64 `protobuf:"varint,2,rep,packed,name=lease_ids,json=leaseIds,proto3" json:"lease_ids,omitempty"`
 	// Group fetches to release.
@@ -2382,13 +2185,6 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
-}
-
-func (x *ReleaseRequest) GetAttachment() []byte {
-	if x != nil {
-		return x.Attachment
-	}
-	return nil
 }
 
 func (x *ReleaseRequest) GetLeaseIds() []uint64 {
@@ -2455,8 +2251,6 @@ func (x *ReleaseResponse) GetLost() []uint64 {
 // RenewRequest is the request for Renew.
 type RenewRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Attachment, 16 bytes. Ignored on the attachment stream.
-	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Leases to extend. Empty: nothing is done.
 	LeaseIds []uint64 `protobuf:"varint,2,rep,packed,name=lease_ids,json=leaseIds,proto3" json:"lease_ids,omitempty"`
 	// New time to live from now. 0: the node's default.
@@ -2493,13 +2287,6 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
-}
-
-func (x *RenewRequest) GetAttachment() []byte {
-	if x != nil {
-		return x.Attachment
-	}
-	return nil
 }
 
 func (x *RenewRequest) GetLeaseIds() []uint64 {
@@ -4628,98 +4415,6 @@ func (x *RegisterRegionResponse) GetRegionId() uint32 {
 	return 0
 }
 
-// DropRegionRequest is the request for DropRegion.
-type DropRegionRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Attachment, 16 bytes.
-	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
-	// Region id. An unknown id is ignored.
-	RegionId      uint32 `protobuf:"varint,2,opt,name=region_id,json=regionId,proto3" json:"region_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DropRegionRequest) Reset() {
-	*x = DropRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DropRegionRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DropRegionRequest) ProtoMessage() {}
-
-func (x *DropRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DropRegionRequest.ProtoReflect.Descriptor instead.
-func (*DropRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
-}
-
-func (x *DropRegionRequest) GetAttachment() []byte {
-	if x != nil {
-		return x.Attachment
-	}
-	return nil
-}
-
-func (x *DropRegionRequest) GetRegionId() uint32 {
-	if x != nil {
-		return x.RegionId
-	}
-	return 0
-}
-
-// DropRegionResponse is the response of DropRegion.
-type DropRegionResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DropRegionResponse) Reset() {
-	*x = DropRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DropRegionResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DropRegionResponse) ProtoMessage() {}
-
-func (x *DropRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DropRegionResponse.ProtoReflect.Descriptor instead.
-func (*DropRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
-}
-
 var File_kvtier_v1_pages_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_pages_proto_rawDesc = "" +
@@ -4752,7 +4447,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\binstance\x18\r \x01(\v2\x19.kvtier.v1.EngineInstanceR\binstance\"1\n" +
 	"\x05Fence\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value\"\x81\x05\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value\"\xc1\x04\n" +
 	"\x0eAttachResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12.\n" +
@@ -4761,8 +4456,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05adopt\x18\x04 \x01(\v2\x18.kvtier.v1.AdoptResponseH\x00R\x05adopt\x126\n" +
 	"\arelease\x18\x05 \x01(\v2\x1a.kvtier.v1.ReleaseResponseH\x00R\arelease\x120\n" +
 	"\x05renew\x18\x06 \x01(\v2\x18.kvtier.v1.RenewResponseH\x00R\x05renew\x12.\n" +
-	"\x05error\x18\a \x01(\v2\x16.kvtier.v1.ErrorDetailH\x00R\x05error\x12>\n" +
-	"\rextents_added\x18\b \x01(\v2\x17.kvtier.v1.ExtentsAddedH\x00R\fextentsAdded\x127\n" +
+	"\x05error\x18\a \x01(\v2\x16.kvtier.v1.ErrorDetailH\x00R\x05error\x127\n" +
 	"\n" +
 	"revocation\x18\t \x01(\v2\x15.kvtier.v1.RevocationH\x00R\n" +
 	"revocation\x129\n" +
@@ -4770,60 +4464,48 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	" \x01(\v2\x1b.kvtier.v1.PrefetchProgressH\x00R\bprefetch\x121\n" +
 	"\bstopping\x18\v \x01(\v2\x13.kvtier.v1.StoppingH\x00R\bstopping\x120\n" +
 	"\x05abort\x18\f \x01(\v2\x18.kvtier.v1.AbortResponseH\x00R\x05abortB\t\n" +
-	"\amessage\"\xb6\x03\n" +
+	"\amessage\"\xc8\x02\n" +
 	"\aWelcome\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12)\n" +
 	"\x10protocol_version\x18\x02 \x01(\rR\x0fprotocolVersion\x12\x12\n" +
-	"\x04node\x18\x03 \x01(\fR\x04node\x12 \n" +
-	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12\x1b\n" +
+	"\x04node\x18\x03 \x01(\fR\x04node\x12\x1b\n" +
 	"\tfd_socket\x18\x05 \x01(\tR\bfdSocket\x12$\n" +
 	"\x0efd_socket_name\x18\x0f \x01(\tR\ffdSocketName\x12\x16\n" +
 	"\x06tenant\x18\x06 \x01(\tR\x06tenant\x12(\n" +
-	"\x06arenas\x18\a \x03(\v2\x10.kvtier.v1.ArenaR\x06arenas\x12%\n" +
-	"\x0estaging_extent\x18\b \x01(\rR\rstagingExtent\x12#\n" +
-	"\rstaging_bytes\x18\t \x01(\x04R\fstagingBytes\x126\n" +
+	"\x06arenas\x18\a \x03(\v2\x10.kvtier.v1.ArenaR\x06arenas\x126\n" +
 	"\tlease_ttl\x18\n" +
 	" \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12!\n" +
-	"\ffence_extent\x18\r \x01(\rR\vfenceExtent\"\x84\x02\n" +
-	"\x05Arena\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\rR\x02id\x12#\n" +
+	"\ffence_extent\x18\r \x01(\rR\vfenceExtent\"\xca\x01\n" +
+	"\x05Arena\x12#\n" +
 	"\x04tier\x18\x02 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
-	"\x06device\x18\x03 \x01(\tR\x06device\x12(\n" +
-	"\x10slot_align_bytes\x18\x04 \x01(\rR\x0eslotAlignBytes\x12!\n" +
+	"\x06device\x18\x03 \x01(\tR\x06device\x12!\n" +
 	"\fextent_bytes\x18\x05 \x01(\x04R\vextentBytes\x12\x1f\n" +
 	"\vmax_extents\x18\x06 \x01(\rR\n" +
 	"maxExtents\x12\x1f\n" +
 	"\vdevice_uuid\x18\a \x01(\fR\n" +
 	"deviceUuid\x12\x1f\n" +
 	"\vdevice_name\x18\b \x01(\tR\n" +
-	"deviceName\";\n" +
-	"\fExtentsAdded\x12+\n" +
-	"\aextents\x18\x01 \x03(\v2\x11.kvtier.v1.ExtentR\aextents\"D\n" +
-	"\x06Extent\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\rR\x02id\x12\x14\n" +
-	"\x05arena\x18\x02 \x01(\rR\x05arena\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"^\n" +
+	"deviceName\")\n" +
 	"\n" +
 	"Revocation\x12\x1b\n" +
-	"\tlease_ids\x18\x01 \x03(\x04R\bleaseIds\x123\n" +
-	"\x06reason\x18\x02 \x01(\x0e2\x1b.kvtier.v1.RevocationReasonR\x06reason\"&\n" +
+	"\tlease_ids\x18\x01 \x03(\x04R\bleaseIds\"&\n" +
 	"\aRevoked\x12\x1b\n" +
 	"\tlease_ids\x18\x01 \x03(\x04R\bleaseIds\"?\n" +
 	"\bStopping\x123\n" +
-	"\atimeout\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\xb4\x01\n" +
+	"\atimeout\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\r\n" +
+	"\vPingRequest\"\x0e\n" +
+	"\fPingResponse\"\xb4\x01\n" +
 	"\x18RegisterNamespaceRequest\x12)\n" +
 	"\x06layout\x18\x01 \x01(\v2\x11.kvtier.v1.LayoutR\x06layout\x12\x12\n" +
 	"\x04salt\x18\x02 \x01(\fR\x04salt\x129\n" +
 	"\x19prefill_tokens_per_second\x18\x03 \x01(\x01R\x16prefillTokensPerSecond\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x04 \x01(\fR\n" +
-	"attachment\"\x8a\x01\n" +
+	"attachment\">\n" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12%\n" +
-	"\x0estaging_extent\x18\x02 \x01(\rR\rstagingExtent\x12#\n" +
-	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xd8\x01\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\"\xd8\x01\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -4835,11 +4517,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xee\x03\n" +
-	"\fFetchRequest\x12\x1e\n" +
-	"\n" +
-	"attachment\x18\x01 \x01(\fR\n" +
-	"attachment\x12!\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xce\x03\n" +
+	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
 	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\x12(\n" +
@@ -4870,11 +4549,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tMissRange\x12\x14\n" +
 	"\x05block\x18\x01 \x01(\rR\x05block\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12)\n" +
-	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reason\"i\n" +
-	"\fAdoptRequest\x12\x1e\n" +
-	"\n" +
-	"attachment\x18\x01 \x01(\fR\n" +
-	"attachment\x12\x1f\n" +
+	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reason\"I\n" +
+	"\fAdoptRequest\x12\x1f\n" +
 	"\vadopt_token\x18\x02 \x01(\fR\n" +
 	"adoptToken\x12\x18\n" +
 	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\"\xa6\x01\n" +
@@ -4891,19 +4567,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\blease_id\x18\x02 \x01(\x04R\aleaseId\x12\x1b\n" +
 	"\tfirst_row\x18\x03 \x01(\rR\bfirstRow\")\n" +
 	"\x11ListSlotsResponse\x12\x14\n" +
-	"\x05slots\x18\x01 \x01(\fR\x05slots\"p\n" +
-	"\x0eReleaseRequest\x12\x1e\n" +
-	"\n" +
-	"attachment\x18\x01 \x01(\fR\n" +
-	"attachment\x12\x1b\n" +
+	"\x05slots\x18\x01 \x01(\fR\x05slots\"P\n" +
+	"\x0eReleaseRequest\x12\x1b\n" +
 	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x12!\n" +
 	"\fadopt_tokens\x18\x03 \x03(\fR\vadoptTokens\"%\n" +
 	"\x0fReleaseResponse\x12\x12\n" +
-	"\x04lost\x18\x01 \x03(\x04R\x04lost\"\x83\x01\n" +
-	"\fRenewRequest\x12\x1e\n" +
-	"\n" +
-	"attachment\x18\x01 \x01(\fR\n" +
-	"attachment\x12\x1b\n" +
+	"\x04lost\x18\x01 \x03(\x04R\x04lost\"c\n" +
+	"\fRenewRequest\x12\x1b\n" +
 	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x126\n" +
 	"\tlease_ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\")\n" +
 	"\rRenewResponse\x12\x18\n" +
@@ -5058,17 +4728,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12!\n" +
 	"\fblock_stride\x18\x03 \x01(\x04R\vblockStride\"5\n" +
 	"\x16RegisterRegionResponse\x12\x1b\n" +
-	"\tregion_id\x18\x01 \x01(\rR\bregionId\"P\n" +
-	"\x11DropRegionRequest\x12\x1e\n" +
-	"\n" +
-	"attachment\x18\x01 \x01(\fR\n" +
-	"attachment\x12\x1b\n" +
-	"\tregion_id\x18\x02 \x01(\rR\bregionId\"\x14\n" +
-	"\x12DropRegionResponse*t\n" +
-	"\x10RevocationReason\x12!\n" +
-	"\x1dREVOCATION_REASON_UNSPECIFIED\x10\x00\x12\x1d\n" +
-	"\x19REVOCATION_REASON_OVERDUE\x10\x01\x12\x1e\n" +
-	"\x1aREVOCATION_REASON_OPERATOR\x10\x02*R\n" +
+	"\tregion_id\x18\x01 \x01(\rR\bregionId*R\n" +
 	"\tFetchMode\x12\x1a\n" +
 	"\x16FETCH_MODE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11FETCH_MODE_PREFIX\x10\x01\x12\x12\n" +
@@ -5095,16 +4755,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x14ITEM_OUTCOME_CLIPPED\x10\x02\x12\x19\n" +
 	"\x15ITEM_OUTCOME_DEFERRED\x10\x03\x12\x19\n" +
 	"\x15ITEM_OUTCOME_REJECTED\x10\x04\x12\x18\n" +
-	"\x14ITEM_OUTCOME_MISSING\x10\x052\x95\v\n" +
+	"\x14ITEM_OUTCOME_MISSING\x10\x052\x8d\t\n" +
 	"\fPagesService\x12A\n" +
-	"\x06Attach\x12\x18.kvtier.v1.AttachRequest\x1a\x19.kvtier.v1.AttachResponse(\x010\x01\x12^\n" +
+	"\x06Attach\x12\x18.kvtier.v1.AttachRequest\x1a\x19.kvtier.v1.AttachResponse(\x010\x01\x127\n" +
+	"\x04Ping\x12\x16.kvtier.v1.PingRequest\x1a\x17.kvtier.v1.PingResponse\x12^\n" +
 	"\x11RegisterNamespace\x12#.kvtier.v1.RegisterNamespaceRequest\x1a$.kvtier.v1.RegisterNamespaceResponse\x12=\n" +
-	"\x06Lookup\x12\x18.kvtier.v1.LookupRequest\x1a\x19.kvtier.v1.LookupResponse\x12:\n" +
-	"\x05Fetch\x12\x17.kvtier.v1.FetchRequest\x1a\x18.kvtier.v1.FetchResponse\x12:\n" +
-	"\x05Adopt\x12\x17.kvtier.v1.AdoptRequest\x1a\x18.kvtier.v1.AdoptResponse\x12F\n" +
+	"\x06Lookup\x12\x18.kvtier.v1.LookupRequest\x1a\x19.kvtier.v1.LookupResponse\x12F\n" +
 	"\tListSlots\x12\x1b.kvtier.v1.ListSlotsRequest\x1a\x1c.kvtier.v1.ListSlotsResponse\x12@\n" +
-	"\aRelease\x12\x19.kvtier.v1.ReleaseRequest\x1a\x1a.kvtier.v1.ReleaseResponse\x12:\n" +
-	"\x05Renew\x12\x17.kvtier.v1.RenewRequest\x1a\x18.kvtier.v1.RenewResponse\x12@\n" +
 	"\aReserve\x12\x19.kvtier.v1.ReserveRequest\x1a\x1a.kvtier.v1.ReserveResponse\x12=\n" +
 	"\x06Commit\x12\x18.kvtier.v1.CommitRequest\x1a\x19.kvtier.v1.CommitResponse\x12:\n" +
 	"\x05Abort\x12\x17.kvtier.v1.AbortRequest\x1a\x18.kvtier.v1.AbortResponse\x12C\n" +
@@ -5117,9 +4774,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tReadPages\x12\x1b.kvtier.v1.ReadPagesRequest\x1a\x1c.kvtier.v1.ReadPagesResponse0\x01\x12K\n" +
 	"\n" +
 	"WritePages\x12\x1c.kvtier.v1.WritePagesRequest\x1a\x1d.kvtier.v1.WritePagesResponse(\x01\x12U\n" +
-	"\x0eRegisterRegion\x12 .kvtier.v1.RegisterRegionRequest\x1a!.kvtier.v1.RegisterRegionResponse\x12I\n" +
-	"\n" +
-	"DropRegion\x12\x1c.kvtier.v1.DropRegionRequest\x1a\x1d.kvtier.v1.DropRegionResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
+	"\x0eRegisterRegion\x12 .kvtier.v1.RegisterRegionRequest\x1a!.kvtier.v1.RegisterRegionResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
 
 var (
 	file_kvtier_v1_pages_proto_rawDescOnce sync.Once
@@ -5133,181 +4788,167 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_pages_proto_rawDescData
 }
 
-var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_kvtier_v1_pages_proto_goTypes = []any{
-	(RevocationReason)(0),             // 0: kvtier.v1.RevocationReason
-	(FetchMode)(0),                    // 1: kvtier.v1.FetchMode
-	(WriteOutcome)(0),                 // 2: kvtier.v1.WriteOutcome
-	(ItemOutcome)(0),                  // 3: kvtier.v1.ItemOutcome
-	(*AttachRequest)(nil),             // 4: kvtier.v1.AttachRequest
-	(*Hello)(nil),                     // 5: kvtier.v1.Hello
-	(*Fence)(nil),                     // 6: kvtier.v1.Fence
-	(*AttachResponse)(nil),            // 7: kvtier.v1.AttachResponse
-	(*Welcome)(nil),                   // 8: kvtier.v1.Welcome
-	(*Arena)(nil),                     // 9: kvtier.v1.Arena
-	(*ExtentsAdded)(nil),              // 10: kvtier.v1.ExtentsAdded
-	(*Extent)(nil),                    // 11: kvtier.v1.Extent
-	(*Revocation)(nil),                // 12: kvtier.v1.Revocation
-	(*Revoked)(nil),                   // 13: kvtier.v1.Revoked
-	(*Stopping)(nil),                  // 14: kvtier.v1.Stopping
-	(*RegisterNamespaceRequest)(nil),  // 15: kvtier.v1.RegisterNamespaceRequest
-	(*RegisterNamespaceResponse)(nil), // 16: kvtier.v1.RegisterNamespaceResponse
-	(*LookupRequest)(nil),             // 17: kvtier.v1.LookupRequest
-	(*LookupResponse)(nil),            // 18: kvtier.v1.LookupResponse
-	(*FetchRequest)(nil),              // 19: kvtier.v1.FetchRequest
-	(*FetchResponse)(nil),             // 20: kvtier.v1.FetchResponse
-	(*MissRange)(nil),                 // 21: kvtier.v1.MissRange
-	(*AdoptRequest)(nil),              // 22: kvtier.v1.AdoptRequest
-	(*AdoptResponse)(nil),             // 23: kvtier.v1.AdoptResponse
-	(*ListSlotsRequest)(nil),          // 24: kvtier.v1.ListSlotsRequest
-	(*ListSlotsResponse)(nil),         // 25: kvtier.v1.ListSlotsResponse
-	(*ReleaseRequest)(nil),            // 26: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 27: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 28: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 29: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 30: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 31: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 32: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 33: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 34: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 35: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 36: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 37: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 38: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 39: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 40: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 41: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 42: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 43: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 44: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 45: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 46: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 47: kvtier.v1.DropResponse
-	(*PinRequest)(nil),                // 48: kvtier.v1.PinRequest
-	(*PinResponse)(nil),               // 49: kvtier.v1.PinResponse
-	(*ReadPagesRequest)(nil),          // 50: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 51: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 52: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 53: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 54: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 55: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 56: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 57: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 58: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 59: kvtier.v1.RegisterRegionResponse
-	(*DropRegionRequest)(nil),         // 60: kvtier.v1.DropRegionRequest
-	(*DropRegionResponse)(nil),        // 61: kvtier.v1.DropRegionResponse
-	(*EngineInstance)(nil),            // 62: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 63: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 64: google.protobuf.Duration
-	(Tier)(0),                         // 65: kvtier.v1.Tier
-	(*Layout)(nil),                    // 66: kvtier.v1.Layout
-	(Reason)(0),                       // 67: kvtier.v1.Reason
+	(FetchMode)(0),                    // 0: kvtier.v1.FetchMode
+	(WriteOutcome)(0),                 // 1: kvtier.v1.WriteOutcome
+	(ItemOutcome)(0),                  // 2: kvtier.v1.ItemOutcome
+	(*AttachRequest)(nil),             // 3: kvtier.v1.AttachRequest
+	(*Hello)(nil),                     // 4: kvtier.v1.Hello
+	(*Fence)(nil),                     // 5: kvtier.v1.Fence
+	(*AttachResponse)(nil),            // 6: kvtier.v1.AttachResponse
+	(*Welcome)(nil),                   // 7: kvtier.v1.Welcome
+	(*Arena)(nil),                     // 8: kvtier.v1.Arena
+	(*Revocation)(nil),                // 9: kvtier.v1.Revocation
+	(*Revoked)(nil),                   // 10: kvtier.v1.Revoked
+	(*Stopping)(nil),                  // 11: kvtier.v1.Stopping
+	(*PingRequest)(nil),               // 12: kvtier.v1.PingRequest
+	(*PingResponse)(nil),              // 13: kvtier.v1.PingResponse
+	(*RegisterNamespaceRequest)(nil),  // 14: kvtier.v1.RegisterNamespaceRequest
+	(*RegisterNamespaceResponse)(nil), // 15: kvtier.v1.RegisterNamespaceResponse
+	(*LookupRequest)(nil),             // 16: kvtier.v1.LookupRequest
+	(*LookupResponse)(nil),            // 17: kvtier.v1.LookupResponse
+	(*FetchRequest)(nil),              // 18: kvtier.v1.FetchRequest
+	(*FetchResponse)(nil),             // 19: kvtier.v1.FetchResponse
+	(*MissRange)(nil),                 // 20: kvtier.v1.MissRange
+	(*AdoptRequest)(nil),              // 21: kvtier.v1.AdoptRequest
+	(*AdoptResponse)(nil),             // 22: kvtier.v1.AdoptResponse
+	(*ListSlotsRequest)(nil),          // 23: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 24: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 25: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 26: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 27: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 28: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 29: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 30: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 31: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 32: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 33: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 34: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 35: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 36: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 37: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 38: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 39: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 40: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 41: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 42: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 43: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 44: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 45: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 46: kvtier.v1.DropResponse
+	(*PinRequest)(nil),                // 47: kvtier.v1.PinRequest
+	(*PinResponse)(nil),               // 48: kvtier.v1.PinResponse
+	(*ReadPagesRequest)(nil),          // 49: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 50: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 51: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 52: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 53: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 54: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 55: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 56: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 57: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 58: kvtier.v1.RegisterRegionResponse
+	(*EngineInstance)(nil),            // 59: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 60: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 61: google.protobuf.Duration
+	(Tier)(0),                         // 62: kvtier.v1.Tier
+	(*Layout)(nil),                    // 63: kvtier.v1.Layout
+	(Reason)(0),                       // 64: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
-	5,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
-	19, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
-	22, // 2: kvtier.v1.AttachRequest.adopt:type_name -> kvtier.v1.AdoptRequest
-	26, // 3: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	28, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
-	13, // 5: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	34, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	62, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	8,  // 8: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	20, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	23, // 10: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
-	27, // 11: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	29, // 12: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	63, // 13: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	10, // 14: kvtier.v1.AttachResponse.extents_added:type_name -> kvtier.v1.ExtentsAdded
-	12, // 15: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	38, // 16: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	14, // 17: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	35, // 18: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	9,  // 19: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	64, // 20: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	65, // 21: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	11, // 22: kvtier.v1.ExtentsAdded.extents:type_name -> kvtier.v1.Extent
-	0,  // 23: kvtier.v1.Revocation.reason:type_name -> kvtier.v1.RevocationReason
-	64, // 24: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	66, // 25: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	1,  // 26: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	1,  // 27: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	65, // 28: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	64, // 29: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	64, // 30: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	21, // 31: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	64, // 32: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	67, // 33: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	64, // 34: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	64, // 35: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	64, // 36: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	64, // 37: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	41, // 38: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	6,  // 39: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	65, // 40: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	64, // 41: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	67, // 42: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	64, // 43: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	41, // 44: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	65, // 45: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	64, // 46: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	1,  // 47: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	52, // 48: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	53, // 49: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	21, // 50: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	55, // 51: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	53, // 52: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	41, // 53: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	58, // 54: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	4,  // 55: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	15, // 56: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	17, // 57: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	19, // 58: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
-	22, // 59: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
-	24, // 60: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	26, // 61: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
-	28, // 62: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
-	30, // 63: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	32, // 64: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	34, // 65: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	36, // 66: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	39, // 67: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	42, // 68: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	44, // 69: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	46, // 70: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	48, // 71: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	50, // 72: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	54, // 73: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	57, // 74: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	60, // 75: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
-	7,  // 76: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	16, // 77: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	18, // 78: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	20, // 79: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
-	23, // 80: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
-	25, // 81: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	27, // 82: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
-	29, // 83: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
-	31, // 84: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	33, // 85: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	35, // 86: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	37, // 87: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	40, // 88: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	43, // 89: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	45, // 90: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	47, // 91: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	49, // 92: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	51, // 93: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	56, // 94: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	59, // 95: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	61, // 96: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
-	76, // [76:97] is the sub-list for method output_type
-	55, // [55:76] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	4,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
+	18, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
+	21, // 2: kvtier.v1.AttachRequest.adopt:type_name -> kvtier.v1.AdoptRequest
+	25, // 3: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	27, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	10, // 5: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
+	33, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	59, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	7,  // 8: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	19, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	22, // 10: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
+	26, // 11: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	28, // 12: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	60, // 13: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	9,  // 14: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	37, // 15: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	11, // 16: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	34, // 17: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	8,  // 18: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	61, // 19: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	62, // 20: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	61, // 21: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	63, // 22: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	0,  // 23: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	0,  // 24: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	62, // 25: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	61, // 26: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	61, // 27: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	20, // 28: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	61, // 29: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	64, // 30: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	61, // 31: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	61, // 32: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	61, // 33: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	61, // 34: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	40, // 35: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	5,  // 36: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	62, // 37: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	61, // 38: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	64, // 39: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	61, // 40: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	40, // 41: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	62, // 42: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	61, // 43: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	0,  // 44: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	51, // 45: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	52, // 46: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	20, // 47: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	54, // 48: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	52, // 49: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	40, // 50: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	57, // 51: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	3,  // 52: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	12, // 53: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	14, // 54: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	16, // 55: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	23, // 56: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	29, // 57: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	31, // 58: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	33, // 59: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	35, // 60: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	38, // 61: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	41, // 62: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	43, // 63: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	45, // 64: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	47, // 65: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	49, // 66: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	53, // 67: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	56, // 68: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	6,  // 69: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	13, // 70: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	15, // 71: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	17, // 72: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	24, // 73: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	30, // 74: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	32, // 75: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	34, // 76: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	36, // 77: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	39, // 78: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	42, // 79: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	44, // 80: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	46, // 81: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	48, // 82: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	50, // 83: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	55, // 84: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	58, // 85: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	69, // [69:86] is the sub-list for method output_type
+	52, // [52:69] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -5332,7 +4973,6 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Release)(nil),
 		(*AttachResponse_Renew)(nil),
 		(*AttachResponse_Error)(nil),
-		(*AttachResponse_ExtentsAdded)(nil),
 		(*AttachResponse_Revocation)(nil),
 		(*AttachResponse_Prefetch)(nil),
 		(*AttachResponse_Stopping)(nil),
@@ -5351,8 +4991,8 @@ func file_kvtier_v1_pages_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   58,
+			NumEnums:      3,
+			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

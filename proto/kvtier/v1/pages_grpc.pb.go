@@ -33,13 +33,10 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	PagesService_Attach_FullMethodName            = "/kvtier.v1.PagesService/Attach"
+	PagesService_Ping_FullMethodName              = "/kvtier.v1.PagesService/Ping"
 	PagesService_RegisterNamespace_FullMethodName = "/kvtier.v1.PagesService/RegisterNamespace"
 	PagesService_Lookup_FullMethodName            = "/kvtier.v1.PagesService/Lookup"
-	PagesService_Fetch_FullMethodName             = "/kvtier.v1.PagesService/Fetch"
-	PagesService_Adopt_FullMethodName             = "/kvtier.v1.PagesService/Adopt"
 	PagesService_ListSlots_FullMethodName         = "/kvtier.v1.PagesService/ListSlots"
-	PagesService_Release_FullMethodName           = "/kvtier.v1.PagesService/Release"
-	PagesService_Renew_FullMethodName             = "/kvtier.v1.PagesService/Renew"
 	PagesService_Reserve_FullMethodName           = "/kvtier.v1.PagesService/Reserve"
 	PagesService_Commit_FullMethodName            = "/kvtier.v1.PagesService/Commit"
 	PagesService_Abort_FullMethodName             = "/kvtier.v1.PagesService/Abort"
@@ -52,7 +49,6 @@ const (
 	PagesService_ReadPages_FullMethodName         = "/kvtier.v1.PagesService/ReadPages"
 	PagesService_WritePages_FullMethodName        = "/kvtier.v1.PagesService/WritePages"
 	PagesService_RegisterRegion_FullMethodName    = "/kvtier.v1.PagesService/RegisterRegion"
-	PagesService_DropRegion_FullMethodName        = "/kvtier.v1.PagesService/DropRegion"
 )
 
 // PagesServiceClient is the client API for PagesService service.
@@ -62,24 +58,17 @@ const (
 // PagesService stores and serves pages.
 type PagesServiceClient interface {
 	// Attach registers a co-located engine for the lifetime of the stream, which starts with Hello
-	// and Welcome. The stream carries the node's events, and also Fetch, Adopt, Release and Renew at
-	// half the latency of a unary call. It fails with FAILED_PRECONDITION except on the Unix socket.
+	// and Welcome. The stream carries the node's events, and the calls on leases: fetch, adopt, release
+	// and renew. It fails with FAILED_PRECONDITION except on the Unix socket.
 	Attach(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AttachRequest, AttachResponse], error)
+	// Ping does nothing. Clients call it to check that the node responds.
+	Ping(ctx context.Context, in *PingRequest, opts ...grpc.CallOption) (*PingResponse, error)
 	// RegisterNamespace registers a namespace for the caller's tenant and returns its id. Idempotent.
 	RegisterNamespace(ctx context.Context, in *RegisterNamespaceRequest, opts ...grpc.CallOption) (*RegisterNamespaceResponse, error)
 	// Lookup returns the usable prefix of a chain and each block's tier. It pins nothing.
 	Lookup(ctx context.Context, in *LookupRequest, opts ...grpc.CallOption) (*LookupResponse, error)
-	// Fetch loads the usable prefix, or a set of blocks, into the target tier and returns a lease on
-	// the pages. Blocks that do not arrive in time are misses, not errors.
-	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (*FetchResponse, error)
-	// Adopt leases a worker's parts of a group fetch (see for_group). It does no lookup or I/O.
-	Adopt(ctx context.Context, in *AdoptRequest, opts ...grpc.CallOption) (*AdoptResponse, error)
 	// ListSlots returns the slots of a lease that did not fit in the response that granted it.
 	ListSlots(ctx context.Context, in *ListSlotsRequest, opts ...grpc.CallOption) (*ListSlotsResponse, error)
-	// Release ends leases. Idempotent. On the attachment stream it needs no response.
-	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*ReleaseResponse, error)
-	// Renew extends leases. With no leases it is a no-op, which is useful as a ping.
-	Renew(ctx context.Context, in *RenewRequest, opts ...grpc.CallOption) (*RenewResponse, error)
 	// Reserve allocates staging and cache slots for a leading run of blocks, so that Commit cannot
 	// run out of space.
 	Reserve(ctx context.Context, in *ReserveRequest, opts ...grpc.CallOption) (*ReserveResponse, error)
@@ -107,10 +96,8 @@ type PagesServiceClient interface {
 	// header.
 	WritePages(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[WritePagesRequest, WritePagesResponse], error)
 	// RegisterRegion registers an engine's memory file, from which Commit reads pages. Send its
-	// descriptor over the fd socket first.
+	// descriptor over the fd socket first. The region lasts as long as the attachment.
 	RegisterRegion(ctx context.Context, in *RegisterRegionRequest, opts ...grpc.CallOption) (*RegisterRegionResponse, error)
-	// DropRegion unregisters a region. The node has stopped using it on return. Idempotent.
-	DropRegion(ctx context.Context, in *DropRegionRequest, opts ...grpc.CallOption) (*DropRegionResponse, error)
 }
 
 type pagesServiceClient struct {
@@ -134,6 +121,16 @@ func (c *pagesServiceClient) Attach(ctx context.Context, opts ...grpc.CallOption
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type PagesService_AttachClient = grpc.BidiStreamingClient[AttachRequest, AttachResponse]
 
+func (c *pagesServiceClient) Ping(ctx context.Context, in *PingRequest, opts ...grpc.CallOption) (*PingResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PingResponse)
+	err := c.cc.Invoke(ctx, PagesService_Ping_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *pagesServiceClient) RegisterNamespace(ctx context.Context, in *RegisterNamespaceRequest, opts ...grpc.CallOption) (*RegisterNamespaceResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RegisterNamespaceResponse)
@@ -154,50 +151,10 @@ func (c *pagesServiceClient) Lookup(ctx context.Context, in *LookupRequest, opts
 	return out, nil
 }
 
-func (c *pagesServiceClient) Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (*FetchResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(FetchResponse)
-	err := c.cc.Invoke(ctx, PagesService_Fetch_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *pagesServiceClient) Adopt(ctx context.Context, in *AdoptRequest, opts ...grpc.CallOption) (*AdoptResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(AdoptResponse)
-	err := c.cc.Invoke(ctx, PagesService_Adopt_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *pagesServiceClient) ListSlots(ctx context.Context, in *ListSlotsRequest, opts ...grpc.CallOption) (*ListSlotsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListSlotsResponse)
 	err := c.cc.Invoke(ctx, PagesService_ListSlots_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *pagesServiceClient) Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*ReleaseResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReleaseResponse)
-	err := c.cc.Invoke(ctx, PagesService_Release_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *pagesServiceClient) Renew(ctx context.Context, in *RenewRequest, opts ...grpc.CallOption) (*RenewResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RenewResponse)
-	err := c.cc.Invoke(ctx, PagesService_Renew_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -336,16 +293,6 @@ func (c *pagesServiceClient) RegisterRegion(ctx context.Context, in *RegisterReg
 	return out, nil
 }
 
-func (c *pagesServiceClient) DropRegion(ctx context.Context, in *DropRegionRequest, opts ...grpc.CallOption) (*DropRegionResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(DropRegionResponse)
-	err := c.cc.Invoke(ctx, PagesService_DropRegion_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // PagesServiceServer is the server API for PagesService service.
 // All implementations must embed UnimplementedPagesServiceServer
 // for forward compatibility.
@@ -353,24 +300,17 @@ func (c *pagesServiceClient) DropRegion(ctx context.Context, in *DropRegionReque
 // PagesService stores and serves pages.
 type PagesServiceServer interface {
 	// Attach registers a co-located engine for the lifetime of the stream, which starts with Hello
-	// and Welcome. The stream carries the node's events, and also Fetch, Adopt, Release and Renew at
-	// half the latency of a unary call. It fails with FAILED_PRECONDITION except on the Unix socket.
+	// and Welcome. The stream carries the node's events, and the calls on leases: fetch, adopt, release
+	// and renew. It fails with FAILED_PRECONDITION except on the Unix socket.
 	Attach(grpc.BidiStreamingServer[AttachRequest, AttachResponse]) error
+	// Ping does nothing. Clients call it to check that the node responds.
+	Ping(context.Context, *PingRequest) (*PingResponse, error)
 	// RegisterNamespace registers a namespace for the caller's tenant and returns its id. Idempotent.
 	RegisterNamespace(context.Context, *RegisterNamespaceRequest) (*RegisterNamespaceResponse, error)
 	// Lookup returns the usable prefix of a chain and each block's tier. It pins nothing.
 	Lookup(context.Context, *LookupRequest) (*LookupResponse, error)
-	// Fetch loads the usable prefix, or a set of blocks, into the target tier and returns a lease on
-	// the pages. Blocks that do not arrive in time are misses, not errors.
-	Fetch(context.Context, *FetchRequest) (*FetchResponse, error)
-	// Adopt leases a worker's parts of a group fetch (see for_group). It does no lookup or I/O.
-	Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error)
 	// ListSlots returns the slots of a lease that did not fit in the response that granted it.
 	ListSlots(context.Context, *ListSlotsRequest) (*ListSlotsResponse, error)
-	// Release ends leases. Idempotent. On the attachment stream it needs no response.
-	Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error)
-	// Renew extends leases. With no leases it is a no-op, which is useful as a ping.
-	Renew(context.Context, *RenewRequest) (*RenewResponse, error)
 	// Reserve allocates staging and cache slots for a leading run of blocks, so that Commit cannot
 	// run out of space.
 	Reserve(context.Context, *ReserveRequest) (*ReserveResponse, error)
@@ -398,10 +338,8 @@ type PagesServiceServer interface {
 	// header.
 	WritePages(grpc.ClientStreamingServer[WritePagesRequest, WritePagesResponse]) error
 	// RegisterRegion registers an engine's memory file, from which Commit reads pages. Send its
-	// descriptor over the fd socket first.
+	// descriptor over the fd socket first. The region lasts as long as the attachment.
 	RegisterRegion(context.Context, *RegisterRegionRequest) (*RegisterRegionResponse, error)
-	// DropRegion unregisters a region. The node has stopped using it on return. Idempotent.
-	DropRegion(context.Context, *DropRegionRequest) (*DropRegionResponse, error)
 	mustEmbedUnimplementedPagesServiceServer()
 }
 
@@ -415,26 +353,17 @@ type UnimplementedPagesServiceServer struct{}
 func (UnimplementedPagesServiceServer) Attach(grpc.BidiStreamingServer[AttachRequest, AttachResponse]) error {
 	return status.Error(codes.Unimplemented, "method Attach not implemented")
 }
+func (UnimplementedPagesServiceServer) Ping(context.Context, *PingRequest) (*PingResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Ping not implemented")
+}
 func (UnimplementedPagesServiceServer) RegisterNamespace(context.Context, *RegisterNamespaceRequest) (*RegisterNamespaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RegisterNamespace not implemented")
 }
 func (UnimplementedPagesServiceServer) Lookup(context.Context, *LookupRequest) (*LookupResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Lookup not implemented")
 }
-func (UnimplementedPagesServiceServer) Fetch(context.Context, *FetchRequest) (*FetchResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Fetch not implemented")
-}
-func (UnimplementedPagesServiceServer) Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Adopt not implemented")
-}
 func (UnimplementedPagesServiceServer) ListSlots(context.Context, *ListSlotsRequest) (*ListSlotsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListSlots not implemented")
-}
-func (UnimplementedPagesServiceServer) Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Release not implemented")
-}
-func (UnimplementedPagesServiceServer) Renew(context.Context, *RenewRequest) (*RenewResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Renew not implemented")
 }
 func (UnimplementedPagesServiceServer) Reserve(context.Context, *ReserveRequest) (*ReserveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Reserve not implemented")
@@ -472,9 +401,6 @@ func (UnimplementedPagesServiceServer) WritePages(grpc.ClientStreamingServer[Wri
 func (UnimplementedPagesServiceServer) RegisterRegion(context.Context, *RegisterRegionRequest) (*RegisterRegionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RegisterRegion not implemented")
 }
-func (UnimplementedPagesServiceServer) DropRegion(context.Context, *DropRegionRequest) (*DropRegionResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method DropRegion not implemented")
-}
 func (UnimplementedPagesServiceServer) mustEmbedUnimplementedPagesServiceServer() {}
 func (UnimplementedPagesServiceServer) testEmbeddedByValue()                      {}
 
@@ -502,6 +428,24 @@ func _PagesService_Attach_Handler(srv interface{}, stream grpc.ServerStream) err
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type PagesService_AttachServer = grpc.BidiStreamingServer[AttachRequest, AttachResponse]
+
+func _PagesService_Ping_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PingRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PagesServiceServer).Ping(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PagesService_Ping_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PagesServiceServer).Ping(ctx, req.(*PingRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
 
 func _PagesService_RegisterNamespace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RegisterNamespaceRequest)
@@ -539,42 +483,6 @@ func _PagesService_Lookup_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
-func _PagesService_Fetch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(FetchRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PagesServiceServer).Fetch(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PagesService_Fetch_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PagesServiceServer).Fetch(ctx, req.(*FetchRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _PagesService_Adopt_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(AdoptRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PagesServiceServer).Adopt(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PagesService_Adopt_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PagesServiceServer).Adopt(ctx, req.(*AdoptRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _PagesService_ListSlots_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListSlotsRequest)
 	if err := dec(in); err != nil {
@@ -589,42 +497,6 @@ func _PagesService_ListSlots_Handler(srv interface{}, ctx context.Context, dec f
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PagesServiceServer).ListSlots(ctx, req.(*ListSlotsRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _PagesService_Release_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReleaseRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PagesServiceServer).Release(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PagesService_Release_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PagesServiceServer).Release(ctx, req.(*ReleaseRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _PagesService_Renew_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RenewRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PagesServiceServer).Renew(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PagesService_Renew_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PagesServiceServer).Renew(ctx, req.(*RenewRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -827,24 +699,6 @@ func _PagesService_RegisterRegion_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
-func _PagesService_DropRegion_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DropRegionRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(PagesServiceServer).DropRegion(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: PagesService_DropRegion_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PagesServiceServer).DropRegion(ctx, req.(*DropRegionRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // PagesService_ServiceDesc is the grpc.ServiceDesc for PagesService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -852,6 +706,10 @@ var PagesService_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "kvtier.v1.PagesService",
 	HandlerType: (*PagesServiceServer)(nil),
 	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Ping",
+			Handler:    _PagesService_Ping_Handler,
+		},
 		{
 			MethodName: "RegisterNamespace",
 			Handler:    _PagesService_RegisterNamespace_Handler,
@@ -861,24 +719,8 @@ var PagesService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _PagesService_Lookup_Handler,
 		},
 		{
-			MethodName: "Fetch",
-			Handler:    _PagesService_Fetch_Handler,
-		},
-		{
-			MethodName: "Adopt",
-			Handler:    _PagesService_Adopt_Handler,
-		},
-		{
 			MethodName: "ListSlots",
 			Handler:    _PagesService_ListSlots_Handler,
-		},
-		{
-			MethodName: "Release",
-			Handler:    _PagesService_Release_Handler,
-		},
-		{
-			MethodName: "Renew",
-			Handler:    _PagesService_Renew_Handler,
 		},
 		{
 			MethodName: "Reserve",
@@ -919,10 +761,6 @@ var PagesService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RegisterRegion",
 			Handler:    _PagesService_RegisterRegion_Handler,
-		},
-		{
-			MethodName: "DropRegion",
-			Handler:    _PagesService_DropRegion_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -79,7 +79,6 @@ func (p *pagesService) Attach(stream attachServer) error {
 
 	s.att = att
 	welcome.Node = p.Identity.Node[:]
-	welcome.Incarnation = p.Identity.Incarnation
 	reply := &kvtierv1.AttachResponse{
 		RequestId: s.reader.request.GetRequestId(),
 		Message:   &kvtierv1.AttachResponse_Welcome{Welcome: welcome},

@@ -389,17 +389,13 @@ func TestStreamDeliversEvents(t *testing.T) {
 	defer fdConn.Close()
 
 	must(t, fdConn.SendHello(t.Context(), [16]byte(attachment)))
-	if e := recv(t, stream).GetExtentsAdded().GetExtents(); len(e) < 2 || e[0].GetId() == 0 {
-		t.Errorf("extents = %v, want RAM and staging", e)
-	}
 
 	// An overdue lease is revoked, and ends when the engine acknowledges that.
 	send(t, stream, 2, fetchMessage(packedHashes(1), 0))
 	leases := []uint64{recv(t, stream).GetFetch().GetLeaseId()}
 	node.Attachments.Sweep(time.Now().Add(time.Hour))
-	if e := recv(t, stream).GetRevocation(); !slices.Equal(e.GetLeaseIds(), leases) ||
-		e.GetReason() != kvtierv1.RevocationReason_REVOCATION_REASON_OVERDUE {
-		t.Errorf("revocation: got %v, want the lease revoked as overdue", e)
+	if e := recv(t, stream).GetRevocation(); !slices.Equal(e.GetLeaseIds(), leases) {
+		t.Errorf("revocation: got %v, want the lease revoked", e)
 	}
 
 	send(t, stream, 0,

@@ -25,7 +25,7 @@ func (c conditionalContext) Err() error {
 	return nil
 }
 
-// A lease or reservation granted to a client that has just cancelled must be released.
+// A reservation granted to a client that has just cancelled must be released.
 func TestCancelledCallReleasesGrant(t *testing.T) {
 	node := newTestNode(t)
 	_, attachmentID := node.attach(t)
@@ -35,25 +35,12 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 		return s.Leases+s.AdoptTokens+s.Reservations > 0
 	}
 
-	// Call the handlers directly, with a context that is cancelled as soon as something is granted.
+	// Call the handler directly, with a context that is cancelled as soon as something is granted.
 	c := &call{rule: rule{permission: auth.UsePages}}
 	c.caller, _ = node.Accounts.Authenticate(auth.Credentials{Local: true, UID: uint32(os.Geteuid())})
-	must(t, node.server.guard.scopeToTenant(c, &kvtierv1.FetchRequest{Attachment: attachmentID}))
+	must(t, node.server.guard.scopeToTenant(c, &kvtierv1.ReserveRequest{Attachment: attachmentID}))
 	ctx := conditionalContext{context.WithValue(t.Context(), callKey{}, c), hasGrant}
-	_, err := service.Fetch(
-		ctx,
-		&kvtierv1.FetchRequest{
-			Attachment:  attachmentID,
-			NamespaceId: testNamespaceID(),
-			BlockHashes: packedHashes(2),
-			ForGroup:    true,
-		},
-	)
-	if !errors.Is(err, context.Canceled) || hasGrant() {
-		t.Errorf("Fetch: got %v with %+v, want context.Canceled and nothing granted", err, node.Attachments.Stats())
-	}
-
-	_, err = service.Reserve(
+	_, err := service.Reserve(
 		ctx,
 		&kvtierv1.ReserveRequest{
 			Attachment:  attachmentID,
@@ -70,7 +57,7 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 	defer cancel()
 	c.conn, c.firstMessageTimer = &connection{}, time.NewTimer(time.Hour)
 	recvNothing := func(any) error { return nil }
-	err = node.server.guard.receive(expired, c, recvNothing, &kvtierv1.FetchRequest{Attachment: attachmentID})
+	err = node.server.guard.receive(expired, c, recvNothing, &kvtierv1.ReserveRequest{Attachment: attachmentID})
 	if !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("a call whose deadline passed before it began: got %v, want ErrExpired", err)
 	}
@@ -85,7 +72,7 @@ func TestDeadlineMargin(t *testing.T) {
 	clientDeadline, _ := ctx.Deadline()
 	for method, want := range map[string]time.Duration{
 		"/kvtier.v1.SessionsService/CloseSession": maxDeadlineMargin,
-		"/kvtier.v1.PagesService/Fetch":           0,
+		"/kvtier.v1.PagesService/Lookup":          0,
 	} {
 		callCtx, cancel := withDeadlineMargin(ctx, method)
 		if callDeadline, _ := callCtx.Deadline(); clientDeadline.Sub(callDeadline) != want {

@@ -28,7 +28,7 @@ import (
 // Sizes of the pools that no setting controls.
 const (
 	maxProbeCalls = 64
-	maxRenewals   = 4096
+	maxPings      = 4096
 
 	// spareAttachStreams leaves room for streams that are ending while their engines reattach.
 	spareAttachStreams = 64
@@ -91,10 +91,10 @@ func newGuard(cfg Config) *guard {
 		log:         cfg.Logger,
 		metrics:     newCallMetrics(),
 		pools: [numPools]callLimiter{
-			callPool:    {limiter(cfg.MaxCallsInFlight), "calls in flight (max-calls-in-flight)"},
-			attachPool:  {limiter(2*cfg.MaxAttachments + spareAttachStreams), "attach streams (max-attachments)"},
-			renewalPool: {limiter(maxRenewals), "renewals in flight"},
-			probePool:   {limiter(maxProbeCalls), "health and reflection calls"},
+			callPool:   {limiter(cfg.MaxCallsInFlight), "calls in flight (max-calls-in-flight)"},
+			attachPool: {limiter(2*cfg.MaxAttachments + spareAttachStreams), "attach streams (max-attachments)"},
+			pingPool:   {limiter(maxPings), "pings in flight"},
+			probePool:  {limiter(maxProbeCalls), "health and reflection calls"},
 		},
 		connections:  limiter(cfg.MaxConnections),
 		requestBytes: cfg.RequestBytes,

@@ -112,7 +112,6 @@ func newCallMetrics() *callMetrics {
 
 	m.readMethods = []*methodMetrics{
 		m.fetch,
-		m.byMethod[kvtierv1.PagesService_Fetch_FullMethodName],
 		m.byMethod[kvtierv1.PagesService_ReadPages_FullMethodName],
 	}
 	return m

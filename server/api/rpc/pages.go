@@ -73,16 +73,12 @@ func (p *pagesService) RegisterNamespace(
 	}
 
 	// If the request names an attachment, its staging memory may have to grow to fit the new pages.
-	resp := &kvtierv1.RegisterNamespaceResponse{NamespaceId: nsID[:]}
 	if att := callFrom(ctx).attachment; att != nil {
-		extent, bytes, err := att.AddNamespace(ctx, nsID, &ns.Layout)
-		if err != nil {
+		if err := att.AddNamespace(ctx, nsID, &ns.Layout); err != nil {
 			return nil, err
 		}
-		resp.StagingExtent = uint32(extent)
-		resp.StagingBytes = bytes
 	}
-	return resp, nil
+	return &kvtierv1.RegisterNamespaceResponse{NamespaceId: nsID[:]}, nil
 }
 
 // chain is a decoded list of consecutive blocks in a namespace that belongs to the caller.
@@ -147,68 +143,6 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 	}, nil
 }
 
-// Fetch loads pages and returns a lease, which keeps them pinned while the engine reads them.
-func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
-	att := callFrom(ctx).attachment
-	dec := p.decoders.Get().(*decoder)
-	defer p.decoders.Put(dec)
-
-	var req attach.FetchRequest
-	if err := dec.decodeFetch(m, &req); err != nil {
-		return nil, err
-	}
-
-	// Try without blocking first, which avoids a timer on a cache hit.
-	resp := new(kvtierv1.FetchResponse)
-	done, err := att.TryFetch(&req, resp)
-	if err == nil && !done {
-		callCtx, cancel := context.WithTimeout(ctx, req.Timeout)
-		defer cancel()
-		err = att.Fetch(callCtx, &req, resp)
-	}
-	if err != nil {
-		return nil, err
-	}
-
-	// A client that has given up never learns the lease ID, so it could not release the lease.
-	if err := contextError(ctx); err != nil {
-		var tokens []attach.ID
-		if resp.AdoptToken != nil {
-			tokens = append(tokens, attach.ID(resp.AdoptToken))
-		}
-		att.Release([]uint64{resp.LeaseId}, tokens, nil)
-		return nil, err
-	}
-	return resp, nil
-}
-
-// Adopt gives one rank of an engine a lease on its parts of the pages that the engine's scheduler
-// fetched.
-func (p *pagesService) Adopt(ctx context.Context, m *kvtierv1.AdoptRequest) (*kvtierv1.AdoptResponse, error) {
-	att := callFrom(ctx).attachment
-	token, err := decodeID("adopt_token", m.GetAdoptToken())
-	if err != nil {
-		return nil, err
-	}
-
-	parts, err := paging.PartSetFromWords(m.GetParts())
-	if err != nil {
-		return nil, err
-	}
-
-	out, err := att.Adopt(token, parts)
-	if err != nil {
-		return nil, err
-	}
-
-	// As in Fetch, release the lease if the client will never learn its ID.
-	if err := contextError(ctx); err != nil {
-		att.Release([]uint64{out.LeaseId}, nil, nil)
-		return nil, err
-	}
-	return out, nil
-}
-
 // ListSlots returns the page locations of a lease, starting at a given row (block).
 func (p *pagesService) ListSlots(
 	ctx context.Context,
@@ -218,31 +152,9 @@ func (p *pagesService) ListSlots(
 	return att.ListSlots(m.GetLeaseId(), int(m.GetFirstRow()))
 }
 
-// Release ends leases.
-func (p *pagesService) Release(ctx context.Context, m *kvtierv1.ReleaseRequest) (*kvtierv1.ReleaseResponse, error) {
-	att := callFrom(ctx).attachment
-	dec := p.decoders.Get().(*decoder)
-	defer p.decoders.Put(dec)
-
-	tokens, err := dec.decodeRelease(m)
-	if err != nil {
-		return nil, err
-	}
-	return &kvtierv1.ReleaseResponse{Lost: att.Release(m.GetLeaseIds(), tokens, nil)}, nil
-}
-
-// Renew extends leases.
-func (p *pagesService) Renew(ctx context.Context, m *kvtierv1.RenewRequest) (*kvtierv1.RenewResponse, error) {
-	if isPing(m) {
-		return &kvtierv1.RenewResponse{}, nil
-	}
-
-	att := callFrom(ctx).attachment
-	ttl, err := decodeDuration("lease_ttl", m.GetLeaseTtl(), 0, maxLeaseTTL)
-	if err != nil {
-		return nil, err
-	}
-	return &kvtierv1.RenewResponse{Unknown: att.Renew(m.GetLeaseIds(), ttl, nil)}, nil
+// Ping shows that the node responds.
+func (p *pagesService) Ping(context.Context, *kvtierv1.PingRequest) (*kvtierv1.PingResponse, error) {
+	return &kvtierv1.PingResponse{}, nil
 }
 
 // Reserve starts a write. It grants the slots that the engine fills before it calls Commit.

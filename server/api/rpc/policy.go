@@ -19,10 +19,10 @@ type rule struct {
 type pool uint8
 
 const (
-	callPool    pool = iota // max-calls-in-flight
-	attachPool              // Attach streams, including those that have not sent their hello yet
-	renewalPool             // Renew is also the liveness ping, so it must work on a busy node
-	probePool               // health and reflection
+	callPool   pool = iota // max-calls-in-flight
+	attachPool             // Attach streams, including those that have not sent their hello yet
+	pingPool               // Ping checks liveness, so it must work on a busy node
+	probePool              // health and reflection
 	numPools
 )
 
@@ -31,11 +31,8 @@ var rules = map[string]rule{
 	"/kvtier.v1.PagesService/Attach":            {permission: auth.UsePages, pool: attachPool},
 	"/kvtier.v1.PagesService/RegisterNamespace": {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/Lookup":            {permission: auth.UsePages},
-	"/kvtier.v1.PagesService/Fetch":             {permission: auth.UsePages},
-	"/kvtier.v1.PagesService/Adopt":             {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/ListSlots":         {permission: auth.UsePages},
-	"/kvtier.v1.PagesService/Release":           {permission: auth.UsePages},
-	"/kvtier.v1.PagesService/Renew":             {permission: auth.UsePages, pool: renewalPool},
+	"/kvtier.v1.PagesService/Ping":              {permission: auth.UsePages, pool: pingPool},
 	"/kvtier.v1.PagesService/Reserve":           {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/Commit":            {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/Abort":             {permission: auth.UsePages},
@@ -48,7 +45,6 @@ var rules = map[string]rule{
 	"/kvtier.v1.PagesService/ReadPages":         {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/WritePages":        {permission: auth.UsePages},
 	"/kvtier.v1.PagesService/RegisterRegion":    {permission: auth.UsePages},
-	"/kvtier.v1.PagesService/DropRegion":        {permission: auth.UsePages},
 
 	"/kvtier.v1.ClusterService/Locate": {permission: auth.ReadTenant},
 
@@ -159,14 +155,13 @@ func (g *guard) resolveAttachment(c *call, m any) error {
 		return nil
 	}
 
-	// Most calls need an active attachment. A ping and RegisterNamespace may omit it.
+	// Most calls need an active attachment. RegisterNamespace may omit it.
 	find := g.attachments.FindActive
-	optional := isPing(m)
 	if _, ok := m.(*kvtierv1.RegisterNamespaceRequest); ok {
-		find, optional = g.attachments.Find, true
-	}
-	if optional && len(r.GetAttachment()) == 0 {
-		return nil
+		if len(r.GetAttachment()) == 0 {
+			return nil
+		}
+		find = g.attachments.Find
 	}
 
 	id, err := decodeID("attachment", r.GetAttachment())
@@ -231,10 +226,4 @@ func setField(m proto.Message, name protoreflect.Name, value string) {
 	if field := r.Descriptor().Fields().ByName(name); field != nil {
 		r.Set(field, protoreflect.ValueOfString(value))
 	}
-}
-
-// isPing reports whether req is an empty Renew request, which clients send as a liveness check.
-func isPing(req any) bool {
-	m, ok := req.(*kvtierv1.RenewRequest)
-	return ok && len(m.GetAttachment()) == 0 && len(m.GetLeaseIds()) == 0
 }

@@ -30,12 +30,3 @@ func (p *pagesService) RegisterRegion(
 	}
 	return &kvtierv1.RegisterRegionResponse{RegionId: region}, nil
 }
-
-// DropRegion unregisters a region.
-func (p *pagesService) DropRegion(
-	ctx context.Context,
-	m *kvtierv1.DropRegionRequest,
-) (*kvtierv1.DropRegionResponse, error) {
-	att := callFrom(ctx).attachment
-	return &kvtierv1.DropRegionResponse{}, att.DropRegion(m.GetRegionId())
-}

@@ -242,7 +242,7 @@ class Connection:
         for _ in range(4):  # the first call includes connection setup
             start = time.monotonic()
             try:
-                self.unary(self.pages.Renew, pb.RenewRequest(), "connect to " + address, self.timeouts.dial, wait=True)
+                self.unary(self.pages.Ping, pb.PingRequest(), "connect to " + address, self.timeouts.dial, wait=True)
             except DeniedError:
                 raise
             except (UnavailableError, ExpiredError) as e:
@@ -581,7 +581,7 @@ class Connection:
         self._renew_leases(now)
 
     def _ping(self) -> None:
-        """Send an empty Renew request as a liveness probe.
+        """Send a Ping request as a liveness probe.
 
         The probe is a separate RPC, because on the Attach stream it would queue behind the slow
         request.
@@ -589,7 +589,7 @@ class Connection:
         if self._pinging:
             return
         self._pinging = True
-        call = self.pages.Renew.future(pb.RenewRequest(), timeout=self.timeouts.call, metadata=self.metadata)
+        call = self.pages.Ping.future(pb.PingRequest(), timeout=self.timeouts.call, metadata=self.metadata)
         call.add_done_callback(self._on_ping_done)
 
     def _on_ping_done(self, call: Any) -> None:

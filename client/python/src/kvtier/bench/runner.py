@@ -105,10 +105,9 @@ def bench_fetch(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: 
     """Compare fetching and releasing resident pages with an empty gRPC call."""
     channel = Target(socket=client.socket).channel()
     stub = PagesServiceStub(channel)
-    attachment = client.attachment
 
     def empty_call() -> None:
-        stub.Renew(pb.RenewRequest(attachment=attachment))
+        stub.Ping(pb.PingRequest())
 
     def fetch_and_release() -> None:
         lease = client.fetch(ns, hashes)

@@ -11,12 +11,6 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
-class RevocationReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    REVOCATION_REASON_UNSPECIFIED: _ClassVar[RevocationReason]
-    REVOCATION_REASON_OVERDUE: _ClassVar[RevocationReason]
-    REVOCATION_REASON_OPERATOR: _ClassVar[RevocationReason]
-
 class FetchMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     FETCH_MODE_UNSPECIFIED: _ClassVar[FetchMode]
@@ -48,9 +42,6 @@ class ItemOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ITEM_OUTCOME_DEFERRED: _ClassVar[ItemOutcome]
     ITEM_OUTCOME_REJECTED: _ClassVar[ItemOutcome]
     ITEM_OUTCOME_MISSING: _ClassVar[ItemOutcome]
-REVOCATION_REASON_UNSPECIFIED: RevocationReason
-REVOCATION_REASON_OVERDUE: RevocationReason
-REVOCATION_REASON_OPERATOR: RevocationReason
 FETCH_MODE_UNSPECIFIED: FetchMode
 FETCH_MODE_PREFIX: FetchMode
 FETCH_MODE_SET: FetchMode
@@ -132,7 +123,7 @@ class Fence(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
 
 class AttachResponse(_message.Message):
-    __slots__ = ("request_id", "welcome", "fetch", "adopt", "release", "renew", "error", "extents_added", "revocation", "prefetch", "stopping", "abort")
+    __slots__ = ("request_id", "welcome", "fetch", "adopt", "release", "renew", "error", "revocation", "prefetch", "stopping", "abort")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     FETCH_FIELD_NUMBER: _ClassVar[int]
@@ -140,7 +131,6 @@ class AttachResponse(_message.Message):
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     RENEW_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
-    EXTENTS_ADDED_FIELD_NUMBER: _ClassVar[int]
     REVOCATION_FIELD_NUMBER: _ClassVar[int]
     PREFETCH_FIELD_NUMBER: _ClassVar[int]
     STOPPING_FIELD_NUMBER: _ClassVar[int]
@@ -152,84 +142,55 @@ class AttachResponse(_message.Message):
     release: ReleaseResponse
     renew: RenewResponse
     error: _types_pb2.ErrorDetail
-    extents_added: ExtentsAdded
     revocation: Revocation
     prefetch: PrefetchProgress
     stopping: Stopping
     abort: AbortResponse
-    def __init__(self, request_id: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., fetch: _Optional[_Union[FetchResponse, _Mapping]] = ..., adopt: _Optional[_Union[AdoptResponse, _Mapping]] = ..., release: _Optional[_Union[ReleaseResponse, _Mapping]] = ..., renew: _Optional[_Union[RenewResponse, _Mapping]] = ..., error: _Optional[_Union[_types_pb2.ErrorDetail, _Mapping]] = ..., extents_added: _Optional[_Union[ExtentsAdded, _Mapping]] = ..., revocation: _Optional[_Union[Revocation, _Mapping]] = ..., prefetch: _Optional[_Union[PrefetchProgress, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., abort: _Optional[_Union[AbortResponse, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., fetch: _Optional[_Union[FetchResponse, _Mapping]] = ..., adopt: _Optional[_Union[AdoptResponse, _Mapping]] = ..., release: _Optional[_Union[ReleaseResponse, _Mapping]] = ..., renew: _Optional[_Union[RenewResponse, _Mapping]] = ..., error: _Optional[_Union[_types_pb2.ErrorDetail, _Mapping]] = ..., revocation: _Optional[_Union[Revocation, _Mapping]] = ..., prefetch: _Optional[_Union[PrefetchProgress, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., abort: _Optional[_Union[AbortResponse, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("attachment", "protocol_version", "node", "incarnation", "fd_socket", "fd_socket_name", "tenant", "arenas", "staging_extent", "staging_bytes", "lease_ttl", "fence_extent")
+    __slots__ = ("attachment", "protocol_version", "node", "fd_socket", "fd_socket_name", "tenant", "arenas", "lease_ttl", "fence_extent")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
-    INCARNATION_FIELD_NUMBER: _ClassVar[int]
     FD_SOCKET_FIELD_NUMBER: _ClassVar[int]
     FD_SOCKET_NAME_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     ARENAS_FIELD_NUMBER: _ClassVar[int]
-    STAGING_EXTENT_FIELD_NUMBER: _ClassVar[int]
-    STAGING_BYTES_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
     FENCE_EXTENT_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     protocol_version: int
     node: bytes
-    incarnation: int
     fd_socket: str
     fd_socket_name: str
     tenant: str
     arenas: _containers.RepeatedCompositeFieldContainer[Arena]
-    staging_extent: int
-    staging_bytes: int
     lease_ttl: _duration_pb2.Duration
     fence_extent: int
-    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., fd_socket: _Optional[str] = ..., fd_socket_name: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., fence_extent: _Optional[int] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., fd_socket: _Optional[str] = ..., fd_socket_name: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., fence_extent: _Optional[int] = ...) -> None: ...
 
 class Arena(_message.Message):
-    __slots__ = ("id", "tier", "device", "slot_align_bytes", "extent_bytes", "max_extents", "device_uuid", "device_name")
-    ID_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("tier", "device", "extent_bytes", "max_extents", "device_uuid", "device_name")
     TIER_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
-    SLOT_ALIGN_BYTES_FIELD_NUMBER: _ClassVar[int]
     EXTENT_BYTES_FIELD_NUMBER: _ClassVar[int]
     MAX_EXTENTS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_UUID_FIELD_NUMBER: _ClassVar[int]
     DEVICE_NAME_FIELD_NUMBER: _ClassVar[int]
-    id: int
     tier: _types_pb2.Tier
     device: str
-    slot_align_bytes: int
     extent_bytes: int
     max_extents: int
     device_uuid: bytes
     device_name: str
-    def __init__(self, id: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., device: _Optional[str] = ..., slot_align_bytes: _Optional[int] = ..., extent_bytes: _Optional[int] = ..., max_extents: _Optional[int] = ..., device_uuid: _Optional[bytes] = ..., device_name: _Optional[str] = ...) -> None: ...
-
-class ExtentsAdded(_message.Message):
-    __slots__ = ("extents",)
-    EXTENTS_FIELD_NUMBER: _ClassVar[int]
-    extents: _containers.RepeatedCompositeFieldContainer[Extent]
-    def __init__(self, extents: _Optional[_Iterable[_Union[Extent, _Mapping]]] = ...) -> None: ...
-
-class Extent(_message.Message):
-    __slots__ = ("id", "arena", "bytes")
-    ID_FIELD_NUMBER: _ClassVar[int]
-    ARENA_FIELD_NUMBER: _ClassVar[int]
-    BYTES_FIELD_NUMBER: _ClassVar[int]
-    id: int
-    arena: int
-    bytes: int
-    def __init__(self, id: _Optional[int] = ..., arena: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., device: _Optional[str] = ..., extent_bytes: _Optional[int] = ..., max_extents: _Optional[int] = ..., device_uuid: _Optional[bytes] = ..., device_name: _Optional[str] = ...) -> None: ...
 
 class Revocation(_message.Message):
-    __slots__ = ("lease_ids", "reason")
+    __slots__ = ("lease_ids",)
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
-    REASON_FIELD_NUMBER: _ClassVar[int]
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
-    reason: RevocationReason
-    def __init__(self, lease_ids: _Optional[_Iterable[int]] = ..., reason: _Optional[_Union[RevocationReason, str]] = ...) -> None: ...
+    def __init__(self, lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Revoked(_message.Message):
     __slots__ = ("lease_ids",)
@@ -242,6 +203,14 @@ class Stopping(_message.Message):
     TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     timeout: _duration_pb2.Duration
     def __init__(self, timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class PingRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class PingResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class RegisterNamespaceRequest(_message.Message):
     __slots__ = ("layout", "salt", "prefill_tokens_per_second", "attachment")
@@ -256,14 +225,10 @@ class RegisterNamespaceRequest(_message.Message):
     def __init__(self, layout: _Optional[_Union[_types_pb2.Layout, _Mapping]] = ..., salt: _Optional[bytes] = ..., prefill_tokens_per_second: _Optional[float] = ..., attachment: _Optional[bytes] = ...) -> None: ...
 
 class RegisterNamespaceResponse(_message.Message):
-    __slots__ = ("namespace_id", "staging_extent", "staging_bytes")
+    __slots__ = ("namespace_id",)
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    STAGING_EXTENT_FIELD_NUMBER: _ClassVar[int]
-    STAGING_BYTES_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
-    staging_extent: int
-    staging_bytes: int
-    def __init__(self, namespace_id: _Optional[bytes] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ...) -> None: ...
 
 class LookupRequest(_message.Message):
     __slots__ = ("namespace_id", "block_hashes", "parts", "first_block", "mode", "uncounted")
@@ -292,8 +257,7 @@ class LookupResponse(_message.Message):
     def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "prefill_tokens_per_second", "uncounted")
-    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "prefill_tokens_per_second", "uncounted")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
@@ -305,7 +269,6 @@ class FetchRequest(_message.Message):
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
-    attachment: bytes
     namespace_id: bytes
     block_hashes: bytes
     parts: _containers.RepeatedScalarFieldContainer[int]
@@ -317,7 +280,7 @@ class FetchRequest(_message.Message):
     first_block: int
     prefill_tokens_per_second: float
     uncounted: bool
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "adopt_token", "lease_ttl", "parts", "remaining_rows")
@@ -354,14 +317,12 @@ class MissRange(_message.Message):
     def __init__(self, block: _Optional[int] = ..., count: _Optional[int] = ..., reason: _Optional[_Union[_types_pb2.Reason, str]] = ...) -> None: ...
 
 class AdoptRequest(_message.Message):
-    __slots__ = ("attachment", "adopt_token", "parts")
-    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("adopt_token", "parts")
     ADOPT_TOKEN_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
-    attachment: bytes
     adopt_token: bytes
     parts: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, attachment: _Optional[bytes] = ..., adopt_token: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, adopt_token: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AdoptResponse(_message.Message):
     __slots__ = ("lease_id", "usable_blocks", "slots", "parts", "remaining_rows")
@@ -394,14 +355,12 @@ class ListSlotsResponse(_message.Message):
     def __init__(self, slots: _Optional[bytes] = ...) -> None: ...
 
 class ReleaseRequest(_message.Message):
-    __slots__ = ("attachment", "lease_ids", "adopt_tokens")
-    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("lease_ids", "adopt_tokens")
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
     ADOPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    attachment: bytes
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
     adopt_tokens: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, attachment: _Optional[bytes] = ..., lease_ids: _Optional[_Iterable[int]] = ..., adopt_tokens: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    def __init__(self, lease_ids: _Optional[_Iterable[int]] = ..., adopt_tokens: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ReleaseResponse(_message.Message):
     __slots__ = ("lost",)
@@ -410,14 +369,12 @@ class ReleaseResponse(_message.Message):
     def __init__(self, lost: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RenewRequest(_message.Message):
-    __slots__ = ("attachment", "lease_ids", "lease_ttl")
-    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("lease_ids", "lease_ttl")
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
-    attachment: bytes
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
     lease_ttl: _duration_pb2.Duration
-    def __init__(self, attachment: _Optional[bytes] = ..., lease_ids: _Optional[_Iterable[int]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, lease_ids: _Optional[_Iterable[int]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class RenewResponse(_message.Message):
     __slots__ = ("unknown",)
@@ -739,15 +696,3 @@ class RegisterRegionResponse(_message.Message):
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     region_id: int
     def __init__(self, region_id: _Optional[int] = ...) -> None: ...
-
-class DropRegionRequest(_message.Message):
-    __slots__ = ("attachment", "region_id")
-    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
-    REGION_ID_FIELD_NUMBER: _ClassVar[int]
-    attachment: bytes
-    region_id: int
-    def __init__(self, attachment: _Optional[bytes] = ..., region_id: _Optional[int] = ...) -> None: ...
-
-class DropRegionResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...

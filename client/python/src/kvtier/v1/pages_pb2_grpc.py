@@ -40,6 +40,11 @@ class PagesServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.AttachRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_pages__pb2.AttachResponse.FromString,
                 _registered_method=True)
+        self.Ping = channel.unary_unary(
+                '/kvtier.v1.PagesService/Ping',
+                request_serializer=kvtier_dot_v1_dot_pages__pb2.PingRequest.SerializeToString,
+                response_deserializer=kvtier_dot_v1_dot_pages__pb2.PingResponse.FromString,
+                _registered_method=True)
         self.RegisterNamespace = channel.unary_unary(
                 '/kvtier.v1.PagesService/RegisterNamespace',
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.RegisterNamespaceRequest.SerializeToString,
@@ -50,30 +55,10 @@ class PagesServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.LookupRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_pages__pb2.LookupResponse.FromString,
                 _registered_method=True)
-        self.Fetch = channel.unary_unary(
-                '/kvtier.v1.PagesService/Fetch',
-                request_serializer=kvtier_dot_v1_dot_pages__pb2.FetchRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_pages__pb2.FetchResponse.FromString,
-                _registered_method=True)
-        self.Adopt = channel.unary_unary(
-                '/kvtier.v1.PagesService/Adopt',
-                request_serializer=kvtier_dot_v1_dot_pages__pb2.AdoptRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_pages__pb2.AdoptResponse.FromString,
-                _registered_method=True)
         self.ListSlots = channel.unary_unary(
                 '/kvtier.v1.PagesService/ListSlots',
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.ListSlotsRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_pages__pb2.ListSlotsResponse.FromString,
-                _registered_method=True)
-        self.Release = channel.unary_unary(
-                '/kvtier.v1.PagesService/Release',
-                request_serializer=kvtier_dot_v1_dot_pages__pb2.ReleaseRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_pages__pb2.ReleaseResponse.FromString,
-                _registered_method=True)
-        self.Renew = channel.unary_unary(
-                '/kvtier.v1.PagesService/Renew',
-                request_serializer=kvtier_dot_v1_dot_pages__pb2.RenewRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_pages__pb2.RenewResponse.FromString,
                 _registered_method=True)
         self.Reserve = channel.unary_unary(
                 '/kvtier.v1.PagesService/Reserve',
@@ -135,11 +120,6 @@ class PagesServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.RegisterRegionRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_pages__pb2.RegisterRegionResponse.FromString,
                 _registered_method=True)
-        self.DropRegion = channel.unary_unary(
-                '/kvtier.v1.PagesService/DropRegion',
-                request_serializer=kvtier_dot_v1_dot_pages__pb2.DropRegionRequest.SerializeToString,
-                response_deserializer=kvtier_dot_v1_dot_pages__pb2.DropRegionResponse.FromString,
-                _registered_method=True)
 
 
 class PagesServiceServicer(object):
@@ -148,8 +128,15 @@ class PagesServiceServicer(object):
 
     def Attach(self, request_iterator, context):
         """Attach registers a co-located engine for the lifetime of the stream, which starts with Hello
-        and Welcome. The stream carries the node's events, and also Fetch, Adopt, Release and Renew at
-        half the latency of a unary call. It fails with FAILED_PRECONDITION except on the Unix socket.
+        and Welcome. The stream carries the node's events, and the calls on leases: fetch, adopt, release
+        and renew. It fails with FAILED_PRECONDITION except on the Unix socket.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Ping(self, request, context):
+        """Ping does nothing. Clients call it to check that the node responds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -169,37 +156,8 @@ class PagesServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Fetch(self, request, context):
-        """Fetch loads the usable prefix, or a set of blocks, into the target tier and returns a lease on
-        the pages. Blocks that do not arrive in time are misses, not errors.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Adopt(self, request, context):
-        """Adopt leases a worker's parts of a group fetch (see for_group). It does no lookup or I/O.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def ListSlots(self, request, context):
         """ListSlots returns the slots of a lease that did not fit in the response that granted it.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Release(self, request, context):
-        """Release ends leases. Idempotent. On the attachment stream it needs no response.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Renew(self, request, context):
-        """Renew extends leases. With no leases it is a no-op, which is useful as a ping.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -288,14 +246,7 @@ class PagesServiceServicer(object):
 
     def RegisterRegion(self, request, context):
         """RegisterRegion registers an engine's memory file, from which Commit reads pages. Send its
-        descriptor over the fd socket first.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def DropRegion(self, request, context):
-        """DropRegion unregisters a region. The node has stopped using it on return. Idempotent.
+        descriptor over the fd socket first. The region lasts as long as the attachment.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -309,6 +260,11 @@ def add_PagesServiceServicer_to_server(servicer, server):
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.AttachRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_pages__pb2.AttachResponse.SerializeToString,
             ),
+            'Ping': grpc.unary_unary_rpc_method_handler(
+                    servicer.Ping,
+                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.PingRequest.FromString,
+                    response_serializer=kvtier_dot_v1_dot_pages__pb2.PingResponse.SerializeToString,
+            ),
             'RegisterNamespace': grpc.unary_unary_rpc_method_handler(
                     servicer.RegisterNamespace,
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.RegisterNamespaceRequest.FromString,
@@ -319,30 +275,10 @@ def add_PagesServiceServicer_to_server(servicer, server):
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.LookupRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_pages__pb2.LookupResponse.SerializeToString,
             ),
-            'Fetch': grpc.unary_unary_rpc_method_handler(
-                    servicer.Fetch,
-                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.FetchRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_pages__pb2.FetchResponse.SerializeToString,
-            ),
-            'Adopt': grpc.unary_unary_rpc_method_handler(
-                    servicer.Adopt,
-                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.AdoptRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_pages__pb2.AdoptResponse.SerializeToString,
-            ),
             'ListSlots': grpc.unary_unary_rpc_method_handler(
                     servicer.ListSlots,
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.ListSlotsRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_pages__pb2.ListSlotsResponse.SerializeToString,
-            ),
-            'Release': grpc.unary_unary_rpc_method_handler(
-                    servicer.Release,
-                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.ReleaseRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_pages__pb2.ReleaseResponse.SerializeToString,
-            ),
-            'Renew': grpc.unary_unary_rpc_method_handler(
-                    servicer.Renew,
-                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.RenewRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_pages__pb2.RenewResponse.SerializeToString,
             ),
             'Reserve': grpc.unary_unary_rpc_method_handler(
                     servicer.Reserve,
@@ -404,11 +340,6 @@ def add_PagesServiceServicer_to_server(servicer, server):
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.RegisterRegionRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_pages__pb2.RegisterRegionResponse.SerializeToString,
             ),
-            'DropRegion': grpc.unary_unary_rpc_method_handler(
-                    servicer.DropRegion,
-                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.DropRegionRequest.FromString,
-                    response_serializer=kvtier_dot_v1_dot_pages__pb2.DropRegionResponse.SerializeToString,
-            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'kvtier.v1.PagesService', rpc_method_handlers)
@@ -438,6 +369,33 @@ class PagesService(object):
             '/kvtier.v1.PagesService/Attach',
             kvtier_dot_v1_dot_pages__pb2.AttachRequest.SerializeToString,
             kvtier_dot_v1_dot_pages__pb2.AttachResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Ping(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtier.v1.PagesService/Ping',
+            kvtier_dot_v1_dot_pages__pb2.PingRequest.SerializeToString,
+            kvtier_dot_v1_dot_pages__pb2.PingResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -503,60 +461,6 @@ class PagesService(object):
             _registered_method=True)
 
     @staticmethod
-    def Fetch(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvtier.v1.PagesService/Fetch',
-            kvtier_dot_v1_dot_pages__pb2.FetchRequest.SerializeToString,
-            kvtier_dot_v1_dot_pages__pb2.FetchResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Adopt(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvtier.v1.PagesService/Adopt',
-            kvtier_dot_v1_dot_pages__pb2.AdoptRequest.SerializeToString,
-            kvtier_dot_v1_dot_pages__pb2.AdoptResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def ListSlots(request,
             target,
             options=(),
@@ -573,60 +477,6 @@ class PagesService(object):
             '/kvtier.v1.PagesService/ListSlots',
             kvtier_dot_v1_dot_pages__pb2.ListSlotsRequest.SerializeToString,
             kvtier_dot_v1_dot_pages__pb2.ListSlotsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Release(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvtier.v1.PagesService/Release',
-            kvtier_dot_v1_dot_pages__pb2.ReleaseRequest.SerializeToString,
-            kvtier_dot_v1_dot_pages__pb2.ReleaseResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Renew(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvtier.v1.PagesService/Renew',
-            kvtier_dot_v1_dot_pages__pb2.RenewRequest.SerializeToString,
-            kvtier_dot_v1_dot_pages__pb2.RenewResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -951,33 +801,6 @@ class PagesService(object):
             '/kvtier.v1.PagesService/RegisterRegion',
             kvtier_dot_v1_dot_pages__pb2.RegisterRegionRequest.SerializeToString,
             kvtier_dot_v1_dot_pages__pb2.RegisterRegionResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def DropRegion(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvtier.v1.PagesService/DropRegion',
-            kvtier_dot_v1_dot_pages__pb2.DropRegionRequest.SerializeToString,
-            kvtier_dot_v1_dot_pages__pb2.DropRegionResponse.FromString,
             options,
             channel_credentials,
             insecure,
