@@ -9,7 +9,7 @@ import (
 )
 
 // Engines identify a block by a chain hash, which covers the block's tokens and the hash of the
-// preceding block. This file reproduces those hashes for vLLM, SGLang and KV routers, so that
+// preceding block. This file reproduces those hashes for vLLM and SGLang, so that
 // kvtier can find a prompt's blocks given only its tokens.
 
 // Names of the hash algorithms whose chains this package can reproduce, as used
@@ -110,12 +110,6 @@ func ExtraItem(identifier string, offset int64) ExtraKey {
 // ExtraDigest returns the key for a digest of prompt embeddings.
 func ExtraDigest(digest []byte) ExtraKey { return ExtraKey{appendCBORBytes(nil, digest)} }
 
-// VLLMGroupKey returns a block's key within a KV cache group: the digest followed by the big-endian
-// 32-bit group number.
-func VLLMGroupKey(digest []byte, group uint32) []byte {
-	return binary.BigEndian.AppendUint32(append(make([]byte, 0, len(digest)+4), digest...), group)
-}
-
 // VLLMEventHash returns the block hash used in vLLM's KV events: the last eight bytes of digest.
 func VLLMEventHash(digest []byte) uint64 {
 	return binary.BigEndian.Uint64(digest[len(digest)-8:])
@@ -147,40 +141,6 @@ func (c *SGLangChain) Next(tokens []uint32) [sha256.Size]byte {
 // SGLangEventHash returns the page hash used in SGLang's KV events: the first eight bytes of hash.
 func SGLangEventHash(hash [sha256.Size]byte) int64 {
 	return int64(binary.BigEndian.Uint64(hash[:]))
-}
-
-// RFC1403Chain computes the rolling hash that KV routers index by, as specified in Mooncake RFC
-// 1403. The local hash is a seeded XXH3-64 of a block's tokens. The sequence hash combines it with
-// the previous sequence hash.
-type RFC1403Chain struct {
-	seed     uint64
-	sequence uint64
-	started  bool
-	scratch  []byte
-}
-
-// NewRFC1403Chain returns an empty chain.
-func NewRFC1403Chain(seed uint64) *RFC1403Chain { return &RFC1403Chain{seed: seed} }
-
-// Next adds a full block of tokens and returns its local hash and sequence hash.
-func (c *RFC1403Chain) Next(tokens []uint32) (local, sequence uint64) {
-	b := c.scratch[:0]
-	for _, t := range tokens {
-		b = binary.LittleEndian.AppendUint32(b, t)
-	}
-
-	local = xxh3.HashSeed(b, c.seed)
-	sequence = local
-	if c.started {
-		b = binary.LittleEndian.AppendUint64(b[:0], c.sequence)
-		b = binary.LittleEndian.AppendUint64(b, local)
-		sequence = xxh3.HashSeed(b, c.seed)
-	}
-
-	c.scratch = b
-	c.started = true
-	c.sequence = sequence
-	return local, sequence
 }
 
 // Major types of CBOR (RFC 8949).

@@ -22,15 +22,11 @@ type hashVector struct {
 	PageSize    int      `json:"page_size"`
 	Tokens      []uint32 `json:"tokens"`
 	ExtraKeys   [][]any  `json:"extra_keys_per_block"`
-	BlockHash   string   `json:"block_hash_hex"`
-	GroupIndex  uint32   `json:"group_index"`
 	Input       string   `json:"input_hex"`
 	Expected    []string `json:"expected_hex"`
 	FirstCBOR   string   `json:"first_block_cbor_hex"`
 	EventU64    []string `json:"expected_event_u64"`
 	EventI64    []string `json:"expected_event_i64"`
-	ExpectedU64 []string `json:"expected_u64"`
-	LocalU64    []string `json:"expected_local_u64"`
 }
 
 // seedText returns the vector's seed, which must be a JSON string.
@@ -88,9 +84,10 @@ func TestHashVectors(t *testing.T) {
 	var file struct{ Vectors []hashVector }
 	readGolden(t, "testdata/hash_vectors.json", &file)
 	functions := map[string]func(*testing.T, *hashVector){
-		"vllm_none_hash": testVLLMNone, "vllm_block_chain": testVLLMChain, "vllm_group_key": testVLLMGroup,
-		"sglang_page_chain": testSGLang, "rfc1403_rolling_hash": testRFC1403, "xxh3_128": testXXH3,
-		"sglang_file_backend_suffix": nil, // a file name rather than a hash
+		"vllm_none_hash": testVLLMNone, "vllm_block_chain": testVLLMChain,
+		"sglang_page_chain": testSGLang, "xxh3_128": testXXH3,
+		"sglang_file_backend_suffix": nil,                              // a file name rather than a hash
+		"vllm_group_key":             nil, "rfc1403_rolling_hash": nil, // the node computes neither
 	}
 
 	seen := map[string]int{}
@@ -151,14 +148,6 @@ func testVLLMChain(t *testing.T, v *hashVector) {
 // padTo32 returns a copy of b, zero-padded or truncated to 32 bytes.
 func padTo32(b []byte) []byte { return append(append([]byte(nil), b...), make([]byte, 32)...)[:32] }
 
-func testVLLMGroup(t *testing.T, v *hashVector) {
-	digest, err := hex.DecodeString(v.BlockHash)
-	if err != nil {
-		t.Fatal(err)
-	}
-	v.checkEqual(t, "key", v.Expected, []string{hex.EncodeToString(VLLMGroupKey(digest, v.GroupIndex))})
-}
-
 func testSGLang(t *testing.T, v *hashVector) {
 	var c SGLangChain
 	var hashes, events []string
@@ -169,23 +158,6 @@ func testSGLang(t *testing.T, v *hashVector) {
 	}
 	v.checkEqual(t, "hashes", v.Expected, hashes)
 	v.checkEqual(t, "events", v.EventI64, events)
-}
-
-func testRFC1403(t *testing.T, v *hashVector) {
-	seed, err := strconv.ParseUint(string(v.Seed), 10, 64)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	c := NewRFC1403Chain(seed)
-	var locals, sequences []string
-	for _, tokens := range v.blocks(v.BlockSize, false /* partial */) {
-		l, s := c.Next(tokens)
-		locals = append(locals, strconv.FormatUint(l, 10))
-		sequences = append(sequences, strconv.FormatUint(s, 10))
-	}
-	v.checkEqual(t, "block hashes", v.LocalU64, locals)
-	v.checkEqual(t, "sequence hashes", v.ExpectedU64, sequences)
 }
 
 func testXXH3(t *testing.T, v *hashVector) {
@@ -230,8 +202,7 @@ func TestChainsAllocateNothing(t *testing.T) {
 	tokens := make([]uint32, 16)
 	vllm, _ := NewVLLMChain(HashVLLMSHA256, VLLMDefaultSeed)
 	var sglang SGLangChain
-	rfc := NewRFC1403Chain(0)
-	next := func() { vllm.Next(tokens); sglang.Next(tokens); rfc.Next(tokens) }
+	next := func() { vllm.Next(tokens); sglang.Next(tokens) }
 	next()
 	if got := testing.AllocsPerRun(100, next); got != 0 {
 		t.Errorf("%v allocations per block, want 0", got)

@@ -121,12 +121,10 @@ func BenchmarkChains(b *testing.B) {
 	sha, _ := NewVLLMChain(HashVLLMSHA256, VLLMDefaultSeed)
 	xxh, _ := NewVLLMChain(HashVLLMXXHash, VLLMDefaultSeed)
 	var sglang SGLangChain
-	rfc := NewRFC1403Chain(1337)
 	for name, next := range map[string]func(){
 		"vllm sha256": func() { sha.Next(tokens) },
 		"vllm xxhash": func() { xxh.Next(tokens) },
 		"sglang":      func() { sglang.Next(tokens) },
-		"rfc1403":     func() { rfc.Next(tokens) },
 	} {
 		b.Run(name, func(b *testing.B) {
 			b.ReportAllocs()

@@ -60,9 +60,6 @@ const (
 	deviceTestRAMBytes = mib + devicePageBytes
 )
 
-// unmappedAddr is a device address outside every allocation.
-const unmappedAddr = 0x1000
-
 // runWithDevice runs f in fake time with 32 pages of HBM and 64 of RAM.
 func runWithDevice(
 	t *testing.T,

@@ -197,16 +197,6 @@ func (h *Hierarchy) NamespaceReads() map[paging.NamespaceID]NamespaceReads {
 	return all
 }
 
-// CountDelivery counts the tokens of a request that its caller has served through fetches with
-// SkipHitStats set. hits has the source tier of each block that was delivered.
-func (h *Hierarchy) CountDelivery(req *FetchRequest, hits []paging.Tier, misses []paging.MissRange) {
-	h.mu.lockDeferringHits()
-	defer h.mu.Unlock()
-	if n := h.namespaces.byID[req.Namespace]; n != nil && countsTokens(req, n) {
-		h.countDeliveryLocked(n, req, hits, misses)
-	}
-}
-
 // CountReadWait adds time that a reader has waited for pinned pages to be copied or sent to it.
 func (h *Hierarchy) CountReadWait(id paging.NamespaceID, stage Stage, waited time.Duration) {
 	h.mu.lockDeferringHits()

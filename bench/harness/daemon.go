@@ -227,9 +227,6 @@ func (d *Daemon) WrittenBytes() (int64, error) {
 	return int64(counters.WriteBytes), err
 }
 
-// Exited returns a channel that is closed when the process exits.
-func (d *Daemon) Exited() <-chan struct{} { return d.exited }
-
 // Kill sends SIGKILL and waits for the process to exit. It returns nil if it has already exited.
 func (d *Daemon) Kill() error {
 	err := d.cmd.Process.Kill()

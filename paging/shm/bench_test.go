@@ -22,21 +22,6 @@ func BenchmarkCreateAndPopulate(b *testing.B) {
 	}
 }
 
-// BenchmarkZero measures zeroing an extent.
-func BenchmarkZero(b *testing.B) {
-	const size = 64 << 20
-	m, err := CreateExtent("kvtier-bench", size, Options{NUMANode: -1})
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer m.Close()
-	Zero(m.Bytes())
-	b.SetBytes(size)
-	for b.Loop() {
-		Zero(m.Bytes())
-	}
-}
-
 // BenchmarkGenerationLoad measures a reader's per-page generation check.
 func BenchmarkGenerationLoad(b *testing.B) {
 	const size = 64 << 20

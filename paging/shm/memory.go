@@ -289,9 +289,6 @@ func AlignedBytes(n int) []byte {
 	return b[start : start+n : start+capacity]
 }
 
-// Zero overwrites b with zeros.
-func Zero(b []byte) { clear(b) }
-
 // MapReadOnly maps an extent created by another process. The caller may close fd afterwards. It
 // returns ErrIncompatible if the size differs or the extent seals are missing.
 func MapReadOnly(fd int, bytes int64) (*Memory, error) {

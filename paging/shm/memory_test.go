@@ -46,9 +46,9 @@ func TestExtentIsSharedAndReadOnly(t *testing.T) {
 		t.Errorf("got reader descriptor %d and sizes %d and %d, want -1 and 1 MiB each", r.FD(), r.Size(), m.Size())
 	}
 
-	Zero(m.Bytes()[5000:5021])
+	clear(m.Bytes()[5000:5021])
 	if !bytes.Equal(r.Bytes(), make([]byte, size)) {
-		t.Error("Zero left nonzero bytes")
+		t.Error("the reader still sees bytes that were cleared")
 	}
 }
 

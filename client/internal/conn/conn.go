@@ -147,9 +147,6 @@ func (c *Conn) Go(f func()) { c.routines.Go(f) }
 // BreakerOpen reports whether the node is currently considered unresponsive.
 func (c *Conn) BreakerOpen() bool { return c.breakerOpen.Load() }
 
-// RecordResponse counts a message from a stream that the caller manages as proof of liveness.
-func (c *Conn) RecordResponse() { c.responses.Add(1) }
-
 // Fail ends the connection. The first error wins.
 func (c *Conn) Fail(err error) { c.cancel(err) }
 
