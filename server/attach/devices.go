@@ -63,17 +63,17 @@ func (ds Devices) TotalUsage() tier.Usage {
 	return total
 }
 
-// find returns the device with the given name or UUID. A UUID may be formatted as by nvidia-smi.
-func (ds Devices) find(name string) (*Device, error) {
+// find returns the device with the given name or UUID, or nil. A UUID may be formatted as by
+// nvidia-smi.
+func (ds Devices) find(name string) *Device {
 	parsed, _ := config.ParseDevice(name)
 	uuid := strings.ReplaceAll(strings.TrimPrefix(name, "GPU-"), "-", "")
 	for _, d := range ds {
 		if d.Device == parsed || strings.EqualFold(hex.EncodeToString(d.UUID[:]), uuid) {
-			return d, nil
+			return d
 		}
 	}
-	return nil, fmt.Errorf("device %q is not among this node's devices %v (see --device): %w", name, ds,
-		paging.ErrInvalid)
+	return nil
 }
 
 // defaultForRank returns the device of a rank that has not named one, or nil if there are no devices.
@@ -89,31 +89,46 @@ type engineDevice struct {
 	gpu       *Device // nil if the engine has none
 	hbm       HBM     // its HBM tier, if the engine maps that pool
 	numaNodes []int   // the NUMA node of gpu, once per part; nil if unknown
+
+	poolError string // why it does not get the pool that it wants, if the node was given an HBM tier
 }
 
 // chooseForEngine returns the device of an engine with the given device name and ranks. wantsPool
 // means that the engine wants to map the device pool, the memory of the HBM tier. A process that
-// names no device or rank and does not want the pool, such as a scheduler, gets no device.
-func (ds Devices) chooseForEngine(name string, ranks []uint32, wantsPool bool) (d engineDevice, err error) {
+// names no device or rank and does not want the pool, such as a scheduler, gets no device. An
+// engine that cannot have the pool works from RAM.
+func (ds Devices) chooseForEngine(name string, ranks []uint32, wantsPool bool) (d engineDevice) {
 	switch {
 	case name != "":
-		// Without a pool the device is only a hint, so it may be one that the node does not manage.
-		if d.gpu, err = ds.find(name); err != nil && wantsPool && ds.HasHBM() {
-			return engineDevice{}, err
-		}
+		d.gpu = ds.find(name)
 	case len(ranks) > 0:
 		d.gpu = ds.defaultForRank(ranks[0])
 	case wantsPool:
 		d.gpu = ds.defaultForRank(0)
 	}
 
-	if d.gpu != nil && wantsPool {
-		d.hbm = d.gpu.HBM
+	if wantsPool {
+		d.hbm, d.poolError = ds.poolOf(d.gpu, name)
 	}
 	if d.gpu != nil && d.gpu.NUMANode != tier.AnyNUMANode {
 		d.numaNodes = slices.Repeat([]int{d.gpu.NUMANode}, paging.MaxParts)
 	}
-	return d, nil
+	return d
+}
+
+// poolOf returns the HBM tier of gpu, which is nil if the node has no device of that name. It
+// returns a reason instead if the tier is unusable, and neither if none is configured.
+func (ds Devices) poolOf(gpu *Device, name string) (_ HBM, reason string) {
+	if gpu == nil {
+		if !ds.HasHBM() {
+			return nil, ds.TotalUsage().Reason
+		}
+		return nil, fmt.Sprintf("device %q is not among this node's devices %v (see --device)", name, ds)
+	}
+	if u := gpu.Usage(); u.State == tier.Bypass && u.Reason != "" {
+		return nil, fmt.Sprintf("%v: %s", gpu, u.Reason)
+	}
+	return gpu.HBM, ""
 }
 
 // deviceIndex returns the index in tier.Config.Devices of the pool that the engine maps, or -1.
@@ -124,13 +139,15 @@ func (d *engineDevice) deviceIndex() int {
 	return d.gpu.Index
 }
 
-// noHBMError explains why an engine on gpu, which may be nil, cannot use the HBM tier.
-func (ds Devices) noHBMError(gpu *Device) error {
+// noHBMError explains why the engine cannot use the HBM tier.
+func (a *Attachment) noHBMError() error {
 	switch {
-	case !ds.HasHBM():
+	case a.poolError != "":
+		return fmt.Errorf("cannot use the HBM tier: %s: %w", a.poolError, paging.ErrInvalid)
+	case !a.mgr.devices.HasHBM():
 		return fmt.Errorf("cannot use the HBM tier: this node has none (see --hbm): %w", paging.ErrInvalid)
-	case gpu != nil && gpu.HBM == nil:
-		return fmt.Errorf("cannot use the HBM of %v: %s: %w", gpu, gpu.Failure, paging.ErrInvalid)
+	case a.gpu != nil && a.gpu.HBM == nil:
+		return fmt.Errorf("cannot use the HBM of %v: %s: %w", a.gpu, a.gpu.Failure, paging.ErrInvalid)
 	}
 	return fmt.Errorf("cannot use HBM: attach with device_pool: %w", paging.ErrInvalid)
 }

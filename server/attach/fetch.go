@@ -69,7 +69,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		return req, nil, err
 	}
 	if r.Target == paging.TierHBM && a.hbm == nil {
-		return req, nil, a.mgr.devices.noHBMError(a.gpu)
+		return req, nil, a.noHBMError()
 	}
 	req.Device = a.deviceIndex()
 	req.SkipHitStats = r.SkipHitStats || (a.readsSameBlocksAsRankZero() && !r.ForGroup)

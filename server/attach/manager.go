@@ -134,14 +134,9 @@ func (m *Manager) Attach(
 	}
 
 	ranks := slices.Compact(slices.Sorted(slices.Values(hello.GetRanks())))
-	device, err := m.devices.chooseForEngine(hello.GetDevice(), ranks, hello.GetDevicePool())
-	if err != nil {
-		return nil, nil, err
-	}
-
 	quota := pageQuota{m.groups.pageLimiter, caller.Tenant}
 	a := &Attachment{
-		engineDevice: device,
+		engineDevice: m.devices.chooseForEngine(hello.GetDevice(), ranks, hello.GetDevicePool()),
 		mgr:          m,
 		id:           randomID(),
 		caller:       caller,
@@ -162,6 +157,7 @@ func (m *Manager) Attach(
 		a.instance.Tenant = caller.Tenant
 	}
 
+	var err error
 	if name := hello.GetGroupId(); name != "" {
 		if a.group, err = m.groups.join(groupKey{caller.Tenant, name}, hello.GetGroupSecret(), a.ranks); err != nil {
 			return nil, nil, err
@@ -203,6 +199,7 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 		FdSocket:        m.cfg.FDSocket,
 		Tenant:          a.caller.Tenant,
 		Arenas:          a.describeArenas(),
+		PoolError:       a.poolError,
 		LeaseTtl:        durationpb.New(m.cfg.LeaseTTL),
 	}
 

@@ -1,7 +1,6 @@
 package attach
 
 import (
-	"cmp"
 	"log/slog"
 	"sync/atomic"
 
@@ -59,14 +58,13 @@ func (p *memoryPool) nextExtentID() paging.ExtentID {
 	return firstStagingID + paging.ExtentID(p.extentCount.Add(1))
 }
 
-// describeArenas describes the device pool, if there is one, for the Welcome message.
+// describeArenas describes the device pool, if the engine gets one, for the Welcome message.
 func (a *Attachment) describeArenas() []*kvtierv1.Arena {
-	device := cmp.Or(a.gpu, a.mgr.devices.defaultForRank(0))
-	if device == nil || device.HBM == nil {
+	if a.hbm == nil {
 		return nil
 	}
 
-	pool := device.HBM.Pool()
+	pool := a.hbm.Pool()
 	hbm := &kvtierv1.Arena{
 		Tier:        kvtierv1.Tier_TIER_HBM,
 		Device:      pool.Driver,

@@ -140,7 +140,7 @@ func (a *Attachment) startPrefetch(req tier.PrefetchRequest, layout *paging.Layo
 	if req.Target != paging.TierHBM {
 		placement.Devices = []tier.DeviceParts{{Parts: req.Parts}}
 	} else if len(placement.Devices) == 0 {
-		return nil, a.mgr.devices.noHBMError(a.gpu)
+		return nil, a.noHBMError()
 	}
 
 	// The devices share the budget for bytes in flight equally.

@@ -155,15 +155,15 @@ def check_mapping_during_capture(socket: str, token: str, hashes: list[bytes]) -
     client.close()
 
 
-def check_mapping_failure(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
-    """Driver failures while mapping raise errors, and the client reconnects. `main` checks for leaks."""
-    DRIVER.stub_fail(b"cuMemAddressReserve", ctypes.c_long(1), OUT_OF_MEMORY)
-    with pytest.raises(kvtier.IncompatibleError, match="cuMemAddressReserve: CUDA error 2"):
-        kvtier.Client(client.socket, device_pool=True)
-    DRIVER.stub_fail(b"cuMemSetAccess", ctypes.c_long(2), OUT_OF_MEMORY)
-    with pytest.raises(kvtier.UnavailableError):
-        client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10)
-    client.wait_ready(20)
+def check_mapping_failure(socket: str, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
+    """After a driver failure while mapping, a client works from RAM. `main` checks for leaks."""
+    for call, nth in (("cuMemAddressReserve", 1), ("cuMemSetAccess", 2)):
+        DRIVER.stub_fail(call.encode(), ctypes.c_long(nth), OUT_OF_MEMORY)
+        with kvtier.Client(socket, device_pool=True, stall_timeout=20, call_timeout=20) as client:
+            with pytest.raises(kvtier.InvalidError, match=f"{call}: CUDA error 2"):
+                client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10)
+            with client.fetch(ns, hashes) as lease:
+                assert lease.rows == len(hashes)
 
 
 def main(socket: str, other_token: str) -> None:
@@ -175,8 +175,8 @@ def main(socket: str, other_token: str) -> None:
     with kvtier.Client(socket, device_pool=True, stall_timeout=20, call_timeout=20) as client:
         ns = client.register(LAYOUT)
         write(client, ns, hashes)
-        check_mapping_failure(client, ns, hashes)
         check_read_in_place(client, ns, hashes)
+        check_mapping_failure(socket, ns, hashes)
         check_releases_wait_for_capture(client, ns, hashes)
         check_undeclared_capture(client, ns, hashes)
         check_mapping_during_capture(socket, other_token, hashes)

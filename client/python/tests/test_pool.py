@@ -222,7 +222,7 @@ def test_invalid_pool_requests(node: Node, client: kvtier.Client, shared_node: N
 
     with local_client(shared_node, device_pool=True) as no_hbm:  # everything else works without an HBM tier
         ns = no_hbm.register(LAYOUT)
-        with pytest.raises(kvtier.InvalidError, match="none"):
+        with pytest.raises(kvtier.InvalidError, match="no HBM tier"):
             fetch_to_hbm(no_hbm, ns, hashes)
         with pytest.raises(kvtier.InvalidError, match="--hbm"):
             no_hbm.pool()
@@ -232,6 +232,36 @@ def test_invalid_pool_requests(node: Node, client: kvtier.Client, shared_node: N
         remote_client(node, device_pool=True)
     with remote_client(node) as streamed, pytest.raises(kvtier.InvalidError, match="local clients"):
         fetch_to_hbm(streamed, streamed.register(LAYOUT), hashes)
+
+
+def check_works_without_pool(client: kvtier.Client, reason: str, caplog: pytest.LogCaptureFixture) -> None:
+    ns = client.register(LAYOUT)
+    hashes = chain(7, 2)
+    write(client, ns, hashes)
+    conn = client._connection()
+    for call in (lambda: fetch_to_hbm(client, ns, hashes), client.pool):
+        with pytest.raises(kvtier.InvalidError, match=reason):
+            call()
+    with client.fetch(ns, hashes) as lease:
+        assert lease.rows == 2
+    assert client._connection() is conn
+    assert caplog.text.count(reason) == 1
+
+
+def test_unknown_device_works_from_ram(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+    with local_client(node, device_pool=True, device="GPU-4041") as client:
+        check_works_without_pool(client, "is not among this node's devices", caplog)
+
+
+def test_unmappable_extent_works_from_ram(
+    node: Node, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise kvtier.UnavailableError("import refused")
+
+    monkeypatch.setattr("kvtier._memory.pool.HostPoolMapping._map", fail)
+    with local_client(node, device_pool=True) as client:
+        check_works_without_pool(client, "import refused", caplog)
 
 
 @pytest.fixture
@@ -263,7 +293,7 @@ def test_several_cuda_devices(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.e2e
 @pytest.mark.usefixtures("stub_driver")
-def test_cuda_pool(nodes: Nodes, tmp_path: Path) -> None:
+def test_cuda_pool(nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     config = tmp_path / "config.yaml"
     token = "b" * 40
     config.write_text(
@@ -271,8 +301,8 @@ def test_cuda_pool(nodes: Nodes, tmp_path: Path) -> None:
     )
     node = nodes(hbm="64MiB", device="cuda:0", config=str(config))
 
-    with pytest.raises(kvtier.IncompatibleError, match="Stub GPU 0, which this process cannot use"):
-        local_client(node, device_pool=True)
+    with local_client(node, device_pool=True) as no_driver:
+        check_works_without_pool(no_driver, "Stub GPU 0, which this process cannot use", caplog)
     child = [sys.executable, Path(__file__).with_name("gpu_child.py"), node.socket, token]
     result = subprocess.run(child, capture_output=True, text=True, timeout=120)
     assert result.returncode == 0, result.stderr

@@ -888,6 +888,9 @@ type Welcome struct {
 	Tenant string `protobuf:"bytes,6,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// The device pool, if the node has one for this engine.
 	Arenas []*Arena `protobuf:"bytes,7,rep,name=arenas,proto3" json:"arenas,omitempty"`
+	// Why the engine does not get the device pool that it asked for. Empty: it does, or the node is
+	// configured without an HBM tier.
+	PoolError string `protobuf:"bytes,8,opt,name=pool_error,json=poolError,proto3" json:"pool_error,omitempty"`
 	// Default lease TTL.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,10,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
 	// Extent id of the fence page on the fd socket. 0: none.
@@ -973,6 +976,13 @@ func (x *Welcome) GetArenas() []*Arena {
 		return x.Arenas
 	}
 	return nil
+}
+
+func (x *Welcome) GetPoolError() string {
+	if x != nil {
+		return x.PoolError
+	}
+	return ""
 }
 
 func (x *Welcome) GetLeaseTtl() *durationpb.Duration {
@@ -4464,7 +4474,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	" \x01(\v2\x1b.kvtier.v1.PrefetchProgressH\x00R\bprefetch\x121\n" +
 	"\bstopping\x18\v \x01(\v2\x13.kvtier.v1.StoppingH\x00R\bstopping\x120\n" +
 	"\x05abort\x18\f \x01(\v2\x18.kvtier.v1.AbortResponseH\x00R\x05abortB\t\n" +
-	"\amessage\"\xc8\x02\n" +
+	"\amessage\"\xe7\x02\n" +
 	"\aWelcome\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -4474,7 +4484,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tfd_socket\x18\x05 \x01(\tR\bfdSocket\x12$\n" +
 	"\x0efd_socket_name\x18\x0f \x01(\tR\ffdSocketName\x12\x16\n" +
 	"\x06tenant\x18\x06 \x01(\tR\x06tenant\x12(\n" +
-	"\x06arenas\x18\a \x03(\v2\x10.kvtier.v1.ArenaR\x06arenas\x126\n" +
+	"\x06arenas\x18\a \x03(\v2\x10.kvtier.v1.ArenaR\x06arenas\x12\x1d\n" +
+	"\n" +
+	"pool_error\x18\b \x01(\tR\tpoolError\x126\n" +
 	"\tlease_ttl\x18\n" +
 	" \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12!\n" +
 	"\ffence_extent\x18\r \x01(\rR\vfenceExtent\"\xca\x01\n" +

@@ -172,9 +172,12 @@ def _check_device_pool(attach: Callable[[], Client]) -> None:
     """Check the device pool. It is optional, so problems are only warnings."""
     try:
         client = attach()
-        conn = client._connection()
-        if conn.extents is None or conn.extents.pool is None:
-            print("      device pool: the node has no HBM tier (kvtier serve --hbm)")
+        extents = client._connection().extents
+        assert extents is not None
+        try:
+            mapping = extents.require_pool()
+        except InvalidError as e:  # the client has logged a warning, unless the node has no HBM tier
+            print(f"      device pool: {e}")
             return
 
         # Write a random page, promote it to HBM and compare the bytes on the device.
@@ -186,7 +189,7 @@ def _check_device_pool(attach: Callable[[], Client]) -> None:
             with client.fetch(ns, [block_hash], target_tier=Tier.HBM, timeout=client.timeouts.call) as lease:
                 if not lease.rows:
                     raise KvtierError(f"cannot promote the test page to HBM: {lease.misses}")
-                if conn.extents.pool.read(4096 * int(lease.block_table()[0]), len(page)) != page:
+                if mapping.read(4096 * int(lease.block_table()[0]), len(page)) != page:
                     raise KvtierError("the page on the device differs from the one written")
         finally:
             client.drop(ns, [block_hash])

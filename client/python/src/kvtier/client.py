@@ -141,7 +141,8 @@ class Client:
             dial_timeout: Timeout of one connection attempt.
             max_lease_duration: How long the client keeps renewing a lease automatically.
             fences: Request fence counters, which `HostRows` needs.
-            device_pool: Map the node's HBM pool, if any, for `fetch(target_tier=Tier.HBM)`.
+            device_pool: Map the node's HBM pool, if any, for `fetch(target_tier=Tier.HBM)`. If it
+                cannot be mapped, the client logs why and works from RAM.
             device: The GPU that this process runs on: its UUID, or the node's name for it, such as
                 "cuda:3". By default, the node's devices are assigned to the ranks in order.
             cluster_tls: Credentials for other nodes of the cluster. Defaults to tls.
@@ -290,17 +291,11 @@ class Client:
             The device and the address at which the pool is mapped in this process.
 
         Raises:
-            InvalidError: The node has no HBM tier, or device_pool was not set.
+            InvalidError: This client has no pool. The message gives the reason.
         """
         conn = self._local_connection("pool")
         assert conn.extents is not None
-        mapping = conn.extents.pool
-        if mapping is None:
-            raise InvalidError(
-                "no device pool is mapped: the node has no HBM tier (kvtier serve --hbm), or this client "
-                "was created without device_pool=True"
-            )
-        return mapping.pool
+        return conn.extents.require_pool().pool
 
     def capturing(self) -> AbstractContextManager[None]:
         """Protect a CUDA graph capture: `with client.capturing(), torch.cuda.graph(graph): ...`.
@@ -510,6 +505,8 @@ class Client:
                 counted,
             )
 
+        if target_tier is Tier.HBM and conn.extents is not None:
+            conn.extents.require_pool()
         rpc_timeout, timeout = self._split_timeout(timeout, call_timeout, minimum=0)
         request = pb.FetchRequest(
             namespace_id=ns.id,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import mmap
 import os
 import threading
@@ -28,9 +29,12 @@ from kvtier._memory.fdsocket import (
     Extent,
     FDConn,
 )
-from kvtier._memory.pool import PoolMapping, map_at
-from kvtier.errors import InvalidError, StorageError, UnavailableError
+from kvtier._memory.pool import PoolMapping, map_at, map_pool
+from kvtier.errors import InvalidError, KvtierError, StorageError, UnavailableError
 from kvtier.types import UNIT_BYTES
+from kvtier.v1 import pages_pb2 as pb
+
+log = logging.getLogger("kvtier")
 
 # A 32-byte slot reference (see docs/reference/formats.md). A length of 0 means that there is no page.
 SLOT = np.dtype([("extent", "<u4"), ("bytes", "<u4"), ("offset", "<u8"), ("generation", "<u8"), ("sum", "<u8")])
@@ -111,10 +115,10 @@ class Mapping:
 class PoolExtent(Mapping):
     """An extent of a device pool, mapped at its fixed position in the pool's address range."""
 
-    def __init__(self, extent: Extent, table: Mapping | None, pool: PoolMapping | None) -> None:
+    def __init__(self, extent: Extent, table: Mapping | None, pool: PoolMapping) -> None:
         """Map the extent into pool. table holds its generations, one per unit."""
-        if pool is None or table is None or table.size * UNIT_BYTES < extent.bytes * 8:
-            raise InvalidError(f"device pool extent {extent.id} is unexpected or has no generation table")
+        if table is None or table.size * UNIT_BYTES < extent.bytes * 8:
+            raise InvalidError(f"device pool extent {extent.id} has no generation table")
         pool.add(extent)
         self.id = extent.id
         self.size = extent.bytes
@@ -139,24 +143,66 @@ def slot_addresses(slots: SlotTable, maps: dict[int, Mapping]) -> npt.NDArray[np
 class ExtentSet:
     """The mappings of one attachment. Leases and reservations keep their own references."""
 
-    def __init__(self, fd_conn: FDConn, pool: PoolMapping | None, timeout: float) -> None:
+    def __init__(self, fd_conn: FDConn, timeout: float) -> None:
         self._timeout = timeout  # seconds; a descriptor can arrive after the response that refers to it
         self._fd_conn: FDConn | None = fd_conn
-        self.pool = pool  # None if not requested, or if the node has no HBM tier
+        self.pool: PoolMapping | None = None  # None if it cannot be used
+        self._no_pool_reason = "this client was created without device_pool=True"
+        self._skipped: set[int] = set()  # pool extents that were received but not mapped
         self._tables: dict[int, Mapping] = {}  # generation tables waiting for their extents
         self._by_id: dict[int, Mapping] = {}
         self._fences: npt.NDArray[np.uint64] | None = None
         self._changed = threading.Condition()
 
+    def open_pool(self, welcome: pb.Welcome) -> None:
+        """Reserve the device pool's address range, if the node offers a pool and this process can use it."""
+        assert self._fd_conn is not None
+        self._no_pool_reason = "the node has no HBM tier (kvtier serve --hbm)"
+        if welcome.pool_error:
+            self._give_up_pool(welcome.pool_error)
+            return
+        try:
+            self.pool = map_pool(welcome.arenas, self._fd_conn)
+        except KvtierError as e:
+            self._give_up_pool(str(e))
+
+    def _give_up_pool(self, reason: str) -> None:
+        """Work from RAM for the rest of the attachment. Leases in the pool stay readable."""
+        log.warning("cannot use the node's HBM tier; reading from RAM instead: %s", reason)
+        self._no_pool_reason = reason
+        self.pool = None
+
+    def require_pool(self) -> PoolMapping:
+        """Return the device pool, or raise InvalidError with the reason why there is none."""
+        pool = self.pool
+        if pool is not None:
+            return pool
+        if self._fd_conn is None:
+            raise UnavailableError("the attachment ended")
+        raise InvalidError(f"no device pool is mapped: {self._no_pool_reason}")
+
+    def _map_pool_extent(self, extent: Extent) -> Mapping | None:
+        """Map an extent of the device pool, or skip it if the pool cannot be used."""
+        table = self._tables.pop(extent.id, None)
+        pool = self.pool
+        if pool is not None:
+            try:
+                return PoolExtent(extent, table, pool)
+            except (KvtierError, OSError) as e:
+                self._give_up_pool(str(e))
+
+        with self._changed:
+            self._skipped.add(extent.id)
+            self._changed.notify_all()
+        return None
+
     def add(self, extents: list[Extent]) -> None:
         """Map received extents. Their descriptors are closed even on failure."""
         try:
             for extent in extents:
-                if extent.kind == KIND_POOL:
-                    mapping: Mapping = PoolExtent(extent, self._tables.pop(extent.id, None), self.pool)
-                else:
-                    mapping = Mapping(extent, self._fd_conn)
-
+                mapping = self._map_pool_extent(extent) if extent.kind == KIND_POOL else Mapping(extent, self._fd_conn)
+                if mapping is None:
+                    continue
                 if extent.kind == KIND_POOL_TABLE:
                     self._tables[extent.id] = mapping
                     continue
@@ -184,10 +230,12 @@ class ExtentSet:
         with self._changed:
             fd_conn = self._fd_conn
             mapping = self._by_id.pop(extent, None)
-        if fd_conn is None or mapping is None:
+            skipped = extent in self._skipped
+            self._skipped.discard(extent)
+        if fd_conn is None or (mapping is None and not skipped):
             return
 
-        pool = mapping.pool
+        pool = None if mapping is None else mapping.pool
         del mapping  # unmaps a RAM extent, or the generation table of a pool extent
         if pool is None:
             fd_conn.send_unmapped(extent)
@@ -227,6 +275,8 @@ class ExtentSet:
                     return mapping
                 if self._fd_conn is None:
                     raise UnavailableError("the attachment ended")
+                if extent in self._skipped:
+                    self.require_pool()  # raises
                 remaining = deadline - time.monotonic()
                 if remaining <= 0 or not self._changed.wait(remaining):
                     raise InvalidError(f"timed out waiting for the descriptor of extent {extent}")

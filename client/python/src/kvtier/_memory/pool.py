@@ -145,8 +145,7 @@ class HostPoolMapping(PoolMapping):
             self._memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ)
         except OSError as e:
             raise UnavailableError(
-                f"cannot reserve {size} bytes of address space for the device pool ({e}): raise the limit "
-                "(ulimit -v), or attach without device_pool"
+                f"cannot reserve {size} bytes of address space for the device pool ({e}): raise the limit (ulimit -v)"
             ) from e
         super().__init__(arena, 0, np.frombuffer(self._memory, np.uint8).ctypes.data)
 
@@ -248,8 +247,14 @@ class _CudaExtents:
         """Map an extent. The caller keeps ownership of fd."""
         with self._lock:
             self._device.map(fd, address, self._pool.extent_bytes)
-            self._fds[address] = os.dup(fd)
-            self._ensure_alias()
+            try:
+                self._fds[address] = os.dup(fd)
+                self._ensure_alias()
+            except (CudaError, OSError):
+                if address in self._fds:
+                    os.close(self._fds.pop(address))
+                self._device.unmap(address, self._pool.extent_bytes)
+                raise
 
     def unmap(self, address: int) -> None:
         with self._lock:
@@ -294,8 +299,7 @@ class CudaPoolMapping(PoolMapping):
         except CudaError as e:
             raise IncompatibleError(
                 f"the node's pool is on {arena.device_name}, which this process cannot use: {e}: expose "
-                "the NVIDIA driver and the device (in a container, use the NVIDIA Container Toolkit), or "
-                "attach without device_pool"
+                "the NVIDIA driver and the device (in a container, use the NVIDIA Container Toolkit)"
             ) from e
 
         super().__init__(arena, self._device.ordinal, address)
@@ -309,7 +313,7 @@ class CudaPoolMapping(PoolMapping):
             if os.pread(extent.fd, len(_LEGACY_IPC_MAGIC), 0) == _LEGACY_IPC_MAGIC:
                 raise IncompatibleError(
                     f"the driver of {self.pool.name} only exports legacy IPC handles, which this client does "
-                    "not support: attach without device_pool, or use the Go client"
+                    "not support"
                 )
 
         try:
@@ -394,12 +398,12 @@ def map_pool(arenas: Any, fd_conn: FDConn) -> PoolMapping | None:
     for arena in arenas:
         if arena.tier != types_pb2.TIER_HBM:
             continue
+        fd_conn.device = True  # the node expects a done frame even if the pool cannot be mapped
         size_supported = (
             0 < arena.max_extents <= _MAX_POOL_EXTENTS
             and 0 < _range_bytes(arena.max_extents, arena.extent_bytes) <= _MAX_BYTES
         )
         if not size_supported or arena.extent_bytes % UNIT_BYTES:
             raise VersionError(f"unsupported device pool: {arena.max_extents} extents of {arena.extent_bytes} bytes")
-        fd_conn.device = True
         return HostPoolMapping(arena, fd_conn) if arena.device == HOST else CudaPoolMapping(arena, fd_conn)
     return None

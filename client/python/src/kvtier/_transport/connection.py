@@ -26,7 +26,6 @@ from google.protobuf.message import Message
 
 from kvtier._memory.extents import ExtentSet
 from kvtier._memory.fdsocket import FDConn
-from kvtier._memory.pool import map_pool
 from kvtier._transport.breaker import STALL_TICKS, BreakerAction, CircuitBreaker
 from kvtier._transport.mux import RELEASE, REVOKED, Mux
 from kvtier._transport.target import Target
@@ -232,8 +231,9 @@ class Connection:
         self.node = welcome.node
         self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
         self._fd_conn = FDConn(_find_fd_socket(self._socket, welcome), welcome.attachment, self.timeouts.dial)
-        pool = map_pool(welcome.arenas, self._fd_conn) if device_pool else None
-        self.extents = ExtentSet(self._fd_conn, pool, self.timeouts.dial)
+        self.extents = ExtentSet(self._fd_conn, self.timeouts.dial)
+        if device_pool:
+            self.extents.open_pool(welcome)
 
     def connect_remote(self, address: str) -> None:
         """Check that a node responds at address and measure the round-trip time."""

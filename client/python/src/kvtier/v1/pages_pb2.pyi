@@ -149,7 +149,7 @@ class AttachResponse(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., fetch: _Optional[_Union[FetchResponse, _Mapping]] = ..., adopt: _Optional[_Union[AdoptResponse, _Mapping]] = ..., release: _Optional[_Union[ReleaseResponse, _Mapping]] = ..., renew: _Optional[_Union[RenewResponse, _Mapping]] = ..., error: _Optional[_Union[_types_pb2.ErrorDetail, _Mapping]] = ..., revocation: _Optional[_Union[Revocation, _Mapping]] = ..., prefetch: _Optional[_Union[PrefetchProgress, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., abort: _Optional[_Union[AbortResponse, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("attachment", "protocol_version", "node", "fd_socket", "fd_socket_name", "tenant", "arenas", "lease_ttl", "fence_extent")
+    __slots__ = ("attachment", "protocol_version", "node", "fd_socket", "fd_socket_name", "tenant", "arenas", "pool_error", "lease_ttl", "fence_extent")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -157,6 +157,7 @@ class Welcome(_message.Message):
     FD_SOCKET_NAME_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     ARENAS_FIELD_NUMBER: _ClassVar[int]
+    POOL_ERROR_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
     FENCE_EXTENT_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
@@ -166,9 +167,10 @@ class Welcome(_message.Message):
     fd_socket_name: str
     tenant: str
     arenas: _containers.RepeatedCompositeFieldContainer[Arena]
+    pool_error: str
     lease_ttl: _duration_pb2.Duration
     fence_extent: int
-    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., fd_socket: _Optional[str] = ..., fd_socket_name: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., fence_extent: _Optional[int] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., fd_socket: _Optional[str] = ..., fd_socket_name: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., pool_error: _Optional[str] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., fence_extent: _Optional[int] = ...) -> None: ...
 
 class Arena(_message.Message):
     __slots__ = ("tier", "device", "extent_bytes", "max_extents", "device_uuid", "device_name")
