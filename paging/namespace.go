@@ -29,6 +29,7 @@ const namespaceVersion = 1
 const (
 	namespaceDomain = "kvtier namespace"
 	keyDomain       = "kvtier page key."
+	tenantDomain    = "kvtier tenant id"
 )
 
 // attentions lists the valid values of Layout.Attention.
@@ -222,9 +223,37 @@ func DecodeNamespace(b []byte) (*Namespace, error) {
 	return n, nil
 }
 
-// ID returns the domain-separated BLAKE3-256 of the canonical encoding.
+// ID returns the domain-separated BLAKE3-256 of the canonical encoding, with the tenant's tag in
+// place of the last bytes.
 func (n *Namespace) ID() NamespaceID {
-	return blake3.Sum256(append([]byte(namespaceDomain), EncodeNamespace(n)...))
+	id := NamespaceID(blake3.Sum256(append([]byte(namespaceDomain), EncodeNamespace(n)...)))
+	tag := TagOfTenant(n.Tenant)
+	copy(id[len(id)-len(tag):], tag[:])
+	return id
+}
+
+// TenantTag stands for a tenant where its name does not fit. It is the same on every node.
+type TenantTag [4]byte
+
+// TagOfTenant returns the first bytes of the domain-separated BLAKE3-256 of a tenant's name.
+func TagOfTenant(name string) TenantTag {
+	sum := blake3.Sum256([]byte(tenantDomain + name))
+	return TenantTag(sum[:])
+}
+
+// Tenant returns the tag of the namespace's tenant.
+func (id NamespaceID) Tenant() TenantTag { return TenantTag(id[len(id)-len(TenantTag{}):]) }
+
+// Digest condenses a block's ID with arithmetic that numpy can vectorize. It is not cryptographic,
+// so a collision must cost no more than a wrong hint within one tenant.
+func (id BlockID) Digest() uint64 {
+	const base = 0xbf58476d1ce4e5b9
+	digest, multiplier := binary.LittleEndian.Uint64(id.Namespace[:]), uint64(1)
+	for i := 0; i < HashBytes; i += 4 {
+		multiplier *= base
+		digest += uint64(binary.LittleEndian.Uint32(id.Hash[i:])) * multiplier
+	}
+	return digest
 }
 
 // DiffLayouts describes the first field in which a and b differ, or returns "" if they are equal.

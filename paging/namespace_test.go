@@ -172,7 +172,7 @@ type namespaceVector struct {
 func TestNamespaceGolden(t *testing.T) {
 	const path = "testdata/namespace_vectors.json"
 	got := namespaceVectors{
-		About: "Namespace ids and storage keys. encoded_hex is the canonical encoding; id is BLAKE3-256(\"kvtier namespace\" then encoding); storage_key is BLAKE3-256(\"kvtier page key.\" then id, block name, part as 32 bits little-endian). A block name is the engine's hash if that has 32 bytes, else BLAKE3-256(length as 32 bits little-endian, then hash).",
+		About: "Namespace ids and storage keys. encoded_hex is the canonical encoding; id is BLAKE3-256(\"kvtier namespace\" then encoding), with its last 4 bytes replaced by the first 4 of BLAKE3-256(\"kvtier tenant id\" then tenant); storage_key is BLAKE3-256(\"kvtier page key.\" then id, block name, part as 32 bits little-endian). A block name is the engine's hash if that has 32 bytes, else BLAKE3-256(length as 32 bits little-endian, then hash).",
 	}
 
 	for _, n := range []int{16, 31, 32, 33, 64} {

@@ -27,6 +27,7 @@ import (
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/server/node/purge"
+	"github.com/kvtier/kvtier/server/presence"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -348,13 +349,22 @@ func (s *Server) buildServices(version string, started time.Time) {
 	}
 
 	// Local engines.
+	s.tiers.presence = presence.New(presence.Config{
+		Hierarchy:  hier,
+		Cluster:    s.member.ref,
+		Accounts:   accounts,
+		IndexBytes: int64(s.cfg.IndexBytes),
+		Rebuilt:    s.extentsChanged,
+		Logger:     s.log,
+	})
 	attachments := attach.NewManager(attach.Options{
-		Config:    s.cfg,
-		Hierarchy: hier,
-		RAM:       s.tiers.ram,
-		Devices:   s.tiers.devices,
-		Accounts:  accounts,
-		Logger:    s.log,
+		Config:        s.cfg,
+		Hierarchy:     hier,
+		RAM:           s.tiers.ram,
+		Devices:       s.tiers.devices,
+		Accounts:      accounts,
+		Logger:        s.log,
+		PresenceTable: s.tiers.presence.Extent,
 	})
 
 	s.attachments.Store(attachments)

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/server/node/changefeed"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/disks"
+	"github.com/kvtier/kvtier/server/presence"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -37,7 +38,7 @@ type Drivers struct {
 	NVMe disks.OpenFunc
 }
 
-// tierSet owns the tier drivers and the hierarchy over them. It does not change after open.
+// tierSet owns the tier drivers and the hierarchy over them. It does not change after startup.
 type tierSet struct {
 	cfg  config.Config
 	opts Options
@@ -47,7 +48,8 @@ type tierSet struct {
 	devices attach.Devices
 	disks   *disks.Manager
 
-	changes *changefeed.Feed // distributes the block changes of hier
+	changes  *changefeed.Feed // distributes the block changes of hier
+	presence *presence.Index  // set by Server.buildServices
 }
 
 // open opens the memory tiers and the hierarchy, but does not start the disks. peers is nil on a
@@ -144,6 +146,10 @@ func (t *tierSet) capacity() []*kvtierv1.TierCapacity {
 
 // close flushes dirty pages until ctx ends, then closes the drivers.
 func (t *tierSet) close(ctx context.Context) error {
+	if t.presence != nil {
+		t.presence.Close()
+	}
+
 	// The hierarchy still uses the drivers while it flushes, so it is closed first.
 	var errs []error
 	if t.hier != nil {

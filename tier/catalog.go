@@ -206,7 +206,7 @@ func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
 
 	l.shareOf(b).reserved -= n.slotBytes[part]
 	l.addPage(b, part, ref)
-	c.changes.record(n, &b.hash)
+	c.blockChanged(b)
 	if l == c.ram {
 		c.markDirty(b, flushEventually)
 		c.onPublish(b, part)
@@ -255,7 +255,7 @@ func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted 
 	// If the block has just lost its last page in any level, record why, so that History can
 	// explain a later miss.
 	if bytes = l.freePages(b, parts); bytes > 0 {
-		c.changes.record(c.index.namespaceOf(b), &b.hash)
+		c.blockChanged(b)
 		if c.storedParts(b).IsEmpty() {
 			key := c.index.hash(c.index.namespaceOf(b).current().num, &b.hash)
 			c.history.append(key, removalReasonOf(b, evicted))
@@ -312,7 +312,7 @@ func (c *catalog) discardPage(l *level, b *block, part int) {
 // hideDeviceCopy makes an HBM copy invisible and frees it once it is unpinned.
 func (c *catalog) hideDeviceCopy(l *level, b *block) {
 	l.copyOf(b).flags |= hidden
-	c.changes.record(c.index.namespaceOf(b), &b.hash)
+	c.blockChanged(b)
 	c.applyPendingRemoval(l, b)
 }
 
@@ -326,7 +326,7 @@ func (c *catalog) drop(b *block) (freedNow bool) {
 	n := c.index.namespaceOf(b)
 	c.ram.pin(b) // keeps the record until the end of this function
 	c.index.unlink(b)
-	c.changes.record(n, &b.hash)
+	c.blockChanged(b)
 	c.onRemove(b)
 	if !c.ram.copyOf(b).has(flushing) {
 		c.markClean(b)

@@ -23,7 +23,9 @@ import (
 // paging.ErrClosed.
 func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	hashes := req.Hashes
-	f := h.newFetch(FetchRequest{Namespace: req.Namespace, Hashes: hashes, FirstBlock: req.FirstBlock, Parts: req.Parts})
+	f := h.newFetch(
+		FetchRequest{Namespace: req.Namespace, Hashes: hashes, FirstBlock: req.FirstBlock, Parts: req.Parts},
+	)
 	defer h.recycleFetch(f)
 	h.observePrompt(&f.req)
 
@@ -51,6 +53,12 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 		}
 	}
 
+	f.recordLookupLocked(&req, prefix)
+	return prefix, nil
+}
+
+// recordLookupLocked passes a lookup's result to the eviction policies and the counters.
+func (f *fetch) recordLookupLocked(req *FetchRequest, prefix Prefix) {
 	// An engine that finds nothing usable does not fetch, so a lookup must record the prompt too.
 	f.recordPromptLocked()
 
@@ -60,14 +68,13 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	if !isExistenceCheck {
 		f.ns.traffic().Reads++
 	}
-	if countsTokens(&req, f.ns) {
+	if countsTokens(req, f.ns) {
 		available := prefix.Tiers[:prefix.UsableBlocks]
 		if req.Mode == ModeSet {
 			available = prefix.Tiers
 		}
-		h.countMissesLocked(f.ns, &req, f.missesLocked(prefix.UsableBlocks, available), true /* isLookup */)
+		f.h.countMissesLocked(f.ns, req, f.missesLocked(prefix.UsableBlocks, available), true /* isLookup */)
 	}
-	return prefix, nil
 }
 
 // Fetch loads the requested pages into the target tier and pins them. The caller must Release the
@@ -198,8 +205,8 @@ func (f *fetch) loadLocked(ctx context.Context) {
 	l.runLocked()
 }
 
-// beginLocked validates the request and makes the first plan.
-func (f *fetch) beginLocked() (err error) {
+// validateLocked validates the request, and resolves its namespace, target and parts.
+func (f *fetch) validateLocked() (err error) {
 	h, req := f.h, &f.req
 	if f.ns, err = h.namespaceLocked(req.Namespace); err != nil {
 		return err
@@ -224,13 +231,22 @@ func (f *fetch) beginLocked() (err error) {
 		}
 	}
 
-	// Plan with the local pages first, then extend the plan with those on peers.
 	f.now = nowSeconds()
 	f.ns.lastUsed = f.now
-	f.maxRows = len(req.Hashes)
+	return nil
+}
+
+// beginLocked validates the request and makes the first plan.
+func (f *fetch) beginLocked() error {
+	if err := f.validateLocked(); err != nil {
+		return err
+	}
+
+	// Plan with the local pages first, then extend the plan with those on peers.
+	f.maxRows = len(f.req.Hashes)
 	f.plannedRows = f.planLocked(f.maxRows)
 	f.locateOnPeersLocked()
-	if h.lifecycle.closed { // the lock may have been released
+	if f.h.lifecycle.closed { // the lock may have been released
 		return paging.ErrClosed
 	}
 	return nil
@@ -601,7 +617,8 @@ func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
 			}
 		}
 	}
-	f.h.countDeliveryLocked(f.ns, &f.req, hits, pinned.Misses)
+	f.h.countHitsLocked(f.ns, &f.req, hits)
+	f.h.countMissesLocked(f.ns, &f.req, pinned.Misses, false /* isLookup */)
 }
 
 // addToResultLocked adds the pages of ready row i to the result and records a hit on its block.

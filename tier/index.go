@@ -85,7 +85,7 @@ type index struct {
 	blocks          table[block]
 	sums            [paging.MaxParts + 1]table[uint64] // indexed by the layout's part count
 	namespaces      []*namespace                       // indexed by number; nil for expired entries
-	chargedBytes    int64                              // IndexBytesPerBlock, summed over all blocks
+	chargedBytes    int64                              // IndexBytesPerBlock of all blocks, plus ChargeIndex
 	chargedByTenant []int64                            // that sum for each tenant number
 
 	// Attributes that few blocks have.
@@ -116,6 +116,12 @@ func IndexBytesPerBlock(parts int) int64 { return 216 + 40*int64(parts) }
 // hasRoom reports whether another block of n fits in limit bytes. 0 means unlimited.
 func (idx *index) hasRoom(n *namespace, limit int64) bool {
 	return limit == 0 || idx.chargedBytes+IndexBytesPerBlock(n.numParts) <= limit
+}
+
+// charge adds bytes, which may be negative, to a tenant's use of the memory limit.
+func (idx *index) charge(t *tenant, bytes int64) {
+	idx.chargedBytes += bytes
+	idx.chargedByTenant[t.num] += bytes
 }
 
 // hash returns a block's table hash. The low bits select the shard, and the upper 32 bits the first
@@ -173,8 +179,7 @@ func (idx *index) insert(n *namespace, hash *paging.BlockHash) *block {
 	b := idx.at(id)
 	*b = block{hash: *hash, id: id, version: b.version, ns: n.num, sums: idx.sums[n.numParts].alloc(n.numParts)}
 	n.blocks++
-	idx.chargedBytes += IndexBytesPerBlock(n.numParts)
-	idx.chargedByTenant[n.tenant.num] += IndexBytesPerBlock(n.numParts)
+	idx.charge(n.tenant, IndexBytesPerBlock(n.numParts))
 
 	// Keep the load factor at or below 0.8.
 	h := idx.hash(n.num, hash)
@@ -245,8 +250,7 @@ func (idx *index) remove(b *block) {
 
 	n := idx.namespaceOf(b)
 	n.blocks--
-	idx.chargedBytes -= IndexBytesPerBlock(n.numParts)
-	idx.chargedByTenant[n.tenant.num] -= IndexBytesPerBlock(n.numParts)
+	idx.charge(n.tenant, -IndexBytesPerBlock(n.numParts))
 	idx.sums[n.numParts].release(b.sums)
 	idx.blocks.release(b.id)
 	*b = block{version: b.version + 1}

@@ -18,6 +18,7 @@ type tenant struct {
 	newest     map[string]*namespace // by model: the one that was registered last
 	traffic    map[string]*Traffic   // by ModelName
 	prefetches int64                 // number of prefetches that are still loading
+	watcher    PresenceWatcher       // may be nil
 }
 
 // namespaceTable holds the registered namespaces and their tenants. A namespace is a layout, a
@@ -110,6 +111,9 @@ func (t *namespaceTable) retire(n *namespace) {
 	n.successor.refs, n.successor.lastUsed = n.refs, n.lastUsed
 	if model := n.spec.Layout.Model; n.tenant.newest[model] == n {
 		n.tenant.newest[model] = n.successor
+	}
+	if n.tenant.watcher != nil {
+		n.tenant.watcher.Invalidate()
 	}
 }
 

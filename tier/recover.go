@@ -242,7 +242,7 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 	// blocks later, in order of last use.
 	catalog.index.sumsOf(blk)[part] = rec.Checksum
 	catalog.disk.addPage(blk, part, d.levelRef(rec.Ref))
-	catalog.changes.record(ns, &blk.hash)
+	catalog.blockChanged(blk)
 	r.hasUnorderedBlocks = true
 	return blk.id, true
 }

@@ -17,7 +17,7 @@ import (
 // Every token of a prompt counts once, as a hit or as a miss, however many calls it takes:
 //
 //   - A hit counts when a fetch delivers it, because a block that a lookup finds may be evicted
-//     before the fetch.
+//     before the fetch. An engine whose fetches do not count has RecordLookup count its hits.
 //   - A miss counts in a lookup too, because an engine then fetches only the hits. Further lookups
 //     and one fetch that run into the same miss do not count it again.
 //   - Ranks that read different parts of the same blocks count only in the call with part 0.
@@ -211,13 +211,8 @@ func countsTokens(req *FetchRequest, n *namespace) bool {
 	return !req.SkipHitStats && !req.Migration && n.partsOrAll(req.Parts).Has(0)
 }
 
-// countDeliveryLocked counts the hits and misses of one fetch, and the prefill time that it saved.
-func (h *Hierarchy) countDeliveryLocked(
-	n *namespace,
-	req *FetchRequest,
-	hits []paging.Tier,
-	misses []paging.MissRange,
-) {
+// countHitsLocked counts the hits of one request, and the prefill time that they saved.
+func (h *Hierarchy) countHitsLocked(n *namespace, req *FetchRequest, hits []paging.Tier) {
 	var blocks [paging.TierRemote + 1]int64
 	for _, tier := range hits {
 		blocks[tier]++
@@ -236,7 +231,6 @@ func (h *Hierarchy) countDeliveryLocked(
 	t.HitBlocks += total
 	n.reads.HitBlocks += total
 	t.PrefillSavedSeconds += float64(total*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
-	h.countMissesLocked(n, req, misses, false /* isLookup */)
 }
 
 // countMissesLocked counts one read and its misses, except for those that a lookup has just counted.

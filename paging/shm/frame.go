@@ -25,6 +25,7 @@ const (
 	KindPoolTable Kind = 4 // generation table for the pool extent with the same id; read-only
 	KindFences    Kind = 5 // a page of fence slots; written by the receiver
 	KindFile      Kind = 6 // an engine's memory file (see File); the engine picks the id
+	KindPresence  Kind = 7 // the tenant's presence table, which replaces any earlier one; read-only
 )
 
 // Extent describes shared memory that is passed over the fd socket.
@@ -153,7 +154,7 @@ func (f *frame) decodeExtents(payload []byte) error {
 	for i := range f.extents {
 		e := Extent{ID: paging.ExtentID(le.Uint32(payload)), Kind: Kind(le.Uint32(payload[4:])), FD: -1}
 		bytes := le.Uint64(payload[8:])
-		if e.Kind < KindRAM || e.Kind > KindFile {
+		if e.Kind < KindRAM || e.Kind > KindPresence {
 			return fmt.Errorf("%w: extent %d has kind %d", paging.ErrIncompatible, e.ID, e.Kind)
 		}
 		if e.ID == 0 || bytes == 0 || bytes > maxExtentBytes || bytes%paging.UnitBytes != 0 {

@@ -57,7 +57,8 @@ type Attachment struct {
 	group      *group // nil if not in a group
 	attachedAt time.Time
 
-	instance *kvtierv1.EngineInstance // how request routers find the engine, or nil
+	instance      *kvtierv1.EngineInstance // how request routers find the engine, or nil
+	wantsPresence bool                     // the engine maps its tenant's presence table
 
 	ended  chan struct{}   // closed when the node ends the stream
 	ctx    context.Context // cancelled when the attachment is gone or the manager closes

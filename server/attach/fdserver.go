@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -34,6 +35,8 @@ type fdServer struct {
 	handshakes  *auth.FairLimiter // connections that have not identified their attachment yet
 	conns       *auth.FairLimiter // identified connections, which can outlive their attachment
 	refused     atomic.Uint64
+
+	presenceTable func(tenant string, sent paging.ExtentID) (shm.Extent, error) // see Options
 
 	logMu      sync.Mutex
 	logLimiter loglimit.Limiter
@@ -184,6 +187,7 @@ func (s *fdServer) sendExtentsLoop(
 	wakeSender <-chan struct{},
 ) {
 	sentPrivate := map[paging.ExtentID]bool{}
+	var sentPresence paging.ExtentID
 	for {
 		select {
 		case <-ctx.Done():
@@ -195,13 +199,35 @@ func (s *fdServer) sendExtentsLoop(
 		if a.Err() != nil {
 			return
 		}
-		if err := s.sendUpdates(ctx, a, conn, mappers, sentPrivate); err != nil {
+		err := s.sendUpdates(ctx, a, conn, mappers, sentPrivate)
+		if err == nil && a.wantsPresence && s.presenceTable != nil {
+			sentPresence, err = s.sendPresence(ctx, a, conn, sentPresence)
+		}
+		if err != nil {
 			if ctx.Err() == nil {
 				a.endStream(fmt.Errorf("send descriptors: %w", err))
 			}
 			return
 		}
 	}
+}
+
+// sendPresence sends the tenant's presence table if it has changed, and returns the engine's latest.
+func (s *fdServer) sendPresence(
+	ctx context.Context,
+	a *Attachment,
+	conn *shm.FDConn,
+	sent paging.ExtentID,
+) (paging.ExtentID, error) {
+	table, err := s.presenceTable(a.caller.Tenant, sent)
+	if table.ID == 0 {
+		return sent, err
+	}
+	defer syscall.Close(table.FD)
+
+	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
+	defer cancel()
+	return table.ID, conn.SendExtents(ctx, []shm.Extent{table})
 }
 
 // sendUpdates asks the engine to unmap the extents that an arena wants back. It also sends new

@@ -27,7 +27,7 @@ import (
 
 var errShuttingDown = fmt.Errorf("node is shutting down: %w", paging.ErrUnavailable)
 
-// Options holds the dependencies of a Manager. Only Devices is optional.
+// Options holds the dependencies of a Manager. Devices and PresenceTable are optional.
 type Options struct {
 	Config    config.Config // with defaults applied
 	Hierarchy *tier.Hierarchy
@@ -35,6 +35,9 @@ type Options struct {
 	Devices   Devices
 	Accounts  *auth.Accounts
 	Logger    *slog.Logger
+
+	// PresenceTable is presence.Index.Extent.
+	PresenceTable func(tenant string, sent paging.ExtentID) (shm.Extent, error)
 }
 
 // Manager creates attachments, one per local engine process, and owns the limits that they share.
@@ -88,13 +91,14 @@ func NewManager(o Options) *Manager {
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.serving, m.stopServing = context.WithCancel(m.ctx)
 	m.fdServer = fdServer{
-		ctx:         m.ctx,
-		log:         o.Logger,
-		accounts:    o.Accounts,
-		attachments: &m.attachments,
-		logLimiter:  loglimit.Limiter{Interval: refusalLogInterval},
-		handshakes:  o.Accounts.NewLimiter(maxAttachments, ""),
-		conns:       o.Accounts.NewLimiter(2 * maxAttachments),
+		ctx:           m.ctx,
+		log:           o.Logger,
+		accounts:      o.Accounts,
+		presenceTable: o.PresenceTable,
+		attachments:   &m.attachments,
+		logLimiter:    loglimit.Limiter{Interval: refusalLogInterval},
+		handshakes:    o.Accounts.NewLimiter(maxAttachments, ""),
+		conns:         o.Accounts.NewLimiter(2 * maxAttachments),
 	}
 
 	// Start at a random number, so that an ID from before a restart matches no new lease.
@@ -136,20 +140,21 @@ func (m *Manager) Attach(
 	ranks := slices.Compact(slices.Sorted(slices.Values(hello.GetRanks())))
 	quota := pageQuota{m.groups.pageLimiter, caller.Tenant}
 	a := &Attachment{
-		engineDevice: m.devices.chooseForEngine(hello.GetDevice(), ranks, hello.GetDevicePool()),
-		mgr:          m,
-		id:           randomID(),
-		caller:       caller,
-		engine:       hello.GetEngine(),
-		version:      hello.GetEngineVersion(),
-		ranks:        ranks,
-		attachedAt:   time.Now(),
-		ended:        make(chan struct{}),
-		outbox:       outbox{signal: make(chan struct{}, 1)},
-		prefetches:   prefetchTable{byTicket: map[uint64]*prefetch{}},
-		regions:      regionTable{serving: m.serving},
-		reservations: reservationTable{quota: quota},
-		leases:       leaseTable{quota: quota},
+		engineDevice:  m.devices.chooseForEngine(hello.GetDevice(), ranks, hello.GetDevicePool()),
+		mgr:           m,
+		id:            randomID(),
+		caller:        caller,
+		engine:        hello.GetEngine(),
+		version:       hello.GetEngineVersion(),
+		ranks:         ranks,
+		wantsPresence: hello.GetPresence(),
+		attachedAt:    time.Now(),
+		ended:         make(chan struct{}),
+		outbox:        outbox{signal: make(chan struct{}, 1)},
+		prefetches:    prefetchTable{byTicket: map[uint64]*prefetch{}},
+		regions:       regionTable{serving: m.serving},
+		reservations:  reservationTable{quota: quota},
+		leases:        leaseTable{quota: quota},
 	}
 
 	// The tenant comes from the credentials, whatever the message says.
@@ -271,8 +276,8 @@ func (m *Manager) ChargeStaging(tenant string, bytes int64) (release func(), err
 	return func() { m.memory.releaseRAM(tenant, bytes) }, nil
 }
 
-// ExtentsChanged sends a tenant's new arena extents to its engines, and asks them to unmap the
-// extents that the arena wants back.
+// ExtentsChanged sends a tenant's new arena extents and presence table to its engines, and asks
+// them to unmap the extents that the arena wants back.
 func (m *Manager) ExtentsChanged(tenant string) {
 	for _, a := range m.attachments.all() {
 		if a.caller.Tenant == tenant {

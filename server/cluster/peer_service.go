@@ -188,6 +188,10 @@ func (s peerService) pullBlocks(
 		blockPull.target = paging.TierRAM // pages reach the disk through RAM
 	}
 
+	if onPull := s.node.cfg.OnPull; onPull != nil {
+		defer onPull(ns.Tenant)()
+	}
+
 	// The source's blocks may be too new to be in the directory, so register it as a holder for the
 	// duration of the call. Only then look at what is already here: otherwise a concurrent pull that
 	// finishes in between would be counted twice.

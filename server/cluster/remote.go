@@ -16,10 +16,9 @@ import (
 // This file implements tier.Peers, through which the local tiers find and fetch blocks on other
 // nodes. The holders of a block are the nodes that claim it in the directory.
 
-// ClaimKey returns a block's key in the directory: the first 16 bytes of the storage key of part 0.
+// ClaimKey returns a block's key in the directory.
 func ClaimKey(ns paging.NamespaceID, hash paging.BlockHash) ids.BlockKey {
-	k := paging.StorageKey(ns, hash, 0)
-	return ids.BlockKey(k[:16])
+	return ids.KeyOfBlock(paging.BlockID{Namespace: ns, Hash: hash})
 }
 
 // reachabilityCache memoizes Reachable for the duration of one call.

@@ -134,7 +134,7 @@ def test_breaker(freezable_node: Node) -> None:
             try:
                 # Waiting for the call timeout instead of the breaker would raise ExpiredError.
                 with pytest.raises(kvtier.UnavailableError):
-                    (client.fetch if streamed else client.lookup)(ns, hashes)
+                    client.fetch(ns, hashes) if streamed else client.lookup(ns, hashes, ask_node=True)
                 for _ in range(100):
                     with pytest.raises(kvtier.UnavailableError, match="not responding"):
                         client.fetch(ns, hashes)
@@ -330,7 +330,7 @@ def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest
             # Simulate a thread that obtained the connection just before it closed.
             monkeypatch.setattr(caller, "_connection", lambda conn=conn: conn)
             for call in (
-                lambda caller=caller, ns=ns: caller.lookup(ns, chain(1, 1)),
+                lambda caller=caller, ns=ns: caller.lookup(ns, chain(1, 1), ask_node=True),
                 lambda caller=caller, ns=ns: caller.fetch(ns, chain(1, 1)),
                 lambda caller=caller, ns=ns: caller.reserve(ns, chain(1, 1)),
                 lambda caller=caller: next(kvtier.migrate(caller, "s", "other")),

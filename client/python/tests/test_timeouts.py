@@ -274,7 +274,7 @@ def test_reconnect_registers_all_namespaces(nodes: Nodes, monkeypatch: pytest.Mo
         eventually("all namespaces to be registered again", lambda: len(calls) == 5)
         client.wait_ready(60)
         for ns in namespaces:
-            assert client.lookup(ns, chain(1, 1)).usable_blocks == 0
+            assert client.lookup(ns, chain(1, 1), ask_node=True).usable_blocks == 0
 
 
 @pytest.mark.e2e

@@ -266,6 +266,7 @@ type AttachRequest struct {
 	//	*AttachRequest_Renew
 	//	*AttachRequest_Revoked
 	//	*AttachRequest_Abort
+	//	*AttachRequest_Lookups
 	Message       isAttachRequest_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -378,6 +379,15 @@ func (x *AttachRequest) GetAbort() *AbortRequest {
 	return nil
 }
 
+func (x *AttachRequest) GetLookups() *LookupReports {
+	if x != nil {
+		if x, ok := x.Message.(*AttachRequest_Lookups); ok {
+			return x.Lookups
+		}
+	}
+	return nil
+}
+
 type isAttachRequest_Message interface {
 	isAttachRequest_Message()
 }
@@ -419,6 +429,11 @@ type AttachRequest_Abort struct {
 	Abort *AbortRequest `protobuf:"bytes,8,opt,name=abort,proto3,oneof"`
 }
 
+type AttachRequest_Lookups struct {
+	// Lookups that the client answered from the presence table. There is no response.
+	Lookups *LookupReports `protobuf:"bytes,9,opt,name=lookups,proto3,oneof"`
+}
+
 func (*AttachRequest_Hello) isAttachRequest_Message() {}
 
 func (*AttachRequest_Fetch) isAttachRequest_Message() {}
@@ -432,6 +447,8 @@ func (*AttachRequest_Renew) isAttachRequest_Message() {}
 func (*AttachRequest_Revoked) isAttachRequest_Message() {}
 
 func (*AttachRequest_Abort) isAttachRequest_Message() {}
+
+func (*AttachRequest_Lookups) isAttachRequest_Message() {}
 
 // Hello identifies the attaching engine.
 type Hello struct {
@@ -455,6 +472,8 @@ type Hello struct {
 	Ranks []uint32 `protobuf:"varint,8,rep,packed,name=ranks,proto3" json:"ranks,omitempty"`
 	// Also send the device pool's descriptors, which fetches to HBM need.
 	DevicePool bool `protobuf:"varint,9,opt,name=device_pool,json=devicePool,proto3" json:"device_pool,omitempty"`
+	// Also send the tenant's presence table, which answers most lookups without a call.
+	Presence bool `protobuf:"varint,10,opt,name=presence,proto3" json:"presence,omitempty"`
 	// Also send a page of fence slots; see Fence.
 	Fences bool `protobuf:"varint,11,opt,name=fences,proto3" json:"fences,omitempty"`
 	// The GPU that the engine runs on: its UUID, or the node's name for it, such as "cuda:3". Empty:
@@ -556,6 +575,13 @@ func (x *Hello) GetRanks() []uint32 {
 func (x *Hello) GetDevicePool() bool {
 	if x != nil {
 		return x.DevicePool
+	}
+	return false
+}
+
+func (x *Hello) GetPresence() bool {
+	if x != nil {
+		return x.Presence
 	}
 	return false
 }
@@ -1580,6 +1606,134 @@ func (x *LookupResponse) GetTiers() []byte {
 	return nil
 }
 
+// LookupReports is a batch of lookups, for the node's eviction policy and metrics.
+type LookupReports struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The lookups, oldest first.
+	Reports       []*LookupReport `protobuf:"bytes,1,rep,name=reports,proto3" json:"reports,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LookupReports) Reset() {
+	*x = LookupReports{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LookupReports) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LookupReports) ProtoMessage() {}
+
+func (x *LookupReports) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LookupReports.ProtoReflect.Descriptor instead.
+func (*LookupReports) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *LookupReports) GetReports() []*LookupReport {
+	if x != nil {
+		return x.Reports
+	}
+	return nil
+}
+
+// LookupReport is a lookup that a client answered from the presence table.
+type LookupReport struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The call that was avoided.
+	Request *LookupRequest `protobuf:"bytes,1,opt,name=request,proto3" json:"request,omitempty"`
+	// As in LookupResponse.
+	UsableBlocks uint32 `protobuf:"varint,2,opt,name=usable_blocks,json=usableBlocks,proto3" json:"usable_blocks,omitempty"`
+	// As in LookupResponse.
+	Tiers []byte `protobuf:"bytes,3,opt,name=tiers,proto3" json:"tiers,omitempty"`
+	// Count the usable prefix as hits, because the fetches that follow are uncounted.
+	CountHits bool `protobuf:"varint,4,opt,name=count_hits,json=countHits,proto3" json:"count_hits,omitempty"`
+	// The engine's prefill rate, to estimate the time that the hits save. 0: unknown.
+	PrefillTokensPerSecond float64 `protobuf:"fixed64,5,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
+}
+
+func (x *LookupReport) Reset() {
+	*x = LookupReport{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LookupReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LookupReport) ProtoMessage() {}
+
+func (x *LookupReport) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LookupReport.ProtoReflect.Descriptor instead.
+func (*LookupReport) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *LookupReport) GetRequest() *LookupRequest {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+func (x *LookupReport) GetUsableBlocks() uint32 {
+	if x != nil {
+		return x.UsableBlocks
+	}
+	return 0
+}
+
+func (x *LookupReport) GetTiers() []byte {
+	if x != nil {
+		return x.Tiers
+	}
+	return nil
+}
+
+func (x *LookupReport) GetCountHits() bool {
+	if x != nil {
+		return x.CountHits
+	}
+	return false
+}
+
+func (x *LookupReport) GetPrefillTokensPerSecond() float64 {
+	if x != nil {
+		return x.PrefillTokensPerSecond
+	}
+	return 0
+}
+
 // FetchRequest is the request for Fetch.
 type FetchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1612,7 +1766,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1624,7 +1778,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1637,7 +1791,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FetchRequest) GetNamespaceId() []byte {
@@ -1747,7 +1901,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1759,7 +1913,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1772,7 +1926,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *FetchResponse) GetLeaseId() uint64 {
@@ -1860,7 +2014,7 @@ type MissRange struct {
 
 func (x *MissRange) Reset() {
 	*x = MissRange{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1872,7 +2026,7 @@ func (x *MissRange) String() string {
 func (*MissRange) ProtoMessage() {}
 
 func (x *MissRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1885,7 +2039,7 @@ func (x *MissRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MissRange.ProtoReflect.Descriptor instead.
 func (*MissRange) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *MissRange) GetBlock() uint32 {
@@ -1922,7 +2076,7 @@ type AdoptRequest struct {
 
 func (x *AdoptRequest) Reset() {
 	*x = AdoptRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1934,7 +2088,7 @@ func (x *AdoptRequest) String() string {
 func (*AdoptRequest) ProtoMessage() {}
 
 func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1947,7 +2101,7 @@ func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
 func (*AdoptRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *AdoptRequest) GetAdoptToken() []byte {
@@ -1983,7 +2137,7 @@ type AdoptResponse struct {
 
 func (x *AdoptResponse) Reset() {
 	*x = AdoptResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1995,7 +2149,7 @@ func (x *AdoptResponse) String() string {
 func (*AdoptResponse) ProtoMessage() {}
 
 func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2008,7 +2162,7 @@ func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptResponse.ProtoReflect.Descriptor instead.
 func (*AdoptResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *AdoptResponse) GetLeaseId() uint64 {
@@ -2061,7 +2215,7 @@ type ListSlotsRequest struct {
 
 func (x *ListSlotsRequest) Reset() {
 	*x = ListSlotsRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2073,7 +2227,7 @@ func (x *ListSlotsRequest) String() string {
 func (*ListSlotsRequest) ProtoMessage() {}
 
 func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2086,7 +2240,7 @@ func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsRequest.ProtoReflect.Descriptor instead.
 func (*ListSlotsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListSlotsRequest) GetAttachment() []byte {
@@ -2121,7 +2275,7 @@ type ListSlotsResponse struct {
 
 func (x *ListSlotsResponse) Reset() {
 	*x = ListSlotsResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2133,7 +2287,7 @@ func (x *ListSlotsResponse) String() string {
 func (*ListSlotsResponse) ProtoMessage() {}
 
 func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2146,7 +2300,7 @@ func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsResponse.ProtoReflect.Descriptor instead.
 func (*ListSlotsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListSlotsResponse) GetSlots() []byte {
@@ -2169,7 +2323,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2181,7 +2335,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2194,7 +2348,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReleaseRequest) GetLeaseIds() []uint64 {
@@ -2223,7 +2377,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2235,7 +2389,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2248,7 +2402,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ReleaseResponse) GetLost() []uint64 {
@@ -2271,7 +2425,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2283,7 +2437,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2296,7 +2450,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RenewRequest) GetLeaseIds() []uint64 {
@@ -2324,7 +2478,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2336,7 +2490,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2349,7 +2503,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RenewResponse) GetUnknown() []uint64 {
@@ -2393,7 +2547,7 @@ type ReserveRequest struct {
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2405,7 +2559,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2418,7 +2572,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReserveRequest) GetAttachment() []byte {
@@ -2518,7 +2672,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2530,7 +2684,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2543,7 +2697,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReserveResponse) GetReservation() []byte {
@@ -2605,7 +2759,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2617,7 +2771,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2630,7 +2784,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CommitRequest) GetAttachment() []byte {
@@ -2686,7 +2840,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2698,7 +2852,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2711,7 +2865,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CommitResponse) GetOutcomes() []byte {
@@ -2734,7 +2888,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2746,7 +2900,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2759,7 +2913,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *AbortRequest) GetAttachment() []byte {
@@ -2785,7 +2939,7 @@ type AbortResponse struct {
 
 func (x *AbortResponse) Reset() {
 	*x = AbortResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2797,7 +2951,7 @@ func (x *AbortResponse) String() string {
 func (*AbortResponse) ProtoMessage() {}
 
 func (x *AbortResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2810,7 +2964,7 @@ func (x *AbortResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortResponse.ProtoReflect.Descriptor instead.
 func (*AbortResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
 }
 
 // PrefetchRequest is the request for Prefetch.
@@ -2839,7 +2993,7 @@ type PrefetchRequest struct {
 
 func (x *PrefetchRequest) Reset() {
 	*x = PrefetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2851,7 +3005,7 @@ func (x *PrefetchRequest) String() string {
 func (*PrefetchRequest) ProtoMessage() {}
 
 func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2864,7 +3018,7 @@ func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchRequest.ProtoReflect.Descriptor instead.
 func (*PrefetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PrefetchRequest) GetAttachment() []byte {
@@ -2938,7 +3092,7 @@ type PrefetchResponse struct {
 
 func (x *PrefetchResponse) Reset() {
 	*x = PrefetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2950,7 +3104,7 @@ func (x *PrefetchResponse) String() string {
 func (*PrefetchResponse) ProtoMessage() {}
 
 func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2963,7 +3117,7 @@ func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchResponse.ProtoReflect.Descriptor instead.
 func (*PrefetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PrefetchResponse) GetTicket() uint64 {
@@ -3005,7 +3159,7 @@ type PrefetchProgress struct {
 
 func (x *PrefetchProgress) Reset() {
 	*x = PrefetchProgress{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3017,7 +3171,7 @@ func (x *PrefetchProgress) String() string {
 func (*PrefetchProgress) ProtoMessage() {}
 
 func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3030,7 +3184,7 @@ func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchProgress.ProtoReflect.Descriptor instead.
 func (*PrefetchProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PrefetchProgress) GetTicket() uint64 {
@@ -3074,7 +3228,7 @@ type CancelRequest struct {
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3086,7 +3240,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3099,7 +3253,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CancelRequest) GetAttachment() []byte {
@@ -3125,7 +3279,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3137,7 +3291,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3150,7 +3304,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
 }
 
 // Retention is an eviction priority with an optional expiry.
@@ -3168,7 +3322,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3180,7 +3334,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3193,7 +3347,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Retention) GetPriority() uint32 {
@@ -3232,7 +3386,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3244,7 +3398,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3257,7 +3411,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RetainRequest) GetNamespaceId() []byte {
@@ -3292,7 +3446,7 @@ type RetainResponse struct {
 
 func (x *RetainResponse) Reset() {
 	*x = RetainResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3304,7 +3458,7 @@ func (x *RetainResponse) String() string {
 func (*RetainResponse) ProtoMessage() {}
 
 func (x *RetainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3317,7 +3471,7 @@ func (x *RetainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainResponse.ProtoReflect.Descriptor instead.
 func (*RetainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RetainResponse) GetOutcomes() []byte {
@@ -3342,7 +3496,7 @@ type DemoteRequest struct {
 
 func (x *DemoteRequest) Reset() {
 	*x = DemoteRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3354,7 +3508,7 @@ func (x *DemoteRequest) String() string {
 func (*DemoteRequest) ProtoMessage() {}
 
 func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3367,7 +3521,7 @@ func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteRequest.ProtoReflect.Descriptor instead.
 func (*DemoteRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DemoteRequest) GetNamespaceId() []byte {
@@ -3402,7 +3556,7 @@ type DemoteResponse struct {
 
 func (x *DemoteResponse) Reset() {
 	*x = DemoteResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3414,7 +3568,7 @@ func (x *DemoteResponse) String() string {
 func (*DemoteResponse) ProtoMessage() {}
 
 func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3427,7 +3581,7 @@ func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteResponse.ProtoReflect.Descriptor instead.
 func (*DemoteResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DemoteResponse) GetOutcomes() []byte {
@@ -3450,7 +3604,7 @@ type DropRequest struct {
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3462,7 +3616,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3475,7 +3629,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DropRequest) GetNamespaceId() []byte {
@@ -3503,7 +3657,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3515,7 +3669,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3528,7 +3682,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DropResponse) GetOutcomes() []byte {
@@ -3553,7 +3707,7 @@ type PinRequest struct {
 
 func (x *PinRequest) Reset() {
 	*x = PinRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3565,7 +3719,7 @@ func (x *PinRequest) String() string {
 func (*PinRequest) ProtoMessage() {}
 
 func (x *PinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3578,7 +3732,7 @@ func (x *PinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinRequest.ProtoReflect.Descriptor instead.
 func (*PinRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *PinRequest) GetNamespaceId() []byte {
@@ -3613,7 +3767,7 @@ type PinResponse struct {
 
 func (x *PinResponse) Reset() {
 	*x = PinResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3625,7 +3779,7 @@ func (x *PinResponse) String() string {
 func (*PinResponse) ProtoMessage() {}
 
 func (x *PinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3638,7 +3792,7 @@ func (x *PinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinResponse.ProtoReflect.Descriptor instead.
 func (*PinResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PinResponse) GetOutcomes() []byte {
@@ -3672,7 +3826,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3684,7 +3838,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3697,7 +3851,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -3765,7 +3919,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3777,7 +3931,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3790,7 +3944,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -3855,7 +4009,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3867,7 +4021,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3880,7 +4034,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -3939,7 +4093,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3951,7 +4105,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3964,7 +4118,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -4025,7 +4179,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4037,7 +4191,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4050,7 +4204,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -4117,7 +4271,7 @@ type WritePagesHeader struct {
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4129,7 +4283,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4142,7 +4296,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -4198,7 +4352,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4210,7 +4364,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4223,7 +4377,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -4252,7 +4406,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4264,7 +4418,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4277,7 +4431,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -4330,7 +4484,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4342,7 +4496,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4355,7 +4509,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -4390,7 +4544,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4402,7 +4556,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4415,7 +4569,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -4429,7 +4583,7 @@ var File_kvtier_v1_pages_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\n" +
-	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\x8e\x03\n" +
+	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\xc4\x03\n" +
 	"\rAttachRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12(\n" +
@@ -4439,8 +4593,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\arelease\x18\x05 \x01(\v2\x19.kvtier.v1.ReleaseRequestH\x00R\arelease\x12/\n" +
 	"\x05renew\x18\x06 \x01(\v2\x17.kvtier.v1.RenewRequestH\x00R\x05renew\x12.\n" +
 	"\arevoked\x18\a \x01(\v2\x12.kvtier.v1.RevokedH\x00R\arevoked\x12/\n" +
-	"\x05abort\x18\b \x01(\v2\x17.kvtier.v1.AbortRequestH\x00R\x05abortB\t\n" +
-	"\amessage\"\xa3\x03\n" +
+	"\x05abort\x18\b \x01(\v2\x17.kvtier.v1.AbortRequestH\x00R\x05abort\x124\n" +
+	"\alookups\x18\t \x01(\v2\x18.kvtier.v1.LookupReportsH\x00R\alookupsB\t\n" +
+	"\amessage\"\xbf\x03\n" +
 	"\x05Hello\x12)\n" +
 	"\x10protocol_version\x18\x01 \x01(\rR\x0fprotocolVersion\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12%\n" +
@@ -4451,7 +4606,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x13previous_attachment\x18\a \x01(\fR\x12previousAttachment\x12\x14\n" +
 	"\x05ranks\x18\b \x03(\rR\x05ranks\x12\x1f\n" +
 	"\vdevice_pool\x18\t \x01(\bR\n" +
-	"devicePool\x12\x16\n" +
+	"devicePool\x12\x1a\n" +
+	"\bpresence\x18\n" +
+	" \x01(\bR\bpresence\x12\x16\n" +
 	"\x06fences\x18\v \x01(\bR\x06fences\x12\x16\n" +
 	"\x06device\x18\f \x01(\tR\x06device\x125\n" +
 	"\binstance\x18\r \x01(\v2\x19.kvtier.v1.EngineInstanceR\binstance\"1\n" +
@@ -4529,7 +4686,16 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xce\x03\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"B\n" +
+	"\rLookupReports\x121\n" +
+	"\areports\x18\x01 \x03(\v2\x17.kvtier.v1.LookupReportR\areports\"\xd7\x01\n" +
+	"\fLookupReport\x122\n" +
+	"\arequest\x18\x01 \x01(\v2\x18.kvtier.v1.LookupRequestR\arequest\x12#\n" +
+	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12\x14\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12\x1d\n" +
+	"\n" +
+	"count_hits\x18\x04 \x01(\bR\tcountHits\x129\n" +
+	"\x19prefill_tokens_per_second\x18\x05 \x01(\x01R\x16prefillTokensPerSecond\"\xce\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -4801,7 +4967,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(FetchMode)(0),                    // 0: kvtier.v1.FetchMode
 	(WriteOutcome)(0),                 // 1: kvtier.v1.WriteOutcome
@@ -4821,146 +4987,151 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*RegisterNamespaceResponse)(nil), // 15: kvtier.v1.RegisterNamespaceResponse
 	(*LookupRequest)(nil),             // 16: kvtier.v1.LookupRequest
 	(*LookupResponse)(nil),            // 17: kvtier.v1.LookupResponse
-	(*FetchRequest)(nil),              // 18: kvtier.v1.FetchRequest
-	(*FetchResponse)(nil),             // 19: kvtier.v1.FetchResponse
-	(*MissRange)(nil),                 // 20: kvtier.v1.MissRange
-	(*AdoptRequest)(nil),              // 21: kvtier.v1.AdoptRequest
-	(*AdoptResponse)(nil),             // 22: kvtier.v1.AdoptResponse
-	(*ListSlotsRequest)(nil),          // 23: kvtier.v1.ListSlotsRequest
-	(*ListSlotsResponse)(nil),         // 24: kvtier.v1.ListSlotsResponse
-	(*ReleaseRequest)(nil),            // 25: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 26: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 27: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 28: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 29: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 30: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 31: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 32: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 33: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 34: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 35: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 36: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 37: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 38: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 39: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 40: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 41: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 42: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 43: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 44: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 45: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 46: kvtier.v1.DropResponse
-	(*PinRequest)(nil),                // 47: kvtier.v1.PinRequest
-	(*PinResponse)(nil),               // 48: kvtier.v1.PinResponse
-	(*ReadPagesRequest)(nil),          // 49: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 50: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 51: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 52: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 53: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 54: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 55: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 56: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 57: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 58: kvtier.v1.RegisterRegionResponse
-	(*EngineInstance)(nil),            // 59: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 60: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 61: google.protobuf.Duration
-	(Tier)(0),                         // 62: kvtier.v1.Tier
-	(*Layout)(nil),                    // 63: kvtier.v1.Layout
-	(Reason)(0),                       // 64: kvtier.v1.Reason
+	(*LookupReports)(nil),             // 18: kvtier.v1.LookupReports
+	(*LookupReport)(nil),              // 19: kvtier.v1.LookupReport
+	(*FetchRequest)(nil),              // 20: kvtier.v1.FetchRequest
+	(*FetchResponse)(nil),             // 21: kvtier.v1.FetchResponse
+	(*MissRange)(nil),                 // 22: kvtier.v1.MissRange
+	(*AdoptRequest)(nil),              // 23: kvtier.v1.AdoptRequest
+	(*AdoptResponse)(nil),             // 24: kvtier.v1.AdoptResponse
+	(*ListSlotsRequest)(nil),          // 25: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 26: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 27: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 28: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 29: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 30: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 31: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 32: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 33: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 34: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 35: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 36: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 37: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 38: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 39: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 40: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 41: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 42: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 43: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 44: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 45: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 46: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 47: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 48: kvtier.v1.DropResponse
+	(*PinRequest)(nil),                // 49: kvtier.v1.PinRequest
+	(*PinResponse)(nil),               // 50: kvtier.v1.PinResponse
+	(*ReadPagesRequest)(nil),          // 51: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 52: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 53: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 54: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 55: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 56: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 57: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 58: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 59: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 60: kvtier.v1.RegisterRegionResponse
+	(*EngineInstance)(nil),            // 61: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 62: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 63: google.protobuf.Duration
+	(Tier)(0),                         // 64: kvtier.v1.Tier
+	(*Layout)(nil),                    // 65: kvtier.v1.Layout
+	(Reason)(0),                       // 66: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	4,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
-	18, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
-	21, // 2: kvtier.v1.AttachRequest.adopt:type_name -> kvtier.v1.AdoptRequest
-	25, // 3: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	27, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	20, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
+	23, // 2: kvtier.v1.AttachRequest.adopt:type_name -> kvtier.v1.AdoptRequest
+	27, // 3: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	29, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
 	10, // 5: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	33, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	59, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	7,  // 8: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	19, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	22, // 10: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
-	26, // 11: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	28, // 12: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	60, // 13: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	9,  // 14: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	37, // 15: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	11, // 16: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	34, // 17: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	8,  // 18: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	61, // 19: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	62, // 20: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	61, // 21: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	63, // 22: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	0,  // 23: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	0,  // 24: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	62, // 25: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	61, // 26: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	61, // 27: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	20, // 28: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	61, // 29: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	64, // 30: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	61, // 31: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	61, // 32: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	61, // 33: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	61, // 34: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	40, // 35: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	5,  // 36: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	62, // 37: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	61, // 38: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	64, // 39: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	61, // 40: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	40, // 41: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	62, // 42: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	61, // 43: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 44: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	51, // 45: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	52, // 46: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	20, // 47: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	54, // 48: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	52, // 49: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	40, // 50: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	57, // 51: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	3,  // 52: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	12, // 53: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	14, // 54: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	16, // 55: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	23, // 56: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	29, // 57: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	31, // 58: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	33, // 59: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	35, // 60: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	38, // 61: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	41, // 62: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	43, // 63: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	45, // 64: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	47, // 65: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	49, // 66: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	53, // 67: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	56, // 68: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	6,  // 69: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	13, // 70: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	15, // 71: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	17, // 72: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	24, // 73: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	30, // 74: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	32, // 75: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	34, // 76: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	36, // 77: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	39, // 78: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	42, // 79: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	44, // 80: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	46, // 81: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	48, // 82: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	50, // 83: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	55, // 84: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	58, // 85: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	69, // [69:86] is the sub-list for method output_type
-	52, // [52:69] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	35, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	18, // 7: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
+	61, // 8: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	7,  // 9: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	21, // 10: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	24, // 11: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
+	28, // 12: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	30, // 13: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	62, // 14: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	9,  // 15: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	39, // 16: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	11, // 17: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	36, // 18: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	8,  // 19: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	63, // 20: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	64, // 21: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	63, // 22: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	65, // 23: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	0,  // 24: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	19, // 25: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
+	16, // 26: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
+	0,  // 27: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	64, // 28: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	63, // 29: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	63, // 30: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	22, // 31: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	63, // 32: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	66, // 33: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	63, // 34: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	63, // 35: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	63, // 36: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	63, // 37: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	42, // 38: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	5,  // 39: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	64, // 40: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	63, // 41: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	66, // 42: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	63, // 43: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	42, // 44: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	64, // 45: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	63, // 46: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	0,  // 47: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	53, // 48: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	54, // 49: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	22, // 50: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	56, // 51: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	54, // 52: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	42, // 53: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	59, // 54: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	3,  // 55: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	12, // 56: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	14, // 57: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	16, // 58: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	25, // 59: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	31, // 60: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	33, // 61: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	35, // 62: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	37, // 63: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	40, // 64: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	43, // 65: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	45, // 66: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	47, // 67: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	49, // 68: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	51, // 69: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	55, // 70: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	58, // 71: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	6,  // 72: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	13, // 73: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	15, // 74: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	17, // 75: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	26, // 76: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	32, // 77: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	34, // 78: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	36, // 79: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	38, // 80: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	41, // 81: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	44, // 82: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	46, // 83: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	48, // 84: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	50, // 85: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	52, // 86: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	57, // 87: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	60, // 88: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	72, // [72:89] is the sub-list for method output_type
+	55, // [55:72] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -4977,6 +5148,7 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachRequest_Renew)(nil),
 		(*AttachRequest_Revoked)(nil),
 		(*AttachRequest_Abort)(nil),
+		(*AttachRequest_Lookups)(nil),
 	}
 	file_kvtier_v1_pages_proto_msgTypes[3].OneofWrappers = []any{
 		(*AttachResponse_Welcome)(nil),
@@ -4990,11 +5162,11 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Stopping)(nil),
 		(*AttachResponse_Abort)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[47].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[49].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[50].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[52].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
@@ -5004,7 +5176,7 @@ func file_kvtier_v1_pages_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   56,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

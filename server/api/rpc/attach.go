@@ -43,6 +43,7 @@ func (p *pagesService) Attach(stream attachServer) error {
 
 	s := &attachStream{
 		stream:      stream,
+		pages:       p,
 		metrics:     p.metrics,
 		slowFetches: make(chan struct{}, maxSlowFetches),
 	}
@@ -110,6 +111,7 @@ func ignoreEOF(err error) error {
 //   - The gRPC handler (eventLoop) sends the notifications.
 type attachStream struct {
 	stream      attachServer
+	pages       *pagesService
 	att         *attach.Attachment
 	metrics     *callMetrics
 	slowFetches chan struct{} // semaphore for fetches that wait for I/O
@@ -246,6 +248,9 @@ func (s *attachStream) dispatch(m *kvtierv1.AttachRequest) error {
 		return nil
 	case *kvtierv1.AttachRequest_Abort:
 		return s.serveAbort(m.GetRequestId(), msg.Abort)
+	case *kvtierv1.AttachRequest_Lookups:
+		s.serveLookups(msg.Lookups)
+		return nil
 	case *kvtierv1.AttachRequest_Hello:
 		return invalid("duplicate hello on the attach stream")
 	}
@@ -387,6 +392,17 @@ func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest
 	})
 	timer.end(err)
 	return err
+}
+
+// serveLookups counts a batch of lookups. A report that is rejected only shows in the error metrics.
+func (s *attachStream) serveLookups(m *kvtierv1.LookupReports) {
+	timer := s.metrics.lookups.start()
+	caller := auth.CallerFrom(s.stream.Context())
+	var err error
+	for _, report := range m.GetReports() {
+		err = cmp.Or(err, s.pages.recordLookup(caller, report))
+	}
+	timer.end(err)
 }
 
 // serveAbort discards the uncommitted pages of a write reservation.

@@ -54,7 +54,7 @@ type callMetrics struct {
 	readMethods []*methodMetrics // the methods that fetch pages
 
 	// Messages on the Attach stream.
-	fetch, adopt, release, renew *methodMetrics
+	fetch, adopt, release, renew, lookups *methodMetrics
 }
 
 // methodMetrics creates a method's series when it is first called, and then keeps its histogram, so
@@ -98,6 +98,7 @@ func newCallMetrics() *callMetrics {
 		adopt:      newMethodMetrics("stream/Adopt"),
 		release:    newMethodMetrics("stream/Release"),
 		renew:      newMethodMetrics("stream/Renew"),
+		lookups:    newMethodMetrics("stream/Lookups"),
 	}
 
 	for _, service := range services {

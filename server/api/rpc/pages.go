@@ -112,26 +112,15 @@ func (p *pagesService) resolveChain(
 
 // Lookup returns the length of the cached prefix without loading or pinning it.
 func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*kvtierv1.LookupResponse, error) {
-	caller := auth.CallerFrom(ctx)
-
 	// The decoded hashes live in the pooled decoder, so it is returned only when the call ends.
 	dec := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(dec)
 
-	c, err := p.resolveChain(caller, dec, m, m.GetParts())
+	req, err := p.decodeLookup(auth.CallerFrom(ctx), dec, m)
 	if err != nil {
 		return nil, err
 	}
-
-	mode, err := decodeMode(m.GetMode())
-	if err != nil {
-		return nil, err
-	}
-
-	res, err := p.Hierarchy.Lookup(tier.FetchRequest{
-		Namespace: c.namespace, Hashes: c.hashes, Parts: c.parts, Mode: mode, SkipHitStats: m.GetUncounted(),
-		FirstBlock: int(m.GetFirstBlock()),
-	})
+	res, err := p.Hierarchy.Lookup(req)
 	if err != nil {
 		return nil, err
 	}
@@ -141,6 +130,49 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 		UsableTokens: res.UsableTokens,
 		Tiers:        attach.AppendEnums(nil, res.Tiers),
 	}, nil
+}
+
+// decodeLookup decodes a lookup in one of the caller's namespaces.
+func (p *pagesService) decodeLookup(
+	caller auth.Caller,
+	dec *decoder,
+	m *kvtierv1.LookupRequest,
+) (tier.FetchRequest, error) {
+	c, err := p.resolveChain(caller, dec, m, m.GetParts())
+	if err != nil {
+		return tier.FetchRequest{}, err
+	}
+	mode, err := decodeMode(m.GetMode())
+	return tier.FetchRequest{
+		Namespace: c.namespace, Hashes: c.hashes, FirstBlock: int(m.GetFirstBlock()), Parts: c.parts, Mode: mode,
+		SkipHitStats: m.GetUncounted(),
+	}, err
+}
+
+// recordLookup counts a lookup that the caller answered from its presence table.
+func (p *pagesService) recordLookup(caller auth.Caller, m *kvtierv1.LookupReport) error {
+	dec := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(dec)
+
+	req, err := p.decodeLookup(caller, dec, m.GetRequest())
+	if err != nil {
+		return err
+	}
+	if req.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
+		return err
+	}
+
+	seen := tier.Prefix{UsableBlocks: int(m.GetUsableBlocks()), Tiers: make([]paging.Tier, len(req.Hashes))}
+	if len(m.GetTiers()) != len(req.Hashes) || seen.UsableBlocks > len(req.Hashes) {
+		return invalid("%d tiers and %d usable blocks for %d blocks",
+			len(m.GetTiers()), seen.UsableBlocks, len(req.Hashes))
+	}
+	for i, value := range m.GetTiers() {
+		if seen.Tiers[i] = paging.Tier(value); seen.Tiers[i] > paging.TierRemote {
+			return invalid("unknown tier %d", value)
+		}
+	}
+	return p.Hierarchy.RecordLookup(req, seen, m.GetCountHits())
 }
 
 // ListSlots returns the page locations of a lease, starting at a given row (block).

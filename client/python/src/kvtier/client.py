@@ -20,6 +20,7 @@ import numpy as np
 from kvtier import _stream
 from kvtier._memory.extents import SLOT, ByteArray, SlotTable
 from kvtier._memory.pool import CAPTURES, Pool
+from kvtier._memory.presence import Query
 from kvtier._transport.connection import Connection, Timeouts
 from kvtier._transport.reconnector import Reconnector
 from kvtier._transport.target import Target, default_socket
@@ -187,11 +188,13 @@ class Client:
             ranks=ranks,
             fences=fences,
             device_pool=device_pool,
+            presence=True,
             device=device,
             instance=instance.to_proto() if instance else None,
         )
         self._lock = threading.Lock()
         self._namespaces: dict[bytes, Namespace] = {}
+        self._queries: dict[tuple[bytes, int], Query] = {}  # by namespace and parts
         self._reconnector = Reconnector(self._target, self.timeouts, hello, self._register_all)
         self._reconnector.start()
         _open_clients.add(self)
@@ -379,15 +382,55 @@ class Client:
             ns: A registered namespace.
             hashes: Block hashes from the start of the chain.
             first_block: The caller has the blocks before this one, so they need not be stored.
-            counted: As for `lookup`. The node is told in the background.
+            counted: Count the hits and the misses in the node's hit rate, in the background. Fetch
+                the hits with counted=False then.
 
         Returns:
-            What `lookup` would return, or None if only the node can tell.
+            What `lookup` would return, or None if only the node can tell. Blocks beyond the usable
+            prefix may have tier NONE although they are stored.
 
         Raises:
             InvalidError: An argument is invalid.
         """
-        return None
+        packed = _pack_from(hashes, first_block)
+        if not packed:
+            return Prefix(0, 0, ())
+
+        request = pb.LookupRequest(namespace_id=ns.id, block_hashes=packed, first_block=first_block)
+        return self._lookup_in_index(ns, packed, first_block, 0, request if counted else None, is_peek=True)
+
+    def _lookup_in_index(
+        self, ns: Namespace, packed: bytes, first_block: int, parts: int, report: pb.LookupRequest | None, is_peek: bool
+    ) -> Prefix | None:
+        """Answer a lookup from the presence table if possible, and then send report to the node."""
+        conn = self._reconnector.conn
+        table = conn.extents.presence if conn is not None and conn.extents is not None else None
+        if conn is None or table is None or not self.attached:
+            return None
+
+        query = self._queries.get((ns.id, parts))
+        if query is None:
+            if ns.id not in self._namespaces or parts & ~ns.layout.all_parts:
+                return None  # the node decides whether that is an error
+            query = self._queries[ns.id, parts] = Query(ns, parts or ns.layout.all_parts)
+
+        found = table.lookup(query, packed, first_block, prefix_only=is_peek)
+        if found is None:
+            return None
+
+        usable, tiers = found
+        if report is not None:
+            conn.reports.add(
+                pb.LookupReport(
+                    request=report,
+                    usable_blocks=usable,
+                    tiers=tiers,
+                    count_hits=is_peek,
+                    prefill_tokens_per_second=self._prefill_rate,
+                ),
+                len(tiers),
+            )
+        return Prefix(usable, usable * ns.layout.block_tokens, decode_tiers(tiers))
 
     def lookup(
         self,
@@ -402,6 +445,8 @@ class Client:
         ask_node: bool = False,
     ) -> Prefix:
         """Report which blocks are cached, without loading or pinning them.
+
+        A local client needs no RPC while the node's presence index is complete.
 
         Args:
             ns: A registered namespace.
@@ -433,6 +478,12 @@ class Client:
             mode=enum_value(mode),
             uncounted=not counted,
         )
+        if not ask_node:
+            is_existence_check = mode is Mode.SET and not counted  # the node counts nothing for these
+            report = None if is_existence_check else request
+            if (found := self._lookup_in_index(ns, packed, first_block, parts, report, is_peek=False)) is not None:
+                return found
+
         conn = self._connection()
         response: pb.LookupResponse = conn.unary(
             conn.pages.Lookup, request, "lookup", call_timeout or self.timeouts.call
@@ -521,6 +572,8 @@ class Client:
             prefill_tokens_per_second=prefill_rate,
             first_block=first_block,
         )
+        if counted:
+            conn.reports.send()  # a miss counts only once if the node sees its lookup first
         deadline = time.monotonic() + rpc_timeout
         response = conn.call(pb.AttachRequest(fetch=request), rpc_timeout)
         if not response.HasField("fetch"):

@@ -344,6 +344,8 @@ _WRITE_OUTCOMES = np.array(
 
 
 def decode_tiers(values: bytes) -> tuple[Tier, ...]:
+    if values and values == values[:1] * len(values):
+        return (_TIERS[values[0]],) * len(values)
     return tuple(_TIERS.take(np.frombuffer(values, np.uint8)).tolist())
 
 

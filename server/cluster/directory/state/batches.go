@@ -160,6 +160,10 @@ func (s *State) setClaim(n *Node, k ids.BlockKey, word int, parts uint64) {
 		*digest ^= claimHash(k, word, parts)
 		n.Claims++
 	}
+
+	if s.watcher != nil {
+		s.watcher(s, k, paging.PartSet{}.WithWord(word, before^parts))
+	}
 }
 
 // applyClaimRepair replaces a node's claims in the given buckets. It consumes a sequence number

@@ -83,6 +83,7 @@ type State struct {
 	purges        paging.PurgeList
 
 	namespaceTotals namespaceTotals
+	watcher         ClaimWatcher // not replicated
 }
 
 // New returns an empty state. maxClaims applies until a command carries the leader's budget.

@@ -23,6 +23,7 @@ from kvtier._memory.fdsocket import (
     KIND_FENCES,
     KIND_POOL,
     KIND_POOL_TABLE,
+    KIND_PRESENCE,
     KIND_RAM,
     KIND_STAGING,
     STAGING_SEALS,
@@ -30,6 +31,7 @@ from kvtier._memory.fdsocket import (
     FDConn,
 )
 from kvtier._memory.pool import PoolMapping, map_at, map_pool
+from kvtier._memory.presence import PresenceTable
 from kvtier.errors import InvalidError, KvtierError, StorageError, UnavailableError
 from kvtier.types import UNIT_BYTES
 from kvtier.v1 import pages_pb2 as pb
@@ -77,7 +79,7 @@ class Mapping:
         """Map the extent. The caller keeps ownership of its descriptor."""
         self.id = extent.id
         self.staging = extent.kind == KIND_STAGING
-        read_only = extent.kind in (KIND_RAM, KIND_POOL_TABLE)
+        read_only = extent.kind in (KIND_RAM, KIND_POOL_TABLE, KIND_PRESENCE)
         self.fd_conn = fd_conn if read_only else None
         extent.check(EXTENT_SEALS if read_only else STAGING_SEALS)
         protection = mmap.PROT_READ if read_only else mmap.PROT_READ | mmap.PROT_WRITE
@@ -152,6 +154,7 @@ class ExtentSet:
         self._tables: dict[int, Mapping] = {}  # generation tables waiting for their extents
         self._by_id: dict[int, Mapping] = {}
         self._fences: npt.NDArray[np.uint64] | None = None
+        self.presence: PresenceTable | None = None
         self._changed = threading.Condition()
 
     def open_pool(self, welcome: pb.Welcome) -> None:
@@ -210,6 +213,9 @@ class ExtentSet:
                 with self._changed:
                     if self._fd_conn is None:
                         return
+                    if extent.kind == KIND_PRESENCE:
+                        self.presence = PresenceTable(mapping.bytes)
+                        continue
                     if extent.kind == KIND_FENCES:
                         self._fences = mapping.bytes.view("<u8")
                         self._changed.notify_all()
@@ -245,7 +251,7 @@ class ExtentSet:
     def retire(self) -> None:
         """Drop all mappings. Those still in use are unmapped when their last user is collected."""
         with self._changed:
-            self._fd_conn = self.pool = None
+            self._fd_conn = self.pool = self.presence = None
             self._by_id = {}
             self._tables = {}
             self._changed.notify_all()

@@ -24,6 +24,7 @@ KIND_POOL = 3  # an extent of the device pool
 KIND_POOL_TABLE = 4  # generation table, sent before the pool extent with the same ID
 KIND_FENCES = 5  # a page of counters that the client raises
 _KIND_FILE = 6  # client memory that the node reads directly
+KIND_PRESENCE = 7  # the tenant's presence table, which replaces any earlier one
 MAX_EXTENTS = 64  # per frame
 
 _F_GET_SEALS = 1034  # missing from the fcntl module in conda builds
@@ -92,7 +93,7 @@ def decode_extents(packet: bytes) -> tuple[int, list[tuple[int, int, int]]]:
 
     entries = list(_ENTRY.iter_unpack(packet[_HEADER.size + 8 :]))
     for extent, extent_kind, size in entries:
-        if extent_kind not in (KIND_RAM, KIND_STAGING, KIND_POOL, KIND_POOL_TABLE, KIND_FENCES):
+        if extent_kind not in (KIND_RAM, KIND_STAGING, KIND_POOL, KIND_POOL_TABLE, KIND_FENCES, KIND_PRESENCE):
             raise VersionError(f"extent {extent} has unknown kind {extent_kind}")
         if extent == 0 or not 0 < size <= _MAX_EXTENT_BYTES or size % UNIT_BYTES:
             raise InvalidError(f"invalid extent {extent} of {size} bytes")

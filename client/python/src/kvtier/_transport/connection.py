@@ -28,6 +28,7 @@ from kvtier._memory.extents import ExtentSet
 from kvtier._memory.fdsocket import FDConn
 from kvtier._transport.breaker import STALL_TICKS, BreakerAction, CircuitBreaker
 from kvtier._transport.mux import RELEASE, REVOKED, Mux
+from kvtier._transport.reports import LookupReports
 from kvtier._transport.target import Target
 from kvtier._util import fork
 from kvtier.errors import (
@@ -166,6 +167,7 @@ class Connection:
         self.pages = PagesServiceStub(self._channel)
         self.sessions = SessionsServiceStub(self._channel)
         self.mux = Mux(self._handle_event)
+        self.reports = LookupReports(self.mux, self.wake)
         self.extents: ExtentSet | None = None
         self._fd_conn: FDConn | None = None
         self._stream: Any = None
@@ -517,13 +519,14 @@ class Connection:
             self._tick(breaker, time.monotonic())
 
     def _poll_timeout_ms(self, interval: float | None) -> int:
-        """Return the time until the next tick or lease renewal."""
+        """Return the time until the next tick, lease renewal or batch of reports."""
         self._next_wakeup = math.inf  # any lease registered during this scan wakes the watchdog
         next_renewal = min((state.renew_at for state in self._renewable_leases()), default=None)
         wait_seconds = 3600.0 if interval is None else interval
         now = time.monotonic()
         if next_renewal is not None:
             wait_seconds = min(wait_seconds, max(next_renewal - now, 0))
+        wait_seconds = min(wait_seconds, max(self.reports.due - now, 0))
         self._next_wakeup = now + wait_seconds
         return int(wait_seconds * 1000) + 1
 
@@ -556,7 +559,7 @@ class Connection:
             self.fail(e if isinstance(e, KvtierError) else UnavailableError(f"fd socket: {e}"))
 
     def _tick(self, breaker: CircuitBreaker, now: float) -> None:
-        """Advance the breaker, carry out its action and renew the leases that are due."""
+        """Advance the breaker, carry out its action, and send the renewals and reports that are due."""
         action = breaker.tick(now, self._in_flight(), self.responses)
         if action is BreakerAction.PING:
             self._ping()
@@ -579,6 +582,7 @@ class Connection:
         if breaker.open:  # the previous ping may have expired
             self._ping()
         self._renew_leases(now)
+        self.reports.send_if_due(now)
 
     def _ping(self) -> None:
         """Send a Ping request as a liveness probe.

@@ -52,6 +52,11 @@ class Mux:
         """The number of calls that are waiting for a response."""
         return len(self._pending)
 
+    @property
+    def idle(self) -> bool:
+        """Whether gRPC has taken every outgoing message."""
+        return self._queue.empty()
+
     def call(self, request: pb.AttachRequest, timeout: float) -> pb.AttachResponse:
         """Send a request and wait for its response. Errors from the node are raised."""
         waiter = _Waiter()

@@ -67,7 +67,7 @@ ITEM_OUTCOME_REJECTED: ItemOutcome
 ITEM_OUTCOME_MISSING: ItemOutcome
 
 class AttachRequest(_message.Message):
-    __slots__ = ("request_id", "hello", "fetch", "adopt", "release", "renew", "revoked", "abort")
+    __slots__ = ("request_id", "hello", "fetch", "adopt", "release", "renew", "revoked", "abort", "lookups")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     FETCH_FIELD_NUMBER: _ClassVar[int]
@@ -76,6 +76,7 @@ class AttachRequest(_message.Message):
     RENEW_FIELD_NUMBER: _ClassVar[int]
     REVOKED_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
+    LOOKUPS_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     hello: Hello
     fetch: FetchRequest
@@ -84,10 +85,11 @@ class AttachRequest(_message.Message):
     renew: RenewRequest
     revoked: Revoked
     abort: AbortRequest
-    def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., adopt: _Optional[_Union[AdoptRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ...) -> None: ...
+    lookups: LookupReports
+    def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., adopt: _Optional[_Union[AdoptRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ..., lookups: _Optional[_Union[LookupReports, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "fences", "device", "instance")
+    __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "presence", "fences", "device", "instance")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     ENGINE_VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -97,6 +99,7 @@ class Hello(_message.Message):
     PREVIOUS_ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     RANKS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_POOL_FIELD_NUMBER: _ClassVar[int]
+    PRESENCE_FIELD_NUMBER: _ClassVar[int]
     FENCES_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
@@ -109,10 +112,11 @@ class Hello(_message.Message):
     previous_attachment: bytes
     ranks: _containers.RepeatedScalarFieldContainer[int]
     device_pool: bool
+    presence: bool
     fences: bool
     device: str
     instance: _types_pb2.EngineInstance
-    def __init__(self, protocol_version: _Optional[int] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., group_id: _Optional[str] = ..., group_secret: _Optional[bytes] = ..., staging_bytes: _Optional[int] = ..., previous_attachment: _Optional[bytes] = ..., ranks: _Optional[_Iterable[int]] = ..., device_pool: bool = ..., fences: bool = ..., device: _Optional[str] = ..., instance: _Optional[_Union[_types_pb2.EngineInstance, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., group_id: _Optional[str] = ..., group_secret: _Optional[bytes] = ..., staging_bytes: _Optional[int] = ..., previous_attachment: _Optional[bytes] = ..., ranks: _Optional[_Iterable[int]] = ..., device_pool: bool = ..., presence: bool = ..., fences: bool = ..., device: _Optional[str] = ..., instance: _Optional[_Union[_types_pb2.EngineInstance, _Mapping]] = ...) -> None: ...
 
 class Fence(_message.Message):
     __slots__ = ("slot", "value")
@@ -257,6 +261,26 @@ class LookupResponse(_message.Message):
     usable_tokens: int
     tiers: bytes
     def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ...) -> None: ...
+
+class LookupReports(_message.Message):
+    __slots__ = ("reports",)
+    REPORTS_FIELD_NUMBER: _ClassVar[int]
+    reports: _containers.RepeatedCompositeFieldContainer[LookupReport]
+    def __init__(self, reports: _Optional[_Iterable[_Union[LookupReport, _Mapping]]] = ...) -> None: ...
+
+class LookupReport(_message.Message):
+    __slots__ = ("request", "usable_blocks", "tiers", "count_hits", "prefill_tokens_per_second")
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    TIERS_FIELD_NUMBER: _ClassVar[int]
+    COUNT_HITS_FIELD_NUMBER: _ClassVar[int]
+    PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    request: LookupRequest
+    usable_blocks: int
+    tiers: bytes
+    count_hits: bool
+    prefill_tokens_per_second: float
+    def __init__(self, request: _Optional[_Union[LookupRequest, _Mapping]] = ..., usable_blocks: _Optional[int] = ..., tiers: _Optional[bytes] = ..., count_hits: bool = ..., prefill_tokens_per_second: _Optional[float] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "prefill_tokens_per_second", "uncounted")

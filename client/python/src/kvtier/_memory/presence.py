@@ -1,0 +1,166 @@
+"""Answers lookups from the tenant's presence table, which the node keeps in shared memory.
+
+docs/reference/formats.md specifies the table. An entry describes a group of up to 12 parts of one
+block, so a set of parts is an array of one mask per group here, and a chain has one row per block.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+import struct
+
+import numpy as np
+import numpy.typing as npt
+
+from kvtier.types import BLOCK_HASH_BYTES, Namespace, Tier, part_numbers
+
+Words = npt.NDArray[np.uint64]
+
+_BUCKET_SLOTS = 8
+_GROUP_PARTS = 12
+_GROUP_MASK = (1 << _GROUP_PARTS) - 1
+_ON_DEVICES = 1 << 2 * _GROUP_PARTS
+_VALUE_MASK = 2 * _ON_DEVICES - 1
+_FINGERPRINT_MASK = ~np.uint64(_VALUE_MASK)
+_REMOTE_GROUPS = 32
+_GROUP_STEP = 0x9E3779B97F4A7C15
+_MIX = 0xBF58476D1CE4E5B9
+_WORD_MASK = (1 << 64) - 1
+_MULTIPLIERS = [pow(_MIX, power, 1 << 64) for power in range(1, 9)]
+_MULTIPLIER_ARRAY = np.array(_MULTIPLIERS, np.uint64)
+_HASH_WORDS = struct.Struct("<8I")
+_BUCKET = struct.Struct(f"<{_BUCKET_SLOTS}Q")
+
+# Words of the header, and the values of the second one.
+_VERSION, _PEERS = 0, 1
+_NO_PEERS, _PEER_UNREACHABLE = 0, 2
+
+
+class Query:
+    """What the lookups of some parts in one namespace have in common."""
+
+    def __init__(self, ns: Namespace, parts: int) -> None:
+        self.max_blocks = ns.layout.max_call_blocks
+        groups = range(-(-len(ns.layout.parts) // _GROUP_PARTS))
+        seed = int.from_bytes(ns.id[:8], "little")
+        self.local_offsets = np.array([seed + group * _GROUP_STEP & _WORD_MASK for group in groups], np.uint64)
+        self.remote_offsets = self.local_offsets + np.uint64(_REMOTE_GROUPS * _GROUP_STEP & _WORD_MASK)
+
+        # Parts of the same window and blocks per page are needed at the same positions.
+        self.kinds: dict[tuple[int, int], Words] = {}
+        self.essential: tuple[int, int] | None = None  # key offset and bit of a part that every block needs
+        for number in part_numbers(parts):
+            part = ns.layout.parts[number]
+            kind = (part.last_blocks, max(part.blocks_per_page, 1))
+            group, bit = divmod(number, _GROUP_PARTS)
+            self.kinds.setdefault(kind, np.zeros(len(groups), np.uint64))[group] |= np.uint64(1 << bit)
+            if kind == (0, 1):
+                self.essential = (int(self.local_offsets[group]), 1 << bit)
+        self._step = math.lcm(*(per_page for _, per_page in self.kinds))
+
+    def pages(self, first: int, blocks: int, usable: int = 0) -> Words:
+        """Return the parts that have a page in each block, less those that a prefix of usable blocks skips."""
+        pages = np.zeros((blocks, len(self.local_offsets)), np.uint64)
+        for (window, per_page), mask in self.kinds.items():
+            start = max(usable - window, 0) if window else 0
+            pages[start + (-first - start - 1) % per_page :: per_page] |= mask
+        return pages
+
+    def usable_prefix(self, first: int, missing: Words) -> int:
+        """Return what `Layout.usable_prefix` does, given each block's missing pages."""
+        lengths = np.arange(1, len(missing) + 1)
+        possible = (first + lengths) % self._step == 0
+        for (window, _), mask in self.kinds.items():
+            # A missing page rules out each prefix whose window contains it.
+            last_gap = np.maximum.accumulate(lengths * (missing & mask).any(axis=1))
+            possible &= last_gap <= (np.maximum(lengths - window, 0) if window else 0)
+        return int((lengths * possible).max())
+
+
+class PresenceTable:
+    """A mapped presence table."""
+
+    def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
+        words = memory.view("<u8")
+        self._header = memory[: _BUCKET.size].data.cast("Q")
+        self._buckets = words[_BUCKET_SLOTS:].reshape(-1, _BUCKET_SLOTS)
+        self._bucket_bytes = memory[_BUCKET.size :].data
+
+    def lookup(self, query: Query, hashes: bytes, first: int, prefix_only: bool) -> tuple[int, bytes] | None:
+        """Return the usable prefix and each block's tier, or None if the table may be wrong.
+
+        hashes start at chain position first. With prefix_only, tiers beyond the prefix may be NONE.
+        """
+        version, peers = self._header[_VERSION], self._header[_PEERS]
+        if not version or len(hashes) > query.max_blocks * BLOCK_HASH_BYTES:
+            return None
+
+        result: tuple[int, bytes] | None
+        if prefix_only and self._lacks_first_block(query, hashes, peers):
+            result = 0, bytes(len(hashes) // BLOCK_HASH_BYTES)
+        else:
+            result = self._lookup_all(query, hashes, first, peers)
+        return result if self._header[_VERSION] == version else None
+
+    def _lacks_first_block(self, query: Query, hashes: bytes, peers: int) -> bool:
+        """Recognize the most common miss. For one block, plain integers are much faster than numpy."""
+        if query.essential is None:
+            return False
+
+        offset, bit = query.essential
+        digest = sum(map(operator.mul, _HASH_WORDS.unpack_from(hashes), _MULTIPLIERS), offset)
+        for group in (0,) if peers == _NO_PEERS else (0, _REMOTE_GROUPS):
+            key = digest + group * _GROUP_STEP & _WORD_MASK
+            mixed = (key ^ key >> 32) * _MIX & _WORD_MASK
+            for half in (mixed & 0xFFFFFFFF, mixed >> 32):
+                for entry in _BUCKET.unpack_from(self._bucket_bytes, (half * len(self._buckets) >> 32) * _BUCKET.size):
+                    if entry & bit and entry ^ key <= _VALUE_MASK:
+                        return False
+        return True
+
+    def _lookup_all(self, query: Query, hashes: bytes, first: int, peers: int) -> tuple[int, bytes] | None:
+        digests = np.frombuffer(hashes, "<u4").reshape(-1, len(_MULTIPLIERS)).astype(np.uint64) @ _MULTIPLIER_ARRAY
+        blocks = len(digests)
+        local = self._values(digests[:, None] + query.local_offsets)
+
+        # In the most common hit, every block is complete and in RAM.
+        if len(query.kinds) == 1 and (mask := query.kinds.get((0, 1))) is not None:
+            in_ram = mask << _GROUP_PARTS
+            if (local & (in_ram | _ON_DEVICES) == in_ram).all():
+                return blocks, bytes([Tier.RAM]) * blocks
+
+        pages = query.pages(first, blocks)
+        available = local
+        if peers != _NO_PEERS and (pages & ~local).any():
+            available = local | self._values(digests[:, None] + query.remote_offsets)
+            if peers == _PEER_UNREACHABLE and (pages & available & ~local).any():
+                return None
+        usable = query.usable_prefix(first, pages & ~available)
+
+        # A block's tier is the fastest one that has all of its needed parts, and at least one part.
+        needed = query.pages(first, blocks, usable)
+        memory = local >> _GROUP_PARTS
+        tiers = np.zeros(blocks, np.uint8)
+        for tier, parts, nonempty in (
+            (Tier.REMOTE, available, needed),
+            (Tier.NVME, local, local),
+            (Tier.RAM, memory, memory),
+            (Tier.HBM, devices := memory * (local >= _ON_DEVICES), devices),
+        ):
+            tiers[(nonempty & _GROUP_MASK).any(axis=1) & ~(needed & ~parts).any(axis=1)] = tier
+        return usable, tiers.tobytes()
+
+    def _values(self, keys: Words) -> Words:
+        """Return the value of each key, or 0 if it has no entry."""
+        flat = keys.reshape(-1)
+        halves = ((flat ^ flat >> 32) * np.uint64(_MIX)).view("<u4")
+        indexes = (halves.astype(np.uint64) * len(self._buckets) >> 32).view(np.int64)
+        entries = self._buckets.take(indexes, axis=0).reshape(-1)
+
+        # Only the value remains of an entry whose fingerprint matches.
+        entries ^= (flat & _FINGERPRINT_MASK).repeat(2 * _BUCKET_SLOTS)
+        (matches,) = (entries <= _VALUE_MASK).nonzero()
+        values = np.zeros(len(flat), np.uint64)
+        values[matches // (2 * _BUCKET_SLOTS)] = entries[matches]
+        return values.reshape(keys.shape)

@@ -1,0 +1,149 @@
+package presence
+
+import (
+	"log/slog"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/ram"
+)
+
+// The Python client's tests compare the contents of tables with the node's lookups. These tests
+// check when a table may be used.
+
+const unusable = -1
+
+// open returns an index in which the given tenants have asked for their tables.
+func open(t *testing.T, h *tier.Hierarchy, ref *cluster.Ref, indexBytes int64, tenants ...string) *Index {
+	t.Helper()
+	x := New(Config{
+		Hierarchy: h, Cluster: ref, Accounts: auth.NewAccounts(nil, 0), IndexBytes: indexBytes,
+		Rebuilt: func(string) {}, Logger: slog.New(slog.DiscardHandler),
+	})
+	t.Cleanup(x.Close)
+	for _, name := range tenants {
+		if _, err := x.Extent(name, 0); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return x
+}
+
+// entries returns the number of entries that a reader would find in a tenant's table, or unusable.
+func entries(x *Index, name string) (count int) {
+	t := x.tenantNamed(name)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.table == nil || t.table.header[headerVersion].Load() == 0 {
+		return unusable
+	}
+	for i := range len(t.table.buckets) * bucketSlots {
+		if t.table.buckets[i/bucketSlots][i%bucketSlots].Load() != 0 {
+			count++
+		}
+	}
+	return count
+}
+
+// expect lets the background work finish, and then checks a tenant's entries.
+func expect(t *testing.T, when string, x *Index, name string, want int) {
+	t.Helper()
+	time.Sleep(2 * time.Second)
+	if got := entries(x, name); got != want {
+		t.Errorf("%s: tenant %q has %d entries, want %d", when, name, got, want)
+	}
+}
+
+func startCluster(t *testing.T, nodes int, configure func(*cluster.Config)) *clustertest.Cluster[*clustertest.Node] {
+	t.Helper()
+	tc := clustertest.New[*clustertest.Node](t)
+	tc.Start(nodes, func(n *clustertest.Node) *clustertest.Node {
+		n.NewServices = func(cfg *cluster.Config) ([]clustertest.Service, func() error) {
+			configure(cfg)
+			return nil, nil
+		}
+		return n
+	})
+	tc.WaitReady()
+	return tc
+}
+
+func TestTableHasOnlyItsTenantsClaimsAndIsUnusableDuringAPull(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var x *Index
+		duringPull := 0
+		tc := startCluster(t, 2, func(cfg *cluster.Config) {
+			cfg.OnPull = func(tenant string) func() {
+				resume := x.Suspend(tenant)
+				return func() {
+					duringPull = entries(x, tenant)
+					resume()
+				}
+			}
+		})
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		hashes := clustertest.Chain(1, 0, 30)
+		source.Write(hashes[:10], 0, clustertest.Page)
+
+		var ref cluster.Ref
+		x = open(t, target.Tiers, &ref, 1<<20, "t", "other")
+		expect(t, "before joining", x, "t", unusable)
+		ref.Set(target.Cluster)
+		expect(t, "after joining", x, "t", 10)
+		source.Write(hashes[10:], 10, clustertest.Page)
+		expect(t, "after more claims", x, "t", 30)
+
+		if _, err := target.Cluster.PullFrom(t.Context(), source.ID, tc.Namespace, 0, hashes[:5]); err != nil {
+			t.Fatal(err)
+		}
+		if duringPull != unusable {
+			t.Errorf("the table was usable during a pull, with %d entries", duringPull)
+		}
+		expect(t, "after the pull", x, "t", 35)
+		expect(t, "at the end", x, "other", 0)
+	})
+}
+
+func TestTableBeyondTheBudgetIsUnusableUntilItsBlocksFit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tc := startCluster(t, 1, func(*cluster.Config) {})
+		node, hashes := tc.Nodes[0], clustertest.Chain(1, 0, 600)
+		x := open(t, node.Tiers, nil, budgetDivisor*paging.UnitBytes, "t") // 504 slots
+		expect(t, "at first", x, "t", 0)
+
+		node.Write(hashes, 0, clustertest.Page)
+		expect(t, "after the overflow", x, "t", unusable)
+
+		if _, err := node.Tiers.Drop(tc.NamespaceID, hashes[100:]); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(retryInterval)
+		expect(t, "after dropping blocks", x, "t", 100)
+	})
+}
+
+func TestTableIsUnusableWhileADiskIsLoading(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		arena, err := ram.Open(t.Context(),
+			ram.Config{BudgetBytes: 1 << 20, ExtentBytes: 1 << 20, StagingBytes: -1, MaxPageBytes: paging.UnitBytes})
+		if err != nil {
+			t.Fatal(err)
+		}
+		h, err := tier.Open(t.Context(), tier.Config{Arena: arena, Disks: []tier.Disk{{BudgetBytes: 1 << 20}}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _, _ = h.Close(t.Context()), arena.Close() })
+
+		x := open(t, h, nil, 1<<20, "t")
+		expect(t, "while loading", x, "t", unusable)
+		h.DetachDisk(0)
+		expect(t, "afterwards", x, "t", 0)
+	})
+}

@@ -1,0 +1,114 @@
+package presence
+
+import (
+	"context"
+	"sync/atomic"
+	"unsafe"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+)
+
+// This file implements the table's format, which docs/reference/formats.md specifies for readers.
+
+const (
+	bucketSlots = 8
+	groupParts  = 12 // parts per entry
+	groupMask   = 1<<groupParts - 1
+
+	// An entry holds a fingerprint above a value. The value's low bits are the stored parts.
+	memoryShift = groupParts
+	onDevices   = 1 << (2 * groupParts) // the parts in memory are all in HBM
+	valueMask   = onDevices<<1 - 1
+
+	// remoteGroups is added to the group number of an entry that lists the parts on peers.
+	remoteGroups = 32
+
+	groupStep     = 0x9e3779b97f4a7c15
+	mixMultiplier = 0xbf58476d1ce4e5b9
+)
+
+// Words of the header, which takes the place of the first bucket.
+const (
+	headerVersion = iota // 0 while the table may be wrong; changes whenever it may have been
+	headerPeers          // a peerState
+)
+
+// peerState tells readers what the entries for peers are worth.
+type peerState uint64
+
+const (
+	noPeers         peerState = iota // a standalone node has no such entries
+	peersReachable                   // they are hits
+	peerUnreachable                  // only the node can tell which of them are hits
+)
+
+// table is a hash table in sealed shared memory. A key may be in either of two buckets. Entries never
+// move and every update is one atomic store, so readers need no lock. Writers need one.
+type table struct {
+	mem     *shm.Memory
+	header  *bucket
+	buckets []bucket
+}
+
+type bucket [bucketSlots]atomic.Uint64
+
+// newTable allocates an empty table. It is populated now, because writers hold the tiers' lock.
+func newTable(ctx context.Context, bytes int64) (*table, error) {
+	mem, err := shm.CreateExtent("kvtier-presence", bytes, shm.Options{NUMANode: -1})
+	if err != nil {
+		return nil, err
+	}
+	if err := mem.Populate(ctx); err != nil {
+		_ = mem.Close()
+		return nil, err
+	}
+
+	all := unsafe.Slice((*bucket)(unsafe.Pointer(&mem.Bytes()[0])), bytes/int64(unsafe.Sizeof(bucket{})))
+	return &table{mem: mem, header: &all[0], buckets: all[1:]}, nil
+}
+
+// set stores the value of one group of a block's parts. Value 0 removes the entry. It returns false
+// if both buckets are full.
+func (t *table) set(digest uint64, group int, value uint64) bool {
+	key := digest + uint64(group)*groupStep
+	fingerprint := key &^ valueMask
+	var entry uint64
+	if value != 0 {
+		entry = fingerprint | value
+	}
+
+	// Update the existing entry, or else take a slot in the emptier bucket.
+	mixed, count := (key^key>>32)*mixMultiplier, uint64(len(t.buckets))
+	var target *atomic.Uint64
+	mostFree := 0
+	for _, half := range [2]uint64{uint64(uint32(mixed)), mixed >> 32} {
+		b := &t.buckets[half*count>>32]
+		var empty *atomic.Uint64
+		free := 0
+		for i := range b {
+			switch old := b[i].Load(); {
+			case old == 0:
+				empty = &b[i]
+				free++
+			case old&^valueMask == fingerprint:
+				b[i].Store(entry)
+				return true
+			}
+		}
+		if free > mostFree {
+			target, mostFree = empty, free
+		}
+	}
+
+	if entry != 0 && target != nil {
+		target.Store(entry)
+	}
+	return entry == 0 || target != nil
+}
+
+// groupOf returns one group of parts as a bit mask.
+func groupOf(parts paging.PartSet, group int) uint64 {
+	word, shift := group*groupParts/64, group*groupParts%64
+	return (parts.Word(word)>>shift | parts.Word(word+1)<<(64-shift)) & groupMask
+}

@@ -1,0 +1,147 @@
+package presence
+
+import (
+	"fmt"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// tableState says whether a table has every block.
+type tableState uint8
+
+const (
+	stale      tableState = iota // it must be cleared and filled; updates are ignored
+	overflowed                   // likewise, and it must grow
+	filling                      // it takes updates, but lacks some older blocks
+	complete
+)
+
+// tenant owns one tenant's table, and tells readers whether they can trust it.
+type tenant struct {
+	name string
+	wake func() // requests a rebuild
+
+	retryAt time.Time // of a failed rebuild; owned by Index.run
+
+	mu      sync.Mutex
+	wanted  bool            // an engine has asked for the table
+	table   *table          // nil until the first rebuild; only Index.run replaces it
+	id      paging.ExtentID // counts the tables
+	state   tableState
+	peers   peerState
+	pulls   int    // running transfers from peers, whose blocks may be in no claim
+	version uint64 // the last headerVersion
+}
+
+// update runs change under the lock, and then brings the table's header up to date.
+func (t *tenant) update(change func()) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	change()
+	t.publishLocked()
+}
+
+func (t *tenant) publishLocked() {
+	if t.table == nil {
+		return
+	}
+
+	t.table.header[headerPeers].Store(uint64(t.peers))
+	switch version := &t.table.header[headerVersion]; {
+	case t.state != complete || t.pulls > 0:
+		version.Store(0)
+	case version.Load() == 0:
+		t.version++
+		version.Store(t.version)
+	}
+}
+
+// Invalidate implements tier.PresenceWatcher.
+func (t *tenant) Invalidate() {
+	t.update(func() {
+		if t.state != overflowed {
+			t.state = stale
+		}
+	})
+	t.wake()
+}
+
+// SetBlock implements tier.PresenceWatcher.
+func (t *tenant) SetBlock(p tier.Presence) {
+	digest := p.ID.Digest()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	for group := 0; groupOf(p.All, group) != 0; group++ {
+		memory := groupOf(p.Memory, group)
+		value := groupOf(p.Stored, group) | memory<<memoryShift
+		if memory != 0 && memory == groupOf(p.Devices, group) {
+			value |= onDevices
+		}
+		t.setLocked(digest, group, value)
+	}
+}
+
+// setRemote records the parts of a block that peers claim, of which only changed can be different.
+func (t *tenant) setRemote(digest uint64, claimed, changed paging.PartSet) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	for group := 0; group*groupParts < paging.MaxParts; group++ {
+		if groupOf(changed, group) != 0 {
+			t.setLocked(digest, remoteGroups+group, groupOf(claimed, group))
+		}
+	}
+}
+
+func (t *tenant) setLocked(digest uint64, group int, value uint64) {
+	if t.state >= filling && !t.table.set(digest, group, value) {
+		t.state = overflowed
+		t.publishLocked()
+		t.wake()
+	}
+}
+
+// replaceTable switches to next, which may be nil, and frees the previous table. Engines keep their
+// mappings of it, in which they see that it is no longer valid.
+func (t *tenant) replaceTable(next *table) {
+	t.mu.Lock()
+	t.state = stale
+	t.publishLocked()
+	previous := t.table
+	t.table = next
+	t.id++
+	t.mu.Unlock()
+
+	if previous != nil {
+		_ = previous.mem.Close()
+	}
+}
+
+// extentAfter implements Index.Extent.
+func (t *tenant) extentAfter(sent paging.ExtentID) (e shm.Extent, err error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if !t.wanted {
+		t.wanted = true
+		t.wake()
+	}
+	if t.state != complete || t.id == sent {
+		return e, nil
+	}
+
+	// The table may be replaced while it is being sent, and its descriptor number reused for another
+	// tenant's memory.
+	fd, err := unix.FcntlInt(uintptr(t.table.mem.FD()), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		return e, fmt.Errorf("duplicate the presence table's descriptor: %w", err)
+	}
+	return shm.Extent{ID: t.id, Kind: shm.KindPresence, Bytes: t.table.mem.Size(), FD: fd}, nil
+}

@@ -1,0 +1,107 @@
+package tier
+
+import "github.com/kvtier/kvtier/paging"
+
+// This file lets a copy of a tenant's index be kept outside the Hierarchy. Unlike the change feed,
+// it never lags: the copy has a page before the call that stored it returns.
+
+// Presence describes where the parts of a block are.
+type Presence struct {
+	ID      paging.BlockID
+	All     paging.PartSet // the parts of its layout
+	Stored  paging.PartSet // in any tier
+	Memory  paging.PartSet // in RAM or HBM
+	Devices paging.PartSet // in HBM
+}
+
+// PresenceWatcher follows the blocks of one tenant. Its methods are called with the Hierarchy's
+// lock held, so they must be quick and must not call the Hierarchy.
+type PresenceWatcher interface {
+	// SetBlock reports the current state of a block.
+	SetBlock(p Presence)
+	// Invalidate reports that blocks have disappeared without a call of SetBlock.
+	Invalidate()
+}
+
+// WatchPresence replaces a tenant's watcher, and reports all of the tenant's blocks to it.
+func (h *Hierarchy) WatchPresence(tenant string, w PresenceWatcher) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	c, t := h.catalog, h.namespaces.ensureTenant(tenant)
+	t.watcher = w
+	h.eachBlockLocked(func(b *block) {
+		if c.index.namespaceOf(b).tenant == t {
+			c.reportPresence(b)
+		}
+	})
+}
+
+// ChargeIndex adds bytes to the tenant's use of Config.MaxIndexBytes.
+func (h *Hierarchy) ChargeIndex(tenant string, bytes int64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.catalog.index.charge(h.namespaces.ensureTenant(tenant), bytes)
+}
+
+// blockChanged notifies the change feed and the watcher after b has gained or lost pages.
+func (c *catalog) blockChanged(b *block) {
+	c.changes.record(c.index.namespaceOf(b), &b.hash)
+	c.reportPresence(b)
+}
+
+// reportPresence passes the current state of b's hash to its tenant's watcher, if there is one.
+func (c *catalog) reportPresence(b *block) {
+	n := c.index.namespaceOf(b)
+	if n.tenant.watcher == nil {
+		return
+	}
+
+	p := Presence{ID: paging.BlockID{Namespace: n.id, Hash: b.hash}, All: n.allParts}
+	if !c.index.isVisible(b) {
+		b = c.index.find(n.current(), &b.hash) // the block may have been written again
+	}
+	if b != nil {
+		p.Devices = c.partsOnDevices(b)
+		p.Memory = p.Devices.Union(c.ram.parts(b))
+		p.Stored = p.Memory.Union(c.disk.parts(b))
+	}
+	n.tenant.watcher.SetBlock(p)
+}
+
+// RecordLookup has the effects of a Lookup that an engine has answered from a watcher's copy. seen
+// is that answer, and has a valid tier for each block. If countHits is set, the usable prefix counts
+// as delivered, because the engine will fetch it with SkipHitStats. It returns the errors of Lookup.
+func (h *Hierarchy) RecordLookup(req FetchRequest, seen Prefix, countHits bool) error {
+	f := h.newFetch(FetchRequest{
+		Namespace: req.Namespace, Hashes: req.Hashes, FirstBlock: req.FirstBlock, Parts: req.Parts,
+	})
+	defer h.recycleFetch(f)
+	h.observePrompt(&f.req)
+
+	h.mu.lockDeferringHits()
+	defer h.mu.Unlock()
+	if err := f.validateLocked(); err != nil {
+		return err
+	}
+
+	// The engine may have computed and stored the missing blocks since. They were misses anyway.
+	f.plannedRows = seen.UsableBlocks
+	for i := f.plannedRows; i < len(f.rows); i++ {
+		f.maybeYieldLocked()
+		b := f.blockLocked(i)
+		isComplete := b != nil && h.catalog.storedParts(b).Contains(f.ns.pagesAt(f.position(i), f.parts))
+		if isComplete && seen.Tiers[i] == paging.TierNone {
+			f.rows[i].reason = paging.ReasonNotFound
+		}
+	}
+	if f.plannedRows > 0 {
+		f.blockLocked(f.plannedRows - 1) // resolves the parent of the missing blocks
+	}
+
+	f.recordLookupLocked(&req, seen)
+	if countHits && countsTokens(&req, f.ns) {
+		h.countHitsLocked(f.ns, &req, seen.Tiers[:seen.UsableBlocks])
+	}
+	return nil
+}
