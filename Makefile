@@ -31,7 +31,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 .PHONY: build static demo demo-engine demo-migration gpu-check dist clean help \
 	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
-	test-engines test-console test-deploy test-monitoring test-all soak torture fuzz engines \
+	test-engines test-budgets test-console test-deploy test-monitoring test-all soak torture fuzz engines \
 	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check
 
 # --- Build and run
@@ -191,6 +191,11 @@ test-engine-latest: build $(CUDA_STUB) $(LATEST)/ready ## Test the vLLM adapters
 	$(LATEST_PYTEST) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py)
 	$(LATEST_PYTEST) client/python/tests/engine_vllm_triton.py
 
+# These run the CUDA build of PyTorch on a recording CUDA runtime, which must be loaded first.
+test-budgets: build $(LATEST)/ready ## Check what the vLLM connector costs an engine, in counts
+	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(LATEST)/bin/python -m pytest $(PYTESTFLAGS) \
+		client/python/tests/engine_vllm_copy_budgets.py
+
 # Needs root for crun, and micromamba for the Kubernetes programs. It builds for amd64 and arm64.
 test-deploy: build dist $(K8S)/ready ## Test the image, the Helm chart and the packages
 	{ command -v buildah && command -v crun; } >/dev/null || { apt-get update -qq && apt-get install -y -qq buildah crun; }
@@ -208,7 +213,7 @@ test-monitoring: ## Test the dashboard and the alerts with Prometheus
 		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends prometheus; }
 	$(GO_TEST) -tags monitoring -count=1 $(TESTFLAGS) ./deploy/monitoring
 
-test-all: test test-race test-engines test-e2e test-console test-deploy test-monitoring ptx-check ## Run every test level
+test-all: test test-race test-engines test-budgets test-e2e test-console test-deploy test-monitoring ptx-check ## Run every test level
 
 SOAK ?= 20m
 
@@ -354,11 +359,11 @@ $(PEERS)/ready: bench/scripts/requirements-peers.txt client/python/pyproject.tom
 	$(PEERS)/bin/uv pip install -q --python $(PEERS)/bin/python -r $< -e client/python
 	touch $@
 
-# Installs the newest vLLM release that the kvtier package's vllm extra allows.
+# The newest vLLM release that the kvtier package's vllm extra allows. The budgets depend on it.
 $(LATEST)/ready: client/python/pyproject.toml
 	$(PYTHON) -m venv $(LATEST)
 	$(LATEST)/$(PIP_INSTALL) uv
-	$(LATEST)/bin/uv pip install -q --python $(LATEST)/bin/python --upgrade-package vllm -e 'client/python[dev,vllm]'
+	$(LATEST)/bin/uv pip install -q --python $(LATEST)/bin/python vllm==0.35.0 -e 'client/python[dev,vllm]'
 	touch $@
 
 # The KV event indexer of llm-d's router. It needs a newer Go, which the go command downloads.

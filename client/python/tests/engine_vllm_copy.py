@@ -163,27 +163,6 @@ def test_full_node_refuses_the_rest_of_a_job(nodes: Nodes, new_rank: Any) -> Non
     assert rank.wait_for_failure_masks()[-1] == 0b110
 
 
-def test_staging_is_registered_once_per_attachment(
-    nodes: Nodes, new_rank: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Record each registration as its address, and each unregistration as the negated address.
-    calls = []
-    runtime = SimpleNamespace(
-        cudaHostRegister=lambda address, size, flags: calls.append(address) or 0,
-        cudaHostUnregister=lambda address: calls.append(-address),
-    )
-    monkeypatch.setattr(torch.cpu, "cudart", lambda: runtime, raising=False)
-    node = nodes()
-    copier = DeviceCopier(CPU, 8192)
-    for attachment in range(2):
-        rank = new_rank(node, numbered_blocks(2, 8, 4096), copier)
-        for step in range(2):
-            rank.save(chain(2 * attachment + step, 1), [1])
-        assert rank.wait_for_failure_masks() == [0, 0]
-    copier.close()
-    assert calls == [calls[0], -calls[0], calls[2], -calls[2]]
-
-
 def test_page_table_rejects_unaddressable_pages() -> None:
     blocks = numbered_blocks(1, 4, 8192)
     base = blocks.views[0].data_ptr()

@@ -18,7 +18,7 @@ import grpc
 import numpy as np
 
 from kvtier import _stream
-from kvtier._memory.extents import SLOT, ByteArray, SlotTable
+from kvtier._memory.extents import SLOT, ByteArray, Mapping, SlotTable
 from kvtier._memory.pool import CAPTURES, Pool
 from kvtier._memory.presence import Query
 from kvtier._transport.connection import Connection, Timeouts
@@ -115,6 +115,7 @@ class Client:
         max_lease_duration: float = 600.0,
         fences: bool = False,
         device_pool: bool = False,
+        pool_near: int = 0,
         device: str = "",
         cluster_tls: grpc.ChannelCredentials | None = None,
         prefill_rate: float = 0.0,
@@ -144,6 +145,8 @@ class Client:
             fences: Request fence counters, which `HostRows` needs.
             device_pool: Map the node's HBM pool, if any, for `fetch(target_tier=Tier.HBM)`. If it
                 cannot be mapped, the client logs why and works from RAM.
+            pool_near: A GPU address, such as that of the KV cache. The pool is mapped within 4 TiB
+                of it if the driver allows.
             device: The GPU that this process runs on: its UUID, or the node's name for it, such as
                 "cuda:3". By default, the node's devices are assigned to the ranks in order.
             cluster_tls: Credentials for other nodes of the cluster. Defaults to tls.
@@ -195,7 +198,7 @@ class Client:
         self._lock = threading.Lock()
         self._namespaces: dict[bytes, Namespace] = {}
         self._queries: dict[tuple[bytes, int], Query] = {}  # by namespace and parts
-        self._reconnector = Reconnector(self._target, self.timeouts, hello, self._register_all)
+        self._reconnector = Reconnector(self._target, self.timeouts, hello, pool_near, self._register_all)
         self._reconnector.start()
         _open_clients.add(self)
 
@@ -286,6 +289,11 @@ class Client:
         """Bytes of node memory mapped by the current attachment."""
         conn = self._reconnector.conn
         return conn.extents.mapped_bytes if conn is not None and conn.extents is not None else 0
+
+    def _mappings(self) -> list[Mapping]:
+        """Return the host memory that the current attachment has mapped."""
+        conn = self._reconnector.conn
+        return conn.extents.host_mappings() if conn is not None and conn.extents is not None else []
 
     def pool(self) -> Pool:
         """Describe the node's device pool.

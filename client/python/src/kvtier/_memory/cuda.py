@@ -1,4 +1,6 @@
-"""Maps CUDA memory exported by another process, using the driver API through ctypes.
+"""Maps, registers and copies memory with the CUDA driver API, through ctypes.
+
+Unlike a call of the CUDA runtime, a failed driver call leaves no error for the next kernel launch.
 
 This module must not import the rest of kvtier: `make gpu-check` ships it as a standalone file.
 """
@@ -8,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 from collections.abc import Iterator
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 _LIBRARY = "libcuda.so.1"
@@ -17,6 +19,10 @@ _DEVICE = 1  # CU_MEM_LOCATION_TYPE_DEVICE
 _READ = 1  # CU_MEM_ACCESS_FLAGS_PROT_READ
 _CAPTURE_ERRORS = range(900, 908)  # the CUDA_ERROR_STREAM_CAPTURE_* codes
 _RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
+_READ_ONLY = 8  # CU_MEMHOSTREGISTER_READ_ONLY
+_STREAM_ORDER = 1  # CU_MEMCPY_SRC_ACCESS_ORDER_STREAM
+_COMPUTE_MAJOR = 75  # CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR
+_TIB = 1 << 40
 
 
 class CudaError(Exception):
@@ -33,23 +39,36 @@ class _AccessDesc(ctypes.Structure):
     _fields_ = (("location", ctypes.c_int), ("id", ctypes.c_int), ("flags", ctypes.c_int))
 
 
+class _CopyAttributes(ctypes.Structure):
+    """The driver's CUmemcpyAttributes."""
+
+    _fields_ = (("order", ctypes.c_int), ("location_hints", ctypes.c_int * 4), ("flags", ctypes.c_uint))
+
+
 # The ABI version requested for each driver function.
 _VERSIONS = {
     "cuCtxPopCurrent": 4000,
     "cuCtxPushCurrent": 4000,
     "cuCtxSynchronize": 2000,
     "cuDeviceGet": 2000,
+    "cuDeviceGetAttribute": 2000,
     "cuDeviceGetCount": 2000,
     "cuDeviceGetUuid": 11040,
     "cuDevicePrimaryCtxRelease": 11000,
     "cuDevicePrimaryCtxRetain": 7000,
+    "cuDriverGetVersion": 2020,
     "cuMemAddressFree": 10020,
     "cuMemAddressReserve": 10020,
+    "cuMemGetInfo": 3020,
+    "cuMemHostRegister": 6050,
+    "cuMemHostUnregister": 4000,
     "cuMemImportFromShareableHandle": 10020,
     "cuMemMap": 10020,
     "cuMemRelease": 10020,
     "cuMemSetAccess": 10020,
     "cuMemUnmap": 10020,
+    "cuMemcpyAsync": 4000,
+    "cuMemcpyBatchAsync": 12080,
     "cuMemcpyDtoH": 3020,
     "cuThreadExchangeStreamCaptureMode": 10010,
 }
@@ -76,12 +95,16 @@ class _Driver:
             code = get_proc_address(
                 name.encode(), ctypes.byref(pointer), version, ctypes.c_uint64(0), ctypes.byref(status)
             )
-            if code or not pointer.value:
-                raise CudaError(f"the CUDA driver has no {name} of version {version}")
-            self._calls[name] = ctypes.CFUNCTYPE(ctypes.c_int)(pointer.value)
+            if not code and pointer.value:
+                self._calls[name] = ctypes.CFUNCTYPE(ctypes.c_int)(pointer.value)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._calls
 
     def __call__(self, name: str, *args: Any) -> None:
         """Call a driver function. Arguments other than 32-bit integers must be ctypes values."""
+        if name not in self._calls:
+            raise CudaError(f"the CUDA driver has no {name} of version {_VERSIONS[name]}")
         _check_result(name, self._calls[name](*args))
 
 
@@ -136,12 +159,26 @@ class Device:
                 cleanup.callback(swap)
             yield
 
-    def reserve(self, size: int) -> int:
-        """Reserve size bytes of device address space and return the start address."""
+    def reserve(self, size: int, near: int = 0) -> int:
+        """Reserve size bytes of device address space, within 4 TiB of near if possible. Returns the start."""
+        # The driver ignores a hint whose range is taken, so try several.
+        hints = [(near // _TIB + step) * _TIB for step in (-1, 2, -2, 3)] if near else []
+        for hint in hints:
+            if hint > 0:
+                with contextlib.suppress(CudaError):  # the hint may lie outside the address space
+                    address = self._reserve_at(hint, size)
+                    if abs(address - near) <= 4 * _TIB:
+                        return address
+                    self.free(address, size)
+        return self._reserve_at(0, size)
+
+    def _reserve_at(self, hint: int, size: int) -> int:
         address = ctypes.c_uint64()
         zero = ctypes.c_uint64(0)
         with self._use_context() as driver:
-            driver("cuMemAddressReserve", ctypes.byref(address), ctypes.c_size_t(size), ctypes.c_size_t(0), zero, zero)
+            driver(
+                "cuMemAddressReserve", ctypes.byref(address), ctypes.c_size_t(size), zero, ctypes.c_uint64(hint), zero
+            )
         return address.value
 
     def map(self, fd: int, address: int, size: int) -> None:
@@ -177,6 +214,49 @@ class Device:
         with self._use_context() as driver:
             driver("cuMemcpyDtoH", buffer, ctypes.c_uint64(address), ctypes.c_size_t(size))
         return buffer.raw
+
+    def free_bytes(self) -> int:
+        """Return how much of the device's memory is free."""
+        free = ctypes.c_size_t()
+        with self._use_context() as driver:
+            driver("cuMemGetInfo", ctypes.byref(free), ctypes.byref(ctypes.c_size_t()))
+        return free.value
+
+    def register(self, address: int, size: int, read_only: bool) -> None:
+        """Page-lock host memory, so that the device can copy from it, and to it unless it is read-only."""
+        with self._use_context() as driver:
+            driver("cuMemHostRegister", ctypes.c_void_p(address), ctypes.c_size_t(size), _READ_ONLY if read_only else 0)
+
+    def unregister(self, address: int) -> None:
+        with self._use_context() as driver:
+            driver("cuMemHostUnregister", ctypes.c_void_p(address))
+
+    @cached_property
+    def _copies_batches(self) -> bool:
+        """Batches need CUDA 12.8. Version 580 drivers (CUDA 13.0) are reported to hang in them on Blackwell."""
+        major = ctypes.c_int()
+        version = ctypes.c_int()
+        self._driver("cuDeviceGetAttribute", ctypes.byref(major), _COMPUTE_MAJOR, self._handle)
+        self._driver("cuDriverGetVersion", ctypes.byref(version))
+        return "cuMemcpyBatchAsync" in self._driver and (major.value < 10 or version.value > 13000)
+
+    def copy(self, targets: Any, sources: Any, sizes: Any, stream: int) -> None:
+        """Queue copies on a stream: in one call if the driver can, or else one by one.
+
+        targets, sources and sizes are contiguous numpy arrays of 64-bit integers.
+        """
+        handle = ctypes.c_void_p(stream)
+        with self._use_context() as driver:
+            if not self._copies_batches:
+                for copy in zip(targets.tolist(), sources.tolist(), sizes.tolist(), strict=True):
+                    driver("cuMemcpyAsync", *map(ctypes.c_uint64, copy), handle)
+                return
+
+            # One set of attributes applies from the first copy on.
+            attributes = ctypes.byref(_CopyAttributes(_STREAM_ORDER)), ctypes.byref(ctypes.c_size_t(0))
+            lists = targets.ctypes, sources.ctypes, sizes.ctypes, ctypes.c_size_t(len(sizes))
+            failed_index = ctypes.byref(ctypes.c_size_t())
+            driver("cuMemcpyBatchAsync", *lists, *attributes, ctypes.c_size_t(1), failed_index, handle)
 
     def synchronize(self) -> None:
         """Wait for all queued work.

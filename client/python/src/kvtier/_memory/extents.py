@@ -13,6 +13,7 @@ import mmap
 import os
 import threading
 import time
+import weakref
 from functools import partial
 
 import numpy as np
@@ -157,7 +158,7 @@ class ExtentSet:
         self.presence: PresenceTable | None = None
         self._changed = threading.Condition()
 
-    def open_pool(self, welcome: pb.Welcome) -> None:
+    def open_pool(self, welcome: pb.Welcome, near: int) -> None:
         """Reserve the device pool's address range, if the node offers a pool and this process can use it."""
         assert self._fd_conn is not None
         self._no_pool_reason = "the node has no HBM tier (kvtier serve --hbm)"
@@ -165,7 +166,7 @@ class ExtentSet:
             self._give_up_pool(welcome.pool_error)
             return
         try:
-            self.pool = map_pool(welcome.arenas, self._fd_conn)
+            self.pool = map_pool(welcome.arenas, self._fd_conn, near)
         except KvtierError as e:
             self._give_up_pool(str(e))
 
@@ -231,7 +232,8 @@ class ExtentSet:
     def remove(self, extent: int) -> None:
         """Unmap an extent that the node has recalled (asked to have back), and notify the node.
 
-        The node recalls only extents to which no lease refers.
+        The node recalls only extents to which no lease refers. A RAM extent that is registered with a
+        GPU stays mapped until it has been unregistered.
         """
         with self._changed:
             fd_conn = self._fd_conn
@@ -241,11 +243,12 @@ class ExtentSet:
         if fd_conn is None or (mapping is None and not skipped):
             return
 
-        pool = None if mapping is None else mapping.pool
-        del mapping  # unmaps a RAM extent, or the generation table of a pool extent
-        if pool is None:
+        if mapping is None:
             fd_conn.send_unmapped(extent)
+        elif (pool := mapping.pool) is None:
+            weakref.finalize(mapping, fd_conn.send_unmapped, extent).atexit = False
         else:
+            del mapping  # unmaps the generation table
             pool.remove(extent, partial(fd_conn.send_unmapped, extent))
 
     def retire(self) -> None:
@@ -258,6 +261,10 @@ class ExtentSet:
 
     def __len__(self) -> int:
         return len(self._by_id)
+
+    def host_mappings(self) -> list[Mapping]:
+        """Return the RAM extents and the staging memory."""
+        return [mapping for mapping in list(self._by_id.values()) if mapping.pool is None]
 
     @property
     def mapped_bytes(self) -> int:

@@ -287,12 +287,12 @@ class CudaPoolMapping(PoolMapping):
     synchronizes the device before it releases leases, unmaps memory or closes the fd socket.
     """
 
-    def __init__(self, arena: pb.Arena, fd_conn: FDConn) -> None:
+    def __init__(self, arena: pb.Arena, fd_conn: FDConn, near: int) -> None:
         size = _range_bytes(arena.max_extents, arena.extent_bytes)
         try:
             self._device = Device(arena.device_uuid)
             try:
-                address = self._device.reserve(size)
+                address = self._device.reserve(size, near)
             except CudaError:
                 self._device.close()
                 raise
@@ -393,8 +393,8 @@ def _try_synchronize(device: Device) -> bool:
     return False
 
 
-def map_pool(arenas: Any, fd_conn: FDConn) -> PoolMapping | None:
-    """Reserve address space for the node's device pool. Returns None if it has no HBM tier."""
+def map_pool(arenas: Any, fd_conn: FDConn, near: int) -> PoolMapping | None:
+    """Reserve address space for the node's device pool, near a GPU address. Returns None without an HBM tier."""
     for arena in arenas:
         if arena.tier != types_pb2.TIER_HBM:
             continue
@@ -405,5 +405,5 @@ def map_pool(arenas: Any, fd_conn: FDConn) -> PoolMapping | None:
         )
         if not size_supported or arena.extent_bytes % UNIT_BYTES:
             raise VersionError(f"unsupported device pool: {arena.max_extents} extents of {arena.extent_bytes} bytes")
-        return HostPoolMapping(arena, fd_conn) if arena.device == HOST else CudaPoolMapping(arena, fd_conn)
+        return HostPoolMapping(arena, fd_conn) if arena.device == HOST else CudaPoolMapping(arena, fd_conn, near)
     return None

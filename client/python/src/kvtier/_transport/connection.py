@@ -178,7 +178,7 @@ class Connection:
 
     # Connecting.
 
-    def attach(self, hello: pb.Hello) -> weakref.ref[FDConn]:
+    def attach(self, hello: pb.Hello, pool_near: int) -> weakref.ref[FDConn]:
         """Open the Attach stream and the fd socket within the dial timeout."""
         welcomed = threading.Event()
         welcome: list[pb.AttachResponse] = []
@@ -212,11 +212,11 @@ class Connection:
         if not welcome:
             raise copy_error(self.error) if self.error else UnavailableError("attach: the node ended the stream")
 
-        self._handle_welcome(welcome[0], hello.device_pool)
+        self._handle_welcome(welcome[0], hello.device_pool, pool_near)
         assert self._fd_conn is not None
         return weakref.ref(self._fd_conn)
 
-    def _handle_welcome(self, message: pb.AttachResponse, device_pool: bool) -> None:
+    def _handle_welcome(self, message: pb.AttachResponse, device_pool: bool, pool_near: int) -> None:
         """Validate the node's first message, then connect the fd socket and set up the mappings."""
         if message.HasField("error"):
             raise from_detail(message.error, "attach")
@@ -235,7 +235,7 @@ class Connection:
         self._fd_conn = FDConn(_find_fd_socket(self._socket, welcome), welcome.attachment, self.timeouts.dial)
         self.extents = ExtentSet(self._fd_conn, self.timeouts.dial)
         if device_pool:
-            self.extents.open_pool(welcome)
+            self.extents.open_pool(welcome, pool_near)
 
     def connect_remote(self, address: str) -> None:
         """Check that a node responds at address and measure the round-trip time."""

@@ -37,11 +37,12 @@ class Reconnector:
     """Owns the current connection. `restore` prepares each new one before calls can use it."""
 
     def __init__(
-        self, target: Target, timeouts: Timeouts, hello: pb.Hello, restore: Callable[[Connection], None]
+        self, target: Target, timeouts: Timeouts, hello: pb.Hello, pool_near: int, restore: Callable[[Connection], None]
     ) -> None:
         self._target = target
         self._timeouts = timeouts
         self._hello = hello
+        self._pool_near = pool_near
         self._restore = restore
         self._fork_count = fork.count()
         self._changed = threading.Condition()  # notified on connect, recovery and close
@@ -95,7 +96,7 @@ class Reconnector:
             if previous_fd_conn() is None:
                 hello.previous_attachment = previous_id
 
-        fd_conn = conn.attach(hello)
+        fd_conn = conn.attach(hello, self._pool_near)
         self._previous = (conn.attachment, fd_conn)
 
     def _reconnect_loop(self, conn: Connection | None) -> None:

@@ -1,15 +1,13 @@
-"""Copies batches of vLLM's KV blocks to and from pages in host memory.
-
-vLLM allocates all layers in one buffer, so one strided view usually covers a whole group, and one
-call copies every layer of many blocks.
-"""
+"""Copies batches of an engine's KV blocks to and from the node's pages. It does not import vLLM."""
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import itertools
-from collections.abc import Iterator, Mapping
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping
+from concurrent import futures
 from types import SimpleNamespace
 from typing import Any, Protocol
 
@@ -18,13 +16,20 @@ import numpy.typing as npt
 import torch
 
 from kvtier._integration.logs import log_failure
+from kvtier._integration.pinning import Pinner
+from kvtier._memory.cuda import CudaError, Device
 from kvtier._memory.extents import ByteArray
+from kvtier._util.threads import start_pool
+from kvtier.client import Client
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.types import UNIT_BYTES
 
+log = logging.getLogger("kvtier")
+
 Int64Array = npt.NDArray[np.int64]
 
-BATCH_BYTES = 16 << 20  # per transfer to or from a device
+BATCH_BYTES = 32 << 20  # per transfer to or from a device
+_CPU_THREADS = 4  # per copier, for memory that is not registered
 
 
 class Blocks:
@@ -35,6 +40,10 @@ class Blocks:
         page_bytes: Size of a block in all layers.
         slot_bytes: Distance between adjacent pages in the node's memory.
         views: Byte tensors of shape (blocks, layers, bytes) that cover the layers in order.
+        pieces: The address range of all layers as rows of equal size, so that one kernel reaches
+            them all, even if each layer has its own storage. Rows between layers must not be touched.
+        first_pieces: The row of each piece of block 0, in the order of a page.
+        piece_strides: For each of those, the distance in rows to the same piece of the next block.
     """
 
     def __init__(self, layers: Mapping[str, int], caches: Mapping[str, torch.Tensor], count: int) -> None:
@@ -52,8 +61,9 @@ class Blocks:
         self.page_bytes = sum(layers.values())
         self.slot_bytes = -(-self.page_bytes // UNIT_BYTES) * UNIT_BYTES
         self.views: list[torch.Tensor] = []
-        for name, size in layers.items():
-            rows = block_rows(name, caches, size, count)
+        layer_rows = [block_rows(name, caches, size, count) for name, size in layers.items()]
+        self.pieces, self.first_pieces, self.piece_strides = _view_pieces(layer_rows)
+        for rows in layer_rows:
             if self.views and (extended := _append_layer(self.views[-1], rows)) is not None:
                 self.views[-1] = extended
             else:
@@ -64,8 +74,8 @@ class Blocks:
         if ((ids <= 0) | (ids >= self.count)).any():
             raise InvalidError(f"block IDs {ids.min()} to {ids.max()} are out of range for {self.count} blocks")
 
-    def split(self, pages: Any) -> Iterator[tuple[torch.Tensor, Any]]:
-        """Pair each view with its share of pages, which is a byte array or tensor with one page per row."""
+    def split(self, pages: ByteArray) -> Iterator[tuple[torch.Tensor, ByteArray]]:
+        """Pair each view with its share of pages, which has one page per row."""
         start = 0
         for view in self.views:
             _, layers, size = view.shape
@@ -100,6 +110,28 @@ def _is_dense(block: torch.Tensor) -> bool:
     return True
 
 
+def _view_pieces(layers: list[torch.Tensor]) -> tuple[torch.Tensor, Int64Array, Int64Array]:
+    """Return `Blocks.pieces`, `first_pieces` and `piece_strides` for layers made by `block_rows`."""
+    lowest = min(layers, key=torch.Tensor.data_ptr)
+    offsets = np.array([rows.data_ptr() - lowest.data_ptr() for rows in layers])
+    sizes = np.array([rows.shape[1] for rows in layers])
+    strides = np.array([rows.stride(0) for rows in layers])
+    span = int((offsets + (len(lowest) - 1) * strides + sizes).max())
+    piece_bytes = math.gcd(*offsets, *sizes, *strides)
+
+    if lowest.storage_offset() + span <= lowest.untyped_storage().nbytes():
+        memory = lowest.as_strided((span,), (1,))
+    else:
+        storage = torch._C._construct_storage_from_data_pointer(lowest.data_ptr(), lowest.device, span)
+        memory = lowest.new_empty(0).set_(storage)
+    pieces = memory.view(-1, piece_bytes)
+    if piece_bytes % 8 == 0 and lowest.data_ptr() % 8 == 0:
+        pieces = pieces.view(torch.int64)  # kernels move one element per thread
+
+    first = [np.arange(offset, offset + size, piece_bytes) for offset, size in zip(offsets, sizes, strict=True)]
+    return pieces, np.concatenate(first) // piece_bytes, np.repeat(strides, sizes // piece_bytes) // piece_bytes
+
+
 def _append_layer(view: torch.Tensor, rows: torch.Tensor) -> torch.Tensor | None:
     """Extend a view by one layer. Returns None if a single strided view cannot cover both."""
     count, layers, size = view.shape
@@ -116,9 +148,9 @@ def _contiguous_runs(continues: npt.NDArray[np.bool_]) -> Iterator[tuple[int, in
     return itertools.pairwise([0, *(np.flatnonzero(~continues) + 1).tolist(), len(continues) + 1])
 
 
-def _view_slots(blocks: Blocks, address: int, count: int) -> ByteArray:
-    """View adjacent slots of the node's memory, which the caller keeps mapped."""
-    interface = {"shape": (count, blocks.slot_bytes), "typestr": "|u1", "data": (int(address), False), "version": 3}
+def _view_memory(address: int, rows: int, row_bytes: int) -> ByteArray:
+    """View the node's memory, which the caller keeps mapped."""
+    interface = {"shape": (rows, row_bytes), "typestr": "|u1", "data": (int(address), False), "version": 3}
     return np.asarray(SimpleNamespace(__array_interface__=interface))
 
 
@@ -152,7 +184,7 @@ class HostCopier:
         """Yield matching views of vLLM's cache and the node's pages, for each run that is contiguous in both."""
         blocks.check(ids)
         for start, end in _contiguous_runs((np.diff(ids) == 1) & (np.diff(addresses) == blocks.slot_bytes)):
-            for view, pages in blocks.split(_view_slots(blocks, addresses[start], end - start)):
+            for view, pages in blocks.split(_view_memory(addresses[start], end - start, blocks.slot_bytes)):
                 yield view.numpy()[ids[start] : ids[end - 1] + 1], pages
 
     def close(self) -> None:
@@ -162,111 +194,165 @@ class HostCopier:
 class DeviceCopier:
     """Copies for a KV cache in device memory, on a stream of its own.
 
-    A kernel gathers or scatters a batch of blocks through a device buffer, which crosses the bus in
-    one transfer. Saves go straight to the node's staging memory, which is registered with the
-    driver. Loads pass through two pinned buffers in turn, because registering the node's whole RAM
-    tier in every worker would take minutes.
+    A layer's share of a block is often 8 KiB, which is too small for DMA. So whole pages cross the
+    bus in batches, and one kernel scatters or gathers each batch through a device buffer. Pages in
+    memory that is not registered pass through two pinned buffers in turn.
     """
 
-    def __init__(self, device: torch.device, slot_bytes: int) -> None:
-        """Allocate the buffers, for pages of up to slot_bytes."""
-        size = max(BATCH_BYTES, slot_bytes)
+    def __init__(
+        self,
+        device: torch.device,
+        slot_bytes: int,
+        pinner: Pinner | None = None,
+        on_buffered: Callable[[int], None] = lambda size: None,
+    ) -> None:
+        """Allocate the device buffer. `new_copier` describes the arguments."""
         self._device = device
+        self._pinner = pinner
+        self._on_buffered = on_buffered
         self._module = torch.get_device_module(device)
-        self._stream = self._module.Stream(device)
-        self._buffer = torch.zeros(size, dtype=torch.uint8, device=device)
-        self._pinned: list[torch.Tensor] = []  # allocated by the first load
-        self._staging: ByteArray | None = None  # kept mapped while it is registered
-        self._registered = False
+        self._module.set_device(device)
+        self._stream = self._module.Stream(priority=-1)  # its kernels run ahead of the model's
+        self._buffer = torch.empty(max(BATCH_BYTES, slot_bytes), dtype=torch.uint8, device=device)
+        self._pinned: list[torch.Tensor] = []  # allocated on first use
+        self._threads = start_pool(_CPU_THREADS, "kvtier-copy")
 
     def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, staging: ByteArray) -> None:
-        with self._on_stream():
-            self._register(staging)
-            for index, targets, batch in self._batches(blocks, ids, addresses):
-                for view, pages in blocks.split(batch):
-                    source, target = _as_words(view, pages)
-                    torch.index_select(source, 0, index, out=target)
-                for start, end in _contiguous_runs(np.diff(targets) == blocks.slot_bytes):
-                    slots = torch.from_numpy(_view_slots(blocks, targets[start], end - start))
-                    slots.copy_(batch[start:end], non_blocking=True)
+        with self._copying(addresses) as direct:
+            for index, batch, targets in self._batches(blocks, ids[direct], addresses[direct]):
+                torch.index_select(blocks.pieces, 0, index, out=batch)
+                starts, buffered, sizes = self._runs(blocks, targets)
+                self._transfer(starts, buffered, sizes)
+
+            for index, batch, targets in self._batches(blocks, ids[~direct], addresses[~direct]):
+                torch.index_select(blocks.pieces, 0, index, out=batch)
+                pinned = self._pinned_buffer(0, batch)
+                pinned.copy_(batch, non_blocking=True)
+                record_event(self._device).synchronize()
+                self._copy_on_cpu(pinned, targets, to_pages=True)
 
     def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, on_device: bool = False) -> None:
-        with self._on_stream():
-            if not self._pinned:
-                pin_memory = self._device.type != "cpu"
-                self._pinned = [torch.empty_like(self._buffer, device="cpu", pin_memory=pin_memory) for _ in range(2)]
-            buffers = itertools.cycle([(pinned, self._module.Event()) for pinned in self._pinned])
+        with self._copying(addresses) as direct:
+            direct |= on_device and self._pinner is not None  # without a driver, the pool is emulated
+            for index, batch, sources in self._batches(blocks, ids[direct], addresses[direct]):
+                starts, buffered, sizes = self._runs(blocks, sources)
+                self._transfer(buffered, starts, sizes)
+                blocks.pieces.index_copy_(0, index, batch)
 
-            for index, sources, batch in self._batches(blocks, ids, addresses):
-                # Fill one pinned buffer while the other is being transferred.
-                pinned, transferred = next(buffers)
-                transferred.synchronize()
-                slot_bytes = blocks.slot_bytes
-                for start, end in _contiguous_runs(np.diff(sources) == slot_bytes):
-                    ctypes.memmove(
-                        pinned.data_ptr() + start * slot_bytes, int(sources[start]), (end - start) * slot_bytes
-                    )
-                batch.copy_(pinned[: batch.numel()].view_as(batch), non_blocking=True)
-                transferred.record(self._stream)
-
-                for view, pages in blocks.split(batch):
-                    target, source = _as_words(view, pages)
-                    target.index_copy_(0, index, source)
-
-    def _batches(
-        self, blocks: Blocks, ids: Int64Array, addresses: Int64Array
-    ) -> Iterator[tuple[torch.Tensor, Int64Array, torch.Tensor]]:
-        """Yield each batch's block IDs on the device, its addresses and its rows of the device buffer."""
-        blocks.check(ids)
-        index = torch.from_numpy(ids).to(self._device)
-        rows = len(self._buffer) // blocks.slot_bytes
-        buffer = self._buffer[: rows * blocks.slot_bytes].view(rows, -1)
-        for start in range(0, len(ids), rows):
-            yield index[start : start + rows], addresses[start : start + rows], buffer[: len(ids) - start]
+            # Fill one pinned buffer while the other is being transferred.
+            transferred: list[Any] = []
+            for index, batch, sources in self._batches(blocks, ids[~direct], addresses[~direct]):
+                if len(transferred) >= 2:
+                    transferred[-2].synchronize()
+                pinned = self._pinned_buffer(len(transferred) % 2, batch)
+                self._copy_on_cpu(pinned, sources, to_pages=False)
+                batch.copy_(pinned, non_blocking=True)
+                transferred.append(record_event(self._device))
+                blocks.pieces.index_copy_(0, index, batch)
 
     @contextlib.contextmanager
-    def _on_stream(self) -> Iterator[None]:
-        """Run the block on the copier's stream, and wait for its work to finish on exit."""
+    def _copying(self, addresses: Int64Array) -> Iterator[npt.NDArray[np.bool_]]:
+        """Yield which addresses are registered, run the block on the copier's stream, and wait for its work."""
         self._module.set_device(self._device)  # a new thread starts on device 0
-        with torch.inference_mode(), self._module.stream(self._stream):
+        hold = self._pinner.hold(addresses) if self._pinner else contextlib.nullcontext(np.zeros(len(addresses), bool))
+        with hold as registered, torch.inference_mode(), self._module.stream(self._stream):
             try:
-                yield
+                yield registered
             finally:
                 record_event(self._device).synchronize()
 
-    def _register(self, staging: ByteArray) -> None:
-        """Page-lock the staging memory, which is replaced when the client reconnects."""
-        if staging is self._staging or not hasattr(self._module, "cudart"):
+    def _batches(
+        self, blocks: Blocks, ids: Int64Array, addresses: Int64Array
+    ) -> Iterator[tuple[torch.Tensor, torch.Tensor, Int64Array]]:
+        """Yield each batch's rows in `blocks.pieces`, as many rows of the device buffer, and its addresses."""
+        if not len(ids):
             return
-        self.close()
-        self._staging = staging
-        code = int(self._module.cudart().cudaHostRegister(staging.ctypes.data, staging.nbytes, 0))
-        self._registered = code == 0
-        if code:
-            log_failure("registering staging memory", f"CUDA error {code}; saves use slower, pageable memory")
+        blocks.check(ids)
+
+        # The layout is uploaded every time, because an engine that sleeps may discard device memory.
+        table = torch.from_numpy(np.concatenate([blocks.first_pieces, blocks.piece_strides, ids]))
+        if self._device.type != "cpu":
+            table = table.pin_memory().to(self._device, non_blocking=True)
+        first, strides, device_ids = table.split([len(blocks.first_pieces)] * 2 + [len(ids)])
+
+        count = len(self._buffer) // blocks.page_bytes
+        buffer = self._buffer[: count * blocks.page_bytes].view(blocks.pieces.dtype).view(-1, blocks.pieces.shape[1])
+        for i, batch_ids in enumerate(device_ids[:, None].split(count)):
+            index = torch.addcmul(first, batch_ids, strides).view(-1)
+            yield index, buffer[: len(index)], addresses[i * count : (i + 1) * count]
+
+    def _runs(self, blocks: Blocks, addresses: Int64Array) -> tuple[Int64Array, Int64Array, Int64Array]:
+        """Return each run of adjacent pages as its address, its address in the device buffer and its size."""
+        starts = np.flatnonzero(np.diff(addresses, prepend=addresses[0]) != blocks.page_bytes)
+        sizes = np.diff(starts, append=len(addresses)) * blocks.page_bytes
+        return addresses[starts], self._buffer.data_ptr() + starts * blocks.page_bytes, sizes
+
+    def _transfer(self, targets: Int64Array, sources: Int64Array, sizes: Int64Array) -> None:
+        assert self._pinner is not None
+        self._pinner.device.copy(targets, sources, sizes, self._stream.cuda_stream)
+
+    def _pinned_buffer(self, number: int, batch: torch.Tensor) -> torch.Tensor:
+        """Return one of the two pinned buffers, shaped like batch."""
+        if not self._pinned:
+            log.info("the CPU copies pages that lie in unregistered memory: see the buffered_bytes metric")
+            pin_memory = self._device.type != "cpu"
+            self._pinned = [torch.empty_like(self._buffer, device="cpu", pin_memory=pin_memory) for _ in range(2)]
+        return self._pinned[number][: batch.nbytes].view(batch.dtype).view_as(batch)
+
+    def _copy_on_cpu(self, pinned: torch.Tensor, addresses: Int64Array, to_pages: bool) -> None:
+        """Copy between a pinned buffer and pages. Each thread makes one numpy call, which releases the GIL."""
+        page_bytes = pinned.nbytes // len(addresses)
+        offsets = addresses - addresses.min()
+        row_bytes = np.gcd.reduce(offsets, initial=page_bytes)
+        rows = (offsets[:, None] + np.arange(0, page_bytes, row_bytes)).ravel() // row_bytes
+        pages = _view_memory(addresses.min(), rows.max() + 1, row_bytes)
+        buffer = _view_memory(pinned.data_ptr(), len(rows), row_bytes)
+
+        def copy(share: Int64Array, data: ByteArray) -> None:
+            if to_pages:
+                pages[share] = data
+            else:
+                pages.take(share, axis=0, out=data, mode="clip")  # the default mode copies twice
+
+        shares = zip(np.array_split(rows, _CPU_THREADS), np.array_split(buffer, _CPU_THREADS), strict=True)
+        for done in futures.wait([self._threads.submit(copy, *share) for share in shares]).done:
+            done.result()
+        self._on_buffered(pinned.nbytes)
 
     def close(self) -> None:
-        if self._registered and self._staging is not None:
-            self._module.cudart().cudaHostUnregister(self._staging.ctypes.data)
-        self._staging = None
-        self._registered = False
+        self._threads.shutdown()
 
 
-def _as_words(one: torch.Tensor, other: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """View byte tensors as 64-bit words if both are aligned, because kernels move one element per thread."""
+def start_pinner(client: Client, device: torch.device, register_ram: bool) -> Pinner | None:
+    """Start registering the client's memory with an NVIDIA GPU. Returns None for any other device."""
+    if device.type != "cuda" or torch.version.hip:
+        return None
     try:
-        return one.view(torch.int64), other.view(torch.int64)
-    except RuntimeError:
-        return one, other
+        return Pinner(client, Device(ordinal=device.index), register_ram)
+    except CudaError as e:
+        log_failure("registering the node's memory", f"{e}, so the CPU copies all pages")
+        return None
 
 
-def new_copier(device: torch.device, slot_bytes: int) -> Copier:
-    """Return a copier for a KV cache on the given device, for pages of up to slot_bytes."""
+def new_copier(
+    device: torch.device,
+    slot_bytes: int,
+    pinner: Pinner | None = None,
+    on_buffered: Callable[[int], None] = lambda size: None,
+) -> Copier:
+    """Return a copier.
+
+    Args:
+        device: Where the KV cache is.
+        slot_bytes: Size of the largest page.
+        pinner: From `start_pinner`. Copiers share it, and must be closed before it.
+        on_buffered: Called with the size of each batch that the CPU has copied for a device.
+    """
     if device.type == "cpu":
         return HostCopier()
     if not hasattr(torch.get_device_module(device), "Stream"):
         raise IncompatibleError(f"the KV cache is on {device}, which has no streams")
-    return DeviceCopier(device, slot_bytes)
+    return DeviceCopier(device, slot_bytes, pinner, on_buffered)
 
 
 def record_event(device: torch.device) -> Any:

@@ -14,6 +14,7 @@ COUNTERS = {
     "copied_bytes": "Bytes copied into vLLM's KV cache by loads.",
     "in_place_bytes": "Bytes that loads made readable without copying.",
     "saved_bytes": "Bytes written to kvtier.",
+    "buffered_bytes": "Bytes that the CPU copied for a GPU, because their memory was not registered.",
     "skipped_blocks": "Blocks that were not saved at the first attempt.",
     "retried_blocks": "Skipped blocks that a later attempt saved.",
     "failed_fetches": "Lookups that became misses because the node was unavailable, slow or full.",

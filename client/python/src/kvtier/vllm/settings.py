@@ -22,6 +22,7 @@ class Settings:
     load_mode: str
     in_place_tier: str
     max_borrowed_bytes: int  # per worker
+    register_memory: bool
     allow_untested_version: bool
     engine_url: str  # empty if the engine does not register for routing
     session_ttl: float
@@ -39,6 +40,7 @@ class Settings:
             load_mode=options.choice("load_mode", ("auto", "in_place", "copy")),
             in_place_tier=options.choice("in_place_tier", ("ram", "hbm") if on_cpu else ("hbm",)),
             max_borrowed_bytes=int(options.number("max_borrowed_bytes", 4 << 30)),
+            register_memory=options.choice("register_memory", (True, False)),
             allow_untested_version=options.choice("allow_untested_version", (False, True)),
             engine_url=_engine_url(options),
             session_ttl=options.number("session_ttl", 3600),

@@ -76,10 +76,15 @@ class Worker:
             ranks=(rank,),
             device_pool=self._table is not None and settings.in_place_tier == "hbm",
             device=_device_uuid(self._device),
+            pool_near=next((cache.data_ptr() for cache in caches.values()), 0),
             max_lease_duration=math.inf,  # mapped pages are read for as long as requests share them
         )
         slot_bytes = max((shard.slot_bytes for shard in self._shards.values()), default=0)
-        save_copier, *load_copiers = (blocks.new_copier(self._device, slot_bytes) for _ in range(1 + _LOAD_THREADS))
+        self._pinner = blocks.start_pinner(self.link.client, self._device, settings.register_memory)
+        save_copier, *load_copiers = (
+            blocks.new_copier(self._device, slot_bytes, self._pinner, self._count_buffered)
+            for _ in range(1 + _LOAD_THREADS)
+        )
         self._reports: queue.SimpleQueue[StepReport] = queue.SimpleQueue()
         self._plan: StepPlan | None = None  # of the running step
         self.saver = Saver(self.link, rank, self._shards, save_copier, self._reports.put)
@@ -174,6 +179,9 @@ class Worker:
                 self._reports.put(StepReport(counts=[(counter, pages.size)]))
         return loaded | failed, failed
 
+    def _count_buffered(self, size: int) -> None:
+        self._reports.put(StepReport(counts=[("buffered_bytes", size)]))
+
     def take_report(self) -> StepReport | None:
         """Return what has happened since the last call, if anything."""
         report = StepReport()
@@ -186,4 +194,6 @@ class Worker:
         self.saver.close()
         if self._table is not None:
             self._table.close()
+        if self._pinner is not None:
+            self._pinner.close()
         self.link.client.close()

@@ -1,0 +1,45 @@
+"""Runs the CUDA build of PyTorch without a GPU, on testdata/recording_cuda.cpp. Import it before torch.
+
+The library is loaded globally, so that its functions take precedence over NVIDIA's runtime.
+LD_LIBRARY_PATH cannot do that, because PyTorch's RPATH names the directory of the real runtime.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+assert "torch" not in sys.modules, "import recording_cuda before torch"
+
+_directory = tempfile.TemporaryDirectory()  # vLLM opens the library again by its path
+_path = Path(_directory.name, "libcuda.so.1")
+_source = Path(__file__).with_name("testdata") / "recording_cuda.cpp"
+_headers = Path(sysconfig.get_path("purelib"), "nvidia/cu13/include")
+subprocess.run(
+    ["g++", "-std=c++17", "-shared", "-fPIC", f"-I{_headers}", f"-Wl,-soname,{_path.name}", "-o", _path, _source],
+    check=True,
+)
+_library = ctypes.CDLL(str(_path), ctypes.RTLD_GLOBAL)
+_library.recording_take_counts.restype = ctypes.c_char_p
+_library.recording_registered_bytes.restype = ctypes.c_long
+
+registered_bytes = _library.recording_registered_bytes
+
+
+def configure(version: int = 13000, free_bytes: int = 8 << 30, read_only: bool = True) -> None:
+    """Set the driver's CUDA version, its free memory, and whether it registers read-only memory."""
+    for name, value in (("version", version), ("free_bytes", free_bytes), ("read_only", read_only)):
+        _library.recording_set(name.encode(), ctypes.c_long(value))
+
+
+def take_counts() -> Counter[str]:
+    """Return what was recorded since the last call. Raises AssertionError if a call was rejected."""
+    lines = (line.split(" ", 1) for line in _library.recording_take_counts().decode().splitlines())
+    counts = Counter({name: int(n) for n, name in lines})
+    assert not [name for name in counts if name.startswith("rejected")], counts
+    return counts
