@@ -6,14 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/internal/units"
-	"github.com/kvtier/kvtier/paging"
 )
 
 // DeviceConfig configures "bench device".
@@ -41,10 +39,7 @@ type DeviceCopies struct {
 	H2DRatio                    float64 `json:"up_ratio"`
 	D2HRatio                    float64 `json:"down_ratio"`
 	D2DRatio                    float64 `json:"on_ratio"`
-	WrongPages                  int64   `json:"wrong_pages"`                         // after a round trip
-	ChecksumsPerSecond          float64 `json:"page_sum_bytes_per_s"`                // checksums of device memory
-	HostChecksumsPerSecond      float64 `json:"host_page_sum_bytes_per_s,omitempty"` // checksums of host memory
-	WrongChecksums              int64   `json:"wrong_checksums"`
+	WrongPages                  int64   `json:"wrong_pages"` // after a round trip
 }
 
 // DeviceReport is the result of "bench device".
@@ -90,7 +85,6 @@ type deviceBench struct {
 	memory     gpu.Mem
 	host       gpu.Mem // memory, as registered with the device
 	pools      [2]gpu.Mem
-	sums       gpu.Mem // receives the checksum kernel's output
 	stream     gpu.Stream
 	rng        *rand.Rand
 	crossesBus bool // copies cross a bus, so the baseline is a contiguous copy
@@ -124,10 +118,6 @@ func (b *deviceBench) open() (err error) {
 		}
 	}
 
-	// Size the output for the smallest pages, which need the most 8-byte checksums.
-	if b.sums, err = b.cfg.Device.Alloc(8*bytes/devicePageSizes[0], gpu.Private); err != nil {
-		return err
-	}
 	b.stream, err = b.cfg.Device.NewStream()
 	return err
 }
@@ -138,7 +128,7 @@ func (b *deviceBench) close() error {
 		errs = append(errs, b.stream.Close())
 	}
 
-	for _, m := range []gpu.Mem{b.sums, b.pools[0], b.pools[1], b.host, b.memory} {
+	for _, m := range []gpu.Mem{b.pools[0], b.pools[1], b.host, b.memory} {
 		if m != nil {
 			errs = append(errs, m.Free())
 		}
@@ -214,22 +204,6 @@ func (b *deviceBench) measure(ctx context.Context, pageBytes int64, step func())
 		// Verify before the memcpy baseline, which overwrites the destination of the round trip.
 		result.WrongPages += b.countWrongPages(toDevice, toHost)
 		keepBestRate(&result.MemcpyBytesPerSecond, b.timeMemcpy(toHost))
-
-		// Checksum the pages in device memory and, on a real device, also in host memory.
-		sums := []timedBatch{{&result.ChecksumsPerSecond, toDevice}}
-		if b.crossesBus {
-			onHost := slices.Clone(toDevice)
-			for i := range onHost {
-				onHost[i].Dst = onHost[i].Src
-			}
-			sums = append(sums, timedBatch{&result.HostChecksumsPerSecond, onHost})
-		}
-
-		for _, batch := range sums {
-			if err := b.measureChecksums(ctx, &result, batch, keepBestRate); err != nil {
-				return result, err
-			}
-		}
 		step()
 	}
 
@@ -275,46 +249,6 @@ func (b *deviceBench) timeMemcpy(toHost []gpu.Copy) time.Duration {
 	return time.Since(start)
 }
 
-// measureChecksums checksums the batch's destinations on the device, and compares a sample with CPU
-// checksums of the sources.
-func (b *deviceBench) measureChecksums(
-	ctx context.Context,
-	result *DeviceCopies,
-	pages timedBatch,
-	keepBestRate func(*float64, time.Duration),
-) error {
-	kernel := gpu.PageSum{Bytes: result.PageBytes, Out: b.sums.Addr()}
-	for _, c := range pages.copies {
-		kernel.Pages = append(kernel.Pages, c.Dst)
-	}
-
-	elapsed, err := b.timeOnStream(ctx, func() error { return b.stream.Launch(&kernel) })
-	if err != nil {
-		return fmt.Errorf("checksum pages of %s: %w", units.FormatBytes(result.PageBytes), err)
-	}
-
-	keepBestRate(pages.rate, elapsed)
-
-	// Download the first checksums and compare them, byte by byte, with the CPU's.
-	n := min(64, len(pages.copies))
-	download := gpu.Copy{Dst: b.host.Addr() + gpu.Addr(b.cfg.Bytes), Src: b.sums.Addr(), Bytes: int64(8 * n)}
-	if _, err := b.timeOnStream(ctx, func() error { return b.stream.Copy([]gpu.Copy{download}) }); err != nil {
-		return err
-	}
-
-	got := b.memory.Bytes()[b.cfg.Bytes:]
-	for i := range n {
-		want := paging.Checksum(b.memory.Bytes()[pages.copies[i].Src-b.host.Addr():][:result.PageBytes])
-		for j := range 8 {
-			if got[8*i+j] != byte(want>>(8*j)) {
-				result.WrongChecksums++
-				break
-			}
-		}
-	}
-	return nil
-}
-
 // Rows implements Report.
 func (r *DeviceReport) Rows() []report.Row {
 	rows := []report.Row{
@@ -330,15 +264,13 @@ func (r *DeviceReport) Rows() []report.Row {
 				fmt.Sprintf("H2D %s  D2H %s  D2D %s", report.FormatRate(c.H2DBytesPerSecond),
 					report.FormatRate(c.D2HBytesPerSecond), report.FormatRate(c.D2DBytesPerSecond)),
 				fmt.Sprintf(
-					"%sx, %sx and %sx %s, %s; %d wrong pages; checksums %s, %d wrong",
+					"%sx, %sx and %sx %s, %s; %d wrong pages",
 					report.FormatRatio(c.H2DRatio),
 					report.FormatRatio(c.D2HRatio),
 					report.FormatRatio(c.D2DRatio),
 					c.describeBaseline(),
 					report.FormatTarget(min(c.H2DRatio, c.D2HRatio, c.D2DRatio) >= .9, "at least 0.90"),
 					c.WrongPages,
-					report.FormatRate(c.ChecksumsPerSecond),
-					c.WrongChecksums,
 				),
 			),
 		)
@@ -364,9 +296,6 @@ func (r *DeviceReport) Err() error {
 	for _, c := range r.Copies {
 		if c.WrongPages > 0 {
 			return fmt.Errorf("%d pages of %s differ after a round trip", c.WrongPages, units.FormatBytes(c.PageBytes))
-		}
-		if c.WrongChecksums > 0 {
-			return fmt.Errorf("%d wrong checksums of pages of %s", c.WrongChecksums, units.FormatBytes(c.PageBytes))
 		}
 	}
 	return nil

@@ -6,11 +6,10 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
-	"github.com/kvtier/kvtier/paging"
 )
 
-func TestDeviceVerifiesChecksums(t *testing.T) {
-	d, err := host.Open(host.Config{MemoryBytes: 64 << 20, PageSum: paging.Checksum})
+func TestDeviceMeasuresEveryPageSize(t *testing.T) {
+	d, err := host.Open(host.Config{MemoryBytes: 64 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -24,27 +23,10 @@ func TestDeviceVerifiesChecksums(t *testing.T) {
 	}
 
 	for _, c := range rep.Copies {
-		measured := c.H2DRatio > 0 && c.D2HRatio > 0 && c.ChecksumsPerSecond > 0
-		correct := c.WrongChecksums == 0 && c.WrongPages == 0
-		if !measured || !correct || c.ContiguousH2DBytesPerSecond != 0 {
+		measured := c.H2DRatio > 0 && c.D2HRatio > 0
+		if !measured || c.WrongPages != 0 || c.ContiguousH2DBytesPerSecond != 0 {
 			t.Errorf("got %+v, want positive rates, no wrong data and no contiguous baseline", c)
 		}
-	}
-
-	// A device that computes wrong checksums must be detected.
-	faultyDevice, err := host.Open(
-		host.Config{MemoryBytes: 64 << 20, PageSum: func(page []byte) uint64 { return paging.Checksum(page) + 1 }},
-	)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	rep, err = Device(t.Context(), DeviceConfig{Device: faultyDevice, Bytes: 4 << 20, Rounds: 1})
-	if err := errors.Join(err, faultyDevice.Close()); err != nil {
-		t.Fatal(err)
-	}
-	if rep.Err() == nil {
-		t.Error("wrong checksums were not reported")
 	}
 }
 
@@ -72,7 +54,7 @@ func (s lossyStream) Copy(batch []gpu.Copy) error {
 }
 
 func TestDeviceDetectsSkippedCopies(t *testing.T) {
-	d, err := host.Open(host.Config{MemoryBytes: 64 << 20, PageSum: paging.Checksum})
+	d, err := host.Open(host.Config{MemoryBytes: 64 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -49,8 +49,19 @@ func TestChart(t *testing.T) {
 			return mustRun(t, "kubectl", "get", "secret/kvtier-gossip", "-o", "jsonpath={.data}")
 		}
 		before := readGossipKey()
-		mustRun(t, "helm", "upgrade", "kvtier", chart, "-f", "testdata/values.yaml", "--set", "gpus.enabled=true",
-			"--set", "vllmExample.enabled=true,vllmExample.image=vllm,statePath=,ipv6=true")
+		mustRun(
+			t,
+			"helm",
+			"upgrade",
+			"kvtier",
+			chart,
+			"-f",
+			"testdata/values.yaml",
+			"--set",
+			"gpus.enabled=true,gpus.hbm=2Gi",
+			"--set",
+			"vllmExample.enabled=true,vllmExample.image=vllm,statePath=,ipv6=true",
+		)
 		if readGossipKey() != before || strings.Contains(mustRun(t, "helm", "get", "manifest", "kvtier"), "kind: Job") {
 			t.Error("the upgrade replaced the key or created a Job")
 		}

@@ -5,9 +5,6 @@ import (
 	"math"
 )
 
-// AttentionKernel is the name of the decode attention kernel.
-const AttentionKernel = "attention"
-
 // Attention describes a paged decode attention launch. For each sequence, one query token attends
 // in place to the keys and values in its block table. Query head h reads KV head h /
 // (QHeads/KVHeads). Launch does not retain the struct or its slices.
@@ -45,9 +42,6 @@ const (
 	MaxSplits    = 256     // parallel splits of one sequence
 	MaxTableSize = 1 << 26 // entries of Table
 )
-
-// Name returns AttentionKernel.
-func (a *Attention) Name() string { return AttentionKernel }
 
 // Batch returns the number of sequences.
 func (a *Attention) Batch() int { return len(a.SeqLens) }
@@ -196,5 +190,5 @@ func (a *Attention) Spans(yield func(Span) bool) {
 
 // attnErr returns an *ArgError for an argument of the attention kernel.
 func attnErr(arg string, got int64, want string, class error) error {
-	return &ArgError{Op: AttentionKernel, Arg: arg, Got: got, Want: want, Err: class}
+	return &ArgError{Op: "attention", Arg: arg, Got: got, Want: want, Err: class}
 }

@@ -153,26 +153,3 @@ func TestSpansCoverEveryRow(t *testing.T) {
 		t.Error("Q or Out not in a span")
 	}
 }
-
-func TestPageSumRejectsInvalidFields(t *testing.T) {
-	for name, c := range map[string]struct {
-		mutate func(p *PageSum)
-		want   error
-	}{
-		"no bytes":                  {func(p *PageSum) { p.Bytes = 0 }, ErrShape},
-		"size not a multiple of 16": {func(p *PageSum) { p.Bytes = 20 }, ErrShape},
-		"page too large":            {func(p *PageSum) { p.Bytes = 2 << 30 }, ErrShape},
-		"misaligned page":           {func(p *PageSum) { p.Pages[1] += 8 }, ErrAlign},
-		"misaligned output":         {func(p *PageSum) { p.Out += 4 }, ErrAlign},
-		"too many pages":            {func(p *PageSum) { p.Pages = make([]Addr, MaxBatch+1) }, ErrShape},
-	} {
-		p := &PageSum{Pages: []Addr{4096, 8192}, Bytes: 4096, Out: 64}
-		if err := p.Validate(); err != nil {
-			t.Fatal(err)
-		}
-		c.mutate(p)
-		if err := p.Validate(); !errors.Is(err, c.want) || !errors.Is(err, ErrArgument) {
-			t.Errorf("%s: %v, want %v", name, err, c.want)
-		}
-	}
-}

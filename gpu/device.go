@@ -30,7 +30,6 @@ type Info struct {
 	GranuleBytes  int64    // Pool sizes are rounded up to a multiple of this
 	ComputeUnits  int      // multiprocessors or CPU threads
 	ReadOnlyPools bool     // an importer of a Pool cannot get a writable mapping
-	Kernels       []string // names that Launch accepts
 }
 
 // Stats counts a device's live resources, for leak checks and metrics.
@@ -83,8 +82,8 @@ type Mem interface {
 	Free() error
 }
 
-// Copy describes one copy between non-overlapping device or registered memory. Host-to-host copies
-// may need 16-byte alignment (ErrAlign).
+// Copy describes one copy between non-overlapping device or registered memory. A copy from host to
+// host may block the device, so callers use the CPU for that.
 type Copy struct {
 	Dst, Src Addr
 	Bytes    int64
@@ -128,9 +127,8 @@ type Stream interface {
 	Copy(batch []Copy) error
 	// Fill sets n bytes to value.
 	Fill(dst Addr, n int64, value byte) error
-	// Launch queues a kernel: *Attention or *PageSum. k and what it points to are borrowed until
-	// return.
-	Launch(k Kernel) error
+	// Launch queues the attention kernel. a and what it points to are borrowed until return.
+	Launch(a *Attention) error
 
 	// Record returns a fence that is done when all work queued so far is done. Fences need no
 	// release.
@@ -155,16 +153,6 @@ func Sync(ctx context.Context, s Stream) error {
 		return err
 	}
 	return f.Wait(ctx)
-}
-
-// Kernel describes one launch. The only implementations are *Attention and *PageSum.
-type Kernel interface {
-	// Name is the kernel's name, as in Info.Kernels.
-	Name() string
-	// Validate checks all that can be checked without looking at device memory.
-	Validate() error
-	// Spans calls yield for each range of memory that the kernel reads or writes.
-	Spans(yield func(Span) bool)
 }
 
 // Span is a range that a kernel touches.

@@ -7,7 +7,7 @@ import (
 )
 
 // ChunkBytes is the chunk size of the page checksum. Chunking lets a receiver hash a page as it
-// arrives and lets a GPU hash the chunks in parallel.
+// arrives.
 const ChunkBytes = 64 << 10
 
 // smallChunks is the number of chunk hashes that fit in a small stack buffer.

@@ -94,7 +94,8 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged fun
 	return nil
 }
 
-// openDevices opens the HBM tier on every device. It leaves out devices that fail, unless all do.
+// openDevices opens the HBM tier on every device. It leaves out devices that fail, even if all do,
+// because the other tiers are still useful.
 func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant string)) (opened []tier.Device, _ error) {
 	if t.cfg.HBMBytes == 0 {
 		return nil, nil
@@ -103,13 +104,11 @@ func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant st
 		return nil, fmt.Errorf("hbm: no device driver is available; set hbm to 0: %w", paging.ErrInvalid)
 	}
 
-	var errs []error
 	for _, d := range t.devices {
 		log := t.opts.Logger.With("device", d.String())
 		hbm, err := t.opts.Drivers.HBM(ctx, t.cfg, d.Device, log, extentsChanged)
 		if err != nil {
 			log.Error("failed to open the HBM tier on a device", "error", err)
-			errs = append(errs, fmt.Errorf("hbm tier on %v: %w", d, err))
 			d.Failure = err.Error()
 			continue
 		}
@@ -117,9 +116,6 @@ func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant st
 		d.HBM, d.Index = hbm, len(opened)
 		d.Kind, d.UUID = hbm.Pool().Driver, hbm.Pool().UUID // resolves "auto"
 		opened = append(opened, hbm)
-	}
-	if len(opened) == 0 {
-		return nil, errors.Join(errs...)
 	}
 	return opened, nil
 }

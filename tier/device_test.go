@@ -24,7 +24,7 @@ import (
 // budget, which allows pools below the tier's minimum budget.
 func openDevice(t testing.TB, budget int64) *hbm.Arena {
 	t.Helper()
-	device, err := host.Open(host.Config{MemoryBytes: budget + mib, PageSum: paging.Checksum, Strict: true})
+	device, err := host.Open(host.Config{MemoryBytes: budget + mib, Strict: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -226,27 +226,6 @@ func TestCorruptHBMCopyIsReplaced(t *testing.T) {
 			t.Error("the corrupt HBM copy was not dropped")
 		}
 	}, tiertest.NewMap(paging.TierNVMe, 16*mib))
-}
-
-// Corruption in RAM is detected on promotion, and the block is dropped.
-func TestCorruptRAMCopyIsDroppedOnPromotion(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
-		hashes := promptHashes(1, 3)
-		cache.putPrefix(hashes)
-		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
-		pinned.Page(1, 0)[100] ^= 1
-		pinned.Release()
-		pinned = cache.fetchToHBM(hashes)
-		if pinned.UsableBlocks != 1 || pinned.Misses[0].Reason != paging.ReasonCorrupt {
-			t.Errorf("got %d usable blocks and misses %+v, want 1 and ReasonCorrupt",
-				pinned.UsableBlocks, pinned.Misses)
-		}
-
-		pinned.Release()
-		if n := cache.fetchPrefixLen(hashes); n != 1 { // compares every byte
-			t.Errorf("got %d usable blocks, want 1", n)
-		}
-	})
 }
 
 // Retention applies to blocks that are already in HBM.

@@ -402,10 +402,6 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 	})
 }
 
-// errCorruptInRAM means that a copy from RAM to HBM failed because the RAM page is corrupt, rather
-// than because of the device.
-var errCorruptInRAM = fmt.Errorf("the copy in RAM is corrupt: %w", paging.ErrCorrupt)
-
 // callDriver moves the pages of one batch and returns an error for each. disk is the driver for a
 // batch of disk reads, or nil if that disk is detached.
 func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable) []error {
@@ -431,14 +427,6 @@ func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable
 			refs[i] = t.slot
 		}
 		s.devices[first.to.device].Fill(pages, host, refs, errs)
-
-		// A checksum mismatch can come from the device or from the source. Check the RAM page to find
-		// out which.
-		for i, err := range errs {
-			if errors.Is(err, paging.ErrCorrupt) && paging.Checksum(host[i]) != pages[i].Checksum {
-				errs[i] = errCorruptInRAM
-			}
-		}
 
 	case disk == nil:
 		for i := range errs {
@@ -597,7 +585,7 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 
 	// Keep the source page unless the error shows that it is corrupt.
 	switch {
-	case t.from == catalog.ram && !errors.Is(err, errCorruptInRAM): // the device is at fault
+	case t.from == catalog.ram: // the device is at fault
 		return reason
 	case t.from == catalog.disk && errors.Is(err, paging.ErrUnavailable): // the disk may recover
 		catalog.disks.diskOf(t.source).unreadable = true

@@ -271,10 +271,10 @@ type IO struct {
 type Device interface {
 	Arena
 
-	// Fill copies src[i] into the allocated slot refs[i] and sets errs[i] to nil, paging.ErrCorrupt
-	// (checksum mismatch), paging.ErrUnavailable (device failure), paging.ErrNoSpace (no memory for
-	// the transfer) or paging.ErrClosed. src is in use until Fill returns or, after a
-	// paging.PendingIOError, until that I/O is done.
+	// Fill copies src[i] into the allocated slot refs[i], without verifying it, and sets errs[i] to
+	// nil, paging.ErrUnavailable (device failure), paging.ErrNoSpace (no memory for the transfer) or
+	// paging.ErrClosed. src is in use until Fill returns or, after a paging.PendingIOError, until
+	// that I/O is done.
 	Fill(pages []Page, src [][]byte, refs []Ref, errs []error)
 
 	// LoadAll copies the page at refs[i] into dst[i], verifies it against pages[i].Checksum, and

@@ -96,7 +96,7 @@ func TestPackagedCheck(t *testing.T) {
 		}
 
 		passed := r.CrossProcess == "ok" && r.Conformance == "ok"
-		if wantSuccess && (!passed || len(r.Attention) != 3 || len(r.Copies.Copies) == 0 || len(r.CopyMethods) != 3) {
+		if wantSuccess && (!passed || len(r.Attention) != 3 || len(r.Copies.Copies) == 0) {
 			t.Errorf("incomplete report: %+v", r)
 		}
 	}

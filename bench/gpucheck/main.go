@@ -26,9 +26,8 @@ import (
 type result struct {
 	Probe        cuda.Report         `json:"probe"`
 	Device       gpu.Info            `json:"device"`
-	OpenMS       float64             `json:"open_ms"` // context creation and the first module load
+	OpenMS       float64             `json:"open_ms"` // context creation
 	Copies       *bench.DeviceReport `json:"copies,omitempty"`
-	CopyMethods  []copyMethod        `json:"movers,omitempty"` // copy throughput by method
 	Attention    []attentionResult   `json:"attention,omitempty"`
 	CrossProcess string              `json:"foreign_reader"` // "ok" if another process can read a pool, or the error
 	Torch        json.RawMessage     `json:"torch,omitempty"`
@@ -136,10 +135,6 @@ func run(ctx context.Context, opts options) *result {
 		recordFailure("copies", report.Copies.Err())
 	}
 
-	// After a failed probe, the device list may be incomplete.
-	supportsBatches := opts.ordinal < len(report.Probe.Devices) && report.Probe.Devices[opts.ordinal].BatchCopies
-	report.CopyMethods, err = measureCopyMethods(ctx, opts, supportsBatches)
-	recordFailure("copy methods", err)
 	for _, dtype := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		attention, err := measureAttention(ctx, device, dtype, opts.scale)
 		recordFailure("attention "+dtype.String(), err)

@@ -4,6 +4,7 @@ package main
 
 import (
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -34,6 +35,25 @@ func TestServeOnCUDA(t *testing.T) {
 		!strings.Contains(stderr, "kvtier doctor") {
 		t.Errorf("without a driver: exit %d, %s%s", code, stdout, stderr)
 	}
+
+	// With "all", it starts without an HBM tier, and says so.
+	checkDegraded := func(reason string) {
+		socket, _ := startServeWithLog(t, "--hbm", "64MiB", "--device", "all")
+		_, stdout, _ := kvtier(t, "status", "--socket", socket)
+		if !strings.Contains(stdout, "tier hbm is bypassed") || !strings.Contains(stdout, reason) {
+			t.Errorf("the status does not report %q:\n%s", reason, stdout)
+		}
+	}
+	checkDegraded("cannot open shared object file")
+
+	// So it does if the pool would take the last twentieth of the GPU's memory.
+	small := filepath.Join(t.TempDir(), "libcuda.so.1") // a copy, because settings are read at load time
+	if err := testutil.InstallCUDAStub(small); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv(config.CUDALibraryEnv, small)
+	t.Setenv("CUDA_STUB_MEMORY", strconv.Itoa(8<<20+256<<10))
+	checkDegraded("leave more memory free")
 
 	// With a broken driver, "auto" logs a warning and starts anyway.
 	t.Setenv(config.CUDALibraryEnv, "libc.so.6") // loads, but is not a CUDA driver

@@ -16,6 +16,12 @@ import (
 	"github.com/kvtier/kvtier/tier/ram"
 )
 
+// The HBM tier leaves this much free: a fraction of a GPU's memory, or bytes of the host's.
+const (
+	gpuMarginDivisor = 20
+	hostMarginBytes  = 256 << 20
+)
+
 // drivers opens the production tiers. It remembers the HBM arenas (the GPU memory of each device),
 // so that the RAM tier's memory can be registered with those devices.
 type drivers struct{ hbm hbm.Arenas }
@@ -52,13 +58,9 @@ func (d *drivers) openHBM(
 		Device:      device,
 		BudgetBytes: int64(c.HBMBytes),
 		Quotas:      map[string]int64{},
+		FreeMemory:  func() (int64, error) { return spareMemory(device) },
 		Changed:     changed,
 		Logger:      log,
-	}
-
-	// An emulated device uses host memory, so it is limited by how much of that is free.
-	if device.Info().Driver == config.DeviceHost {
-		cfg.FreeMemory = doctor.LocalHost().FreeMemory
 	}
 
 	for _, t := range c.Tenants {
@@ -72,6 +74,19 @@ func (d *drivers) openHBM(
 	}
 	d.hbm = append(d.hbm, a)
 	return &deviceTier{a, device}, nil
+}
+
+// spareMemory returns how much more memory the HBM tier may take on a device.
+func spareMemory(device gpu.Device) (int64, error) {
+	// Memory that an engine has left free is not all spare: it needs some for its activations.
+	if meter, ok := device.(interface{ FreeMemory() (int64, error) }); ok {
+		free, err := meter.FreeMemory()
+		return free - device.Info().TotalBytes/gpuMarginDivisor, err
+	}
+
+	// An emulated device uses host memory.
+	free, err := doctor.LocalHost().FreeMemory()
+	return free - hostMarginBytes, err
 }
 
 // openRAM opens the RAM arena. Its memory is registered with the devices of the HBM arenas opened

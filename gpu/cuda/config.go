@@ -6,9 +6,6 @@ type Config struct {
 	Library string
 	// Ordinal is the CUDA device ordinal in this process.
 	Ordinal int
-	// KernelPageBytes is the largest page copied by our kernel instead of the driver (default: 64
-	// KiB; negative for none). It exists for benchmarks.
-	KernelPageBytes int64
 }
 
 // Report holds the diagnostics from Probe.

@@ -7,37 +7,16 @@ import (
 	"errors"
 	"os"
 	"slices"
-	"syscall"
 	"testing"
-
-	"github.com/zeebo/xxh3"
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/gputest"
 )
 
-// referencePageSum is an independent implementation of the page checksum's definition.
-func referencePageSum(page []byte) uint64 {
-	var sums []byte
-	for n := uint64(len(page)); len(page) > 0; {
-		chunk := page[:min(gpu.ChunkBytes, len(page))]
-		sum := xxh3.Hash(chunk)
-		for i := range 8 {
-			sums = append(sums, byte(sum>>(8*i)))
-		}
-		page = page[len(chunk):]
-		if len(page) == 0 {
-			return xxh3.HashSeed(sums, n)
-		}
-	}
-	return 0
-}
-
 func TestDeviceOnStub(t *testing.T) {
 	// openStubForSuite checks for leaks.
 	target := gputest.Target{
 		Open:       openStubForSuite,
-		Checksum:   referencePageSum,
 		Stall:      stallStream,
 		Lazy:       true,
 		Tolerance:  1e-5,
@@ -53,7 +32,6 @@ func TestDeviceOnStub(t *testing.T) {
 func TestDeviceWithoutBatchCopies(t *testing.T) {
 	target := gputest.Target{
 		Stall:      stallStream,
-		Checksum:   referencePageSum,
 		Lazy:       true,
 		Tolerance:  1e-5,
 		Operations: 2000,
@@ -74,7 +52,6 @@ func TestDeviceWithoutBatchCopies(t *testing.T) {
 // Runs the conformance suite on a device that only supports legacy IPC handles.
 func TestDeviceWithLegacyHandles(t *testing.T) {
 	target := gputest.Target{
-		Checksum:             referencePageSum,
 		Lazy:                 true,
 		Tolerance:            1e-5,
 		Operations:           2000,
@@ -197,39 +174,6 @@ func TestImportByHandle(t *testing.T) {
 	}
 }
 
-// Unaligned host-to-host copies are rejected, because the driver would block on them.
-func TestUnalignedCopyWithinHost(t *testing.T) {
-	dev := openStub(t)
-	stream, err := dev.NewStream()
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	buf, err := syscall.Mmap(-1, 0, 8192, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	hostMem, err := dev.Register(buf)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	for _, c := range []gpu.Copy{
-		{Dst: hostMem.Addr() + 8, Src: hostMem.Addr() + 4096, Bytes: 16},
-		{Dst: hostMem.Addr(), Src: hostMem.Addr() + 4097, Bytes: 16},
-		{Dst: hostMem.Addr(), Src: hostMem.Addr() + 4096, Bytes: 17},
-	} {
-		if err := stream.Copy([]gpu.Copy{c}); !errors.Is(err, gpu.ErrAlign) {
-			t.Errorf("Copy(%+v) = %v, want ErrAlign", c, err)
-		}
-	}
-
-	if err := errors.Join(hostMem.Free(), stream.Close(), dev.Close(), syscall.Munmap(buf)); err != nil {
-		t.Error(err)
-	}
-}
-
 // During a long batch, the stream refills the driver's queue before that queue runs empty. This holds
 // with and without batched copies.
 func TestLongBatchLeavesNoGap(t *testing.T) {
@@ -237,7 +181,7 @@ func TestLongBatchLeavesNoGap(t *testing.T) {
 	for compute, wantBatchCalls := range map[int]int{9: 40, 10: 0} {
 		stubReset()
 		stubSet("compute", compute)
-		dev, err := Open(Config{Library: stub.path, KernelPageBytes: -1})
+		dev, err := Open(Config{Library: stub.path})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -27,8 +27,6 @@ type Device struct {
 	useVMM       bool // pools use the virtual memory management (VMM) API
 	useBatchCopy bool // cuMemcpyBatchAsync is used
 
-	kernelPageBytes int64 // Config.KernelPageBytes
-
 	loadMu sync.Mutex // serializes module loads; acquired before mu
 
 	// mu guards all device and stream state. Only non-blocking driver calls run under it. Calls
@@ -47,7 +45,7 @@ type Device struct {
 }
 
 // Open opens a device. It returns gpu.ErrNoDevice if the driver or device is missing, and
-// gpu.ErrDriver if the driver is too old or rejects the kernels.
+// gpu.ErrDriver if the driver is too old.
 func Open(cfg Config) (gpu.Device, error) {
 	lib, err := loadLibrary(cfg.Library)
 	if err != nil {
@@ -69,11 +67,6 @@ func Open(cfg Config) (gpu.Device, error) {
 		functions:    map[string]uintptr{},
 	}
 
-	d.kernelPageBytes = cfg.KernelPageBytes
-	if cfg.KernelPageBytes == 0 {
-		d.kernelPageBytes = kernelPageBytes
-	}
-
 	// From here on, a failure must release the context, which Close does.
 	if err := lib.call(primaryCtxRetain, uintptr(unsafe.Pointer(&d.ctx)), uintptr(device)); err != nil {
 		return nil, fmt.Errorf("gpu/cuda: context of device %d: %w", cfg.Ordinal, err)
@@ -87,19 +80,12 @@ func Open(cfg Config) (gpu.Device, error) {
 		TotalBytes:   report.TotalBytes,
 		GranuleBytes: 1,
 		ComputeUnits: max(1, report.ComputeUnits),
-		Kernels:      []string{gpu.AttentionKernel, gpu.PageSumKernel},
 	}
 
 	// The allocation granule comes from the driver if pools use the VMM API.
 	d.info.GranuleBytes = legacyGranule
 	if d.useVMM {
 		err = d.inContext(d.queryGranularity)
-	}
-
-	// Load the copy and checksum kernels now. Loading a module may synchronize the device, which
-	// must not happen in the middle of a transfer.
-	if err == nil {
-		err = d.loadKernels("pages", "kv_copy_pages", "kv_sum_chunks", "kv_sum_pages")
 	}
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("gpu/cuda: open device %d: %w", cfg.Ordinal, err), d.Close())
@@ -229,6 +215,18 @@ func (d *Device) loadKernels(module string, names ...string) error {
 
 // Info implements gpu.Device.
 func (d *Device) Info() gpu.Info { return d.info }
+
+// FreeMemory returns the bytes of device memory that no process uses.
+func (d *Device) FreeMemory() (int64, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	var free, total uint64
+	err := d.callUnlocked(func() error {
+		return d.lib.call(memGetInfo, uintptr(unsafe.Pointer(&free)), uintptr(unsafe.Pointer(&total)))
+	})
+	return int64(free), err
+}
 
 // Stats implements gpu.Device.
 func (d *Device) Stats() gpu.Stats {

@@ -10,9 +10,8 @@
 //
 // # Copies and kernels
 //
-// A kernel copies batches of equal, small pages. Other batches use cuMemcpyBatchAsync where
-// available, or single copies. Kernels are embedded as PTX. The copy and checksum kernels are
-// compiled by Open, and the attention kernels on first use.
+// Copies use cuMemcpyBatchAsync where available, or single copies. The attention kernels are
+// embedded as PTX and compiled on first use. The node never launches them.
 //
 // # Blocking
 //
@@ -21,8 +20,7 @@
 // whole device.
 //
 // Allocating, registering or freeing memory, and the first attention launch of a shape, may wait
-// for all streams to become idle. A single-threaded caller must do these before queueing an Await
-// that it has to signal itself. Launching an Attention without sequences preloads its kernels.
+// for all streams to become idle. Launching an Attention without sequences preloads its kernels.
 //
 // # Linking
 //

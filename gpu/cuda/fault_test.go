@@ -22,14 +22,12 @@ import (
 
 // The CUresult codes that these tests inject or expect.
 const (
-	codeInvalidValue          = 1
-	codeOutOfMemory           = 2
-	codeInvalidContext        = 201
-	codeInvalidPTX            = 218
-	codeUnsupportedPTXVersion = 222
-	codeNotFound              = 500
-	codeIllegalAddress        = 700
-	codeNotSupported          = 801
+	codeInvalidValue   = 1
+	codeOutOfMemory    = 2
+	codeInvalidContext = 201
+	codeInvalidPTX     = 218
+	codeIllegalAddress = 700
+	codeNotSupported   = 801
 )
 
 // nextCall and secondCall select which upcoming call stubFail fails.
@@ -131,9 +129,6 @@ func TestSetupHandlesEachDriverError(t *testing.T) {
 	}{
 		{"cuDevicePrimaryCtxRetain", codeOutOfMemory, gpu.ErrNoMemory},
 		{"cuMemGetAllocationGranularity", codeNotSupported, gpu.ErrUnsupported},
-		{"cuModuleLoadDataEx", codeInvalidPTX, gpu.ErrDriver},
-		{"cuModuleLoadDataEx", codeUnsupportedPTXVersion, gpu.ErrDriver},
-		{"cuModuleGetFunction", codeNotFound, gpu.ErrDriver},
 		{"cuDeviceGetUuid_v2", codeInvalidValue, gpu.ErrArgument},
 		{"cuCtxSetCurrent", codeInvalidContext, gpu.ErrArgument},
 	} {
@@ -215,65 +210,24 @@ type streamResource struct{ gpu.Stream }
 
 func (c streamResource) Free() error { return c.Close() }
 
-// A failed scratch allocation can be retried. Afterwards, even the largest batches work on a full
-// device.
-func TestScratchOutOfMemory(t *testing.T) {
-	dev := openStub(t)
-	stream, err := dev.NewStream()
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	devMem, err := dev.Alloc(4096, gpu.Private)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	batch := []gpu.Copy{
-		{Dst: devMem.Addr(), Src: devMem.Addr() + 64, Bytes: 16},
-		{Dst: devMem.Addr() + 16, Src: devMem.Addr() + 80, Bytes: 16},
-	}
-
-	for _, call := range []string{"cuMemHostRegister_v2", "cuMemAlloc_v2"} {
-		stubFail(call, nextCall, codeOutOfMemory)
-		if err := stream.Copy(batch); !errors.Is(err, gpu.ErrNoMemory) {
-			t.Errorf("Copy with %s failing = %v, want ErrNoMemory", call, err)
-		}
-	}
-
-	if err := errors.Join(stream.Copy(batch), gpu.Sync(t.Context(), stream)); err != nil {
-		t.Error(err)
-	}
-
-	// Fill the device. The scratch buffer that exists now must suffice for any copy or checksum.
-	stubSet("memory", 0)
-	if _, err := dev.Alloc(4096, gpu.Private); !errors.Is(err, gpu.ErrNoMemory) {
-		t.Errorf("Alloc on a full device = %v, want ErrNoMemory", err)
-	}
-
-	largest := make([]gpu.Copy, gpu.MaxBatch)
-	for i := range largest {
-		largest[i] = batch[0]
-	}
-
-	sums := &gpu.PageSum{Pages: make([]gpu.Addr, 64), Bytes: 16, Out: devMem.Addr() + 1024}
-	for i := range sums.Pages {
-		sums.Pages[i] = devMem.Addr()
-	}
-
-	for range 4 {
-		if err := errors.Join(stream.Copy(largest), stream.Launch(sums)); err != nil {
-			t.Fatal(err)
-		}
-	}
-
-	if err := errors.Join(gpu.Sync(t.Context(), stream), stream.Close(), devMem.Free(), dev.Close()); err != nil {
-		t.Error(err)
+// oneTokenLaunch returns attention over one token, in an allocation of at least 64 KiB.
+func oneTokenLaunch(m gpu.Mem) *gpu.Attention {
+	return &gpu.Attention{
+		Layout:   gpu.NHD(gpu.BF16, 16, 1, 64),
+		QHeads:   1,
+		QType:    gpu.FP32,
+		Q:        m.Addr(),
+		Out:      m.Addr() + 4096,
+		Pool:     m.Addr() + 8192,
+		Pages:    1,
+		MaxPages: 1,
+		Table:    []int32{0},
+		SeqLens:  []int32{1},
 	}
 }
 
-// If the driver rejects the lazily loaded attention module, the launch fails and can be retried.
-func TestAttentionPTXRefused(t *testing.T) {
+// The first launch loads its kernel and allocates scratch memory. If that fails, it can be retried.
+func TestFirstLaunchCanBeRetried(t *testing.T) {
 	dev := openStub(t)
 	stream, err := dev.NewStream()
 	if err != nil {
@@ -285,23 +239,23 @@ func TestAttentionPTXRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	launch := &gpu.Attention{
-		Layout:   gpu.NHD(gpu.BF16, 16, 1, 64),
-		QHeads:   1,
-		QType:    gpu.FP32,
-		Q:        devMem.Addr(),
-		Out:      devMem.Addr() + 4096,
-		Pool:     devMem.Addr() + 8192,
-		Pages:    1,
-		MaxPages: 1,
-		Table:    []int32{0},
-		SeqLens:  []int32{1},
+	launch := oneTokenLaunch(devMem)
+	for _, tc := range []struct {
+		call string
+		code int
+		want error
+	}{
+		{"cuModuleLoadDataEx", codeInvalidPTX, gpu.ErrDriver},
+		{"cuModuleGetFunction", codeInvalidValue, gpu.ErrDriver},
+		{"cuMemHostRegister_v2", codeOutOfMemory, gpu.ErrNoMemory},
+		{"cuMemAlloc_v2", codeOutOfMemory, gpu.ErrNoMemory},
+	} {
+		stubFail(tc.call, nextCall, tc.code)
+		if err := stream.Launch(launch); !errors.Is(err, tc.want) {
+			t.Errorf("Launch with %s failing = %v, want %v", tc.call, err, tc.want)
+		}
 	}
 
-	stubFail("cuModuleLoadDataEx", nextCall, codeInvalidPTX)
-	if err := stream.Launch(launch); !errors.Is(err, gpu.ErrDriver) {
-		t.Errorf("Launch with a rejected module: got %v, want ErrDriver", err)
-	}
 	err = errors.Join(stream.Launch(launch), gpu.Sync(t.Context(), stream), stream.Close(), devMem.Free(), dev.Close())
 	if err != nil {
 		t.Error(err)
@@ -375,8 +329,7 @@ func TestFaultInsideAKernel(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	checksum := &gpu.PageSum{Pages: []gpu.Addr{devMem.Addr()}, Bytes: 4096, Out: devMem.Addr() + 8192}
-	if err := stream.Launch(checksum); err != nil {
+	if err := stream.Launch(oneTokenLaunch(devMem)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -456,9 +409,8 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 	queued := make(chan error)
 	go func() {
 		var err error
-		for range 2 * maxUnfinished { // three operations each: more than the driver's queue holds
-			err = errors.Join(err,
-				stuck.Launch(&gpu.PageSum{Pages: []gpu.Addr{slot.Addr()}, Bytes: 16, Out: slot.Addr() + 64}))
+		for range 4 * maxUnfinished { // more than the driver's queue holds
+			err = errors.Join(err, stuck.Fill(slot.Addr(), 16, 1))
 		}
 		queued <- err
 	}()
@@ -478,7 +430,7 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 
 	select {
 	case err := <-queued:
-		t.Fatalf("%d operations were accepted on a stalled stream: %v", 2*maxUnfinished, err)
+		t.Fatalf("%d operations were accepted on a stalled stream: %v", 4*maxUnfinished, err)
 	default:
 	}
 
@@ -528,7 +480,7 @@ func TestStubDetectsInjectedKernelBugs(t *testing.T) {
 		},
 	} {
 		dir := t.TempDir()
-		for _, f := range []string{"simt.h", "pages.cu", "decode.cu"} {
+		for _, f := range []string{"simt.h", "decode.cu"} {
 			text, err := os.ReadFile(filepath.Join("kernels", f))
 			if err != nil {
 				t.Fatal(err)

@@ -37,20 +37,6 @@ func (s *stream) launchLocked(name string, grid [3]uint32, threads uint32, param
 	)
 }
 
-// Launch implements gpu.Stream.
-func (s *stream) Launch(k gpu.Kernel) error {
-	if err := k.Validate(); err != nil {
-		return err
-	}
-	switch k := k.(type) {
-	case *gpu.Attention:
-		return s.launchAttention(k)
-	case *gpu.PageSum:
-		return s.launchPageSum(k)
-	}
-	return fmt.Errorf("%w: kernel %s", gpu.ErrUnsupported, k.Name())
-}
-
 // attentionArgs mirrors the argument struct in decode.cu.
 type attentionArgs struct {
 	q, pool, table, seqLens, part, out                    uint64
@@ -96,8 +82,12 @@ func (s *stream) chooseSplits(a *gpu.Attention, blocks int) int {
 	return max(1, min(splitsToFillDevice, longest/512, gpu.MaxSplits))
 }
 
-// launchAttention queues a decode. With no sequences it only loads the kernels.
-func (s *stream) launchAttention(a *gpu.Attention) error {
+// Launch implements gpu.Stream. With no sequences it only loads the kernels.
+func (s *stream) Launch(a *gpu.Attention) error {
+	if err := a.Validate(); err != nil {
+		return err
+	}
+
 	heads, name := selectDecodeKernel(a)
 	if err := s.dev.loadKernels("decode_"+a.Type.String(), name); err != nil {
 		return err
@@ -126,7 +116,7 @@ func (s *stream) launchAttention(a *gpu.Attention) error {
 		size += 4 * a.Batch() * a.QHeads * splits * (a.ValueDim + 2)
 	}
 
-	return s.submit(a.Name(), a.Spans, cost{operations: 3, scratch: size}, func() error {
+	return s.submit("attention", a.Spans, cost{operations: 3, scratch: size}, func() error {
 		// The block table and the lengths are host slices, so upload them ahead of the kernel.
 		buf := s.allocScratchLocked(size)
 		for i, p := range a.Table {
@@ -189,67 +179,5 @@ func (s *stream) launchAttention(a *gpu.Attention) error {
 			unsafe.Pointer(&qHeads),
 			unsafe.Pointer(&dim),
 		)
-	})
-}
-
-// maxPagesPerSum limits the pages per launch, because a grid dimension is at most 65,535.
-const maxPagesPerSum = 32768
-
-// launchPageSum queues checksums in groups, each of which needs at most half of the minimum scratch
-// buffer. A stream that has a scratch buffer therefore never has to allocate on a full device.
-func (s *stream) launchPageSum(k *gpu.PageSum) error {
-	chunks := int((k.Bytes + gpu.ChunkBytes - 1) / gpu.ChunkBytes)
-	maxPages := min(maxPagesPerSum, scratchBytes/2/(8*(1+chunks)))
-	if len(k.Pages) > maxPages {
-		if err := s.dev.checkSpans(k.Name(), k.Spans); err != nil {
-			return err
-		}
-	}
-
-	for from := 0; from < len(k.Pages); from += maxPages {
-		group := gpu.PageSum{
-			Pages: k.Pages[from:min(from+maxPages, len(k.Pages))],
-			Bytes: k.Bytes,
-			Out:   k.Out + gpu.Addr(8*from),
-		}
-		if err := s.launchPageSumGroup(&group, chunks); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// launchPageSumGroup queues two kernels: one hashes every chunk, and the other combines the chunk
-// hashes of each page.
-func (s *stream) launchPageSumGroup(k *gpu.PageSum, chunks int) error {
-	// The scratch area holds the page addresses, followed by one 8-byte hash per chunk.
-	listBytes := 8 * len(k.Pages)
-	size := listBytes * (1 + chunks)
-	return s.submit(k.Name(), k.Spans, cost{operations: 3, scratch: size}, func() error {
-		buf := s.allocScratchLocked(size)
-		for i, p := range k.Pages {
-			binary.LittleEndian.PutUint64(buf.host[8*i:], uint64(p))
-		}
-
-		if err := buf.upload(s, listBytes); err != nil {
-			return err
-		}
-
-		pages := uint64(buf.device)
-		sums := uint64(buf.device) + uint64(listBytes)
-		out := uint64(k.Out)
-		bytes := uint64(k.Bytes)
-		chunks := uint32(chunks)
-		n := uint32(len(k.Pages))
-
-		// Both kernels run on this stream, so the second sees all the hashes of the first.
-		err := s.launchLocked("kv_sum_chunks", [3]uint32{chunks, n, 1}, 128, unsafe.Pointer(&pages),
-			unsafe.Pointer(&bytes), unsafe.Pointer(&sums))
-		if err != nil {
-			return err
-		}
-
-		return s.launchLocked("kv_sum_pages", [3]uint32{(n + 31) / 32, 1, 1}, 32, unsafe.Pointer(&sums),
-			unsafe.Pointer(&chunks), unsafe.Pointer(&bytes), unsafe.Pointer(&n), unsafe.Pointer(&out))
 	})
 }

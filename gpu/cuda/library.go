@@ -27,6 +27,7 @@ const (
 	primaryCtxRelease
 	ctxSetCurrent
 	getErrorName
+	memGetInfo
 	memAlloc
 	memFree
 	memHostRegister
@@ -80,6 +81,7 @@ var entries = [entryCount]struct {
 	primaryCtxRelease:       {"cuDevicePrimaryCtxRelease", 11000, false},
 	ctxSetCurrent:           {"cuCtxSetCurrent", 4000, false},
 	getErrorName:            {"cuGetErrorName", 6000, false},
+	memGetInfo:              {"cuMemGetInfo", 3020, false},
 	memAlloc:                {"cuMemAlloc", 3020, false},
 	memFree:                 {"cuMemFree", 3020, false},
 	memHostRegister:         {"cuMemHostRegister", 6050, false},
@@ -115,16 +117,29 @@ var entries = [entryCount]struct {
 	launchKernel:            {"cuLaunchKernel", 4000, false},
 }
 
-// Constants of the driver API.
+// Constants of the driver API. abi_check.py compares each with the name in its comment.
 const (
-	attrMultiprocessors, attrMajor, attrMinor, attrVMM, attrPosixFD = 16, 75, 76, 102, 103
-	attrPCIBus, attrPCIDevice, attrPCIDomain                        = 33, 34, 50
-	locationDevice, allocationPinned, handlePosixFD                 = 1, 1, 1
-	accessRead, accessReadWrite                                     = 1, 3
-	streamNonBlocking, eventDisableTiming                           = 1, 2
-	registerPortable, registerDeviceMap                             = 1, 2
+	attrMultiprocessors = 16  // CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT
+	attrPCIBus          = 33  // CU_DEVICE_ATTRIBUTE_PCI_BUS_ID
+	attrPCIDevice       = 34  // CU_DEVICE_ATTRIBUTE_PCI_DEVICE_ID
+	attrPCIDomain       = 50  // CU_DEVICE_ATTRIBUTE_PCI_DOMAIN_ID
+	attrMajor           = 75  // CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR
+	attrMinor           = 76  // CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR
+	attrVMM             = 102 // CU_DEVICE_ATTRIBUTE_VIRTUAL_MEMORY_MANAGEMENT_SUPPORTED
+	attrPosixFD         = 103 // CU_DEVICE_ATTRIBUTE_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR_SUPPORTED
 
-	codeNotReady = 600
+	locationDevice     = 1 // CU_MEM_LOCATION_TYPE_DEVICE
+	allocationPinned   = 1 // CU_MEM_ALLOCATION_TYPE_PINNED
+	handlePosixFD      = 1 // CU_MEM_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR
+	accessRead         = 1 // CU_MEM_ACCESS_FLAGS_PROT_READ
+	accessReadWrite    = 3 // CU_MEM_ACCESS_FLAGS_PROT_READWRITE
+	accessOrderStream  = 1 // CU_MEMCPY_SRC_ACCESS_ORDER_STREAM
+	streamNonBlocking  = 1 // CU_STREAM_NON_BLOCKING
+	eventDisableTiming = 2 // CU_EVENT_DISABLE_TIMING
+	registerPortable   = 1 // CU_MEMHOSTREGISTER_PORTABLE
+	registerDeviceMap  = 2 // CU_MEMHOSTREGISTER_DEVICEMAP
+
+	codeNotReady = 600 // CUDA_ERROR_NOT_READY
 )
 
 // library holds the loaded driver's entry points.

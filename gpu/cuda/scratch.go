@@ -11,11 +11,10 @@ import (
 	"unsafe"
 )
 
-// scratchBytes is the minimum scratch size: the driver's allocation granularity, and enough for two
-// copy or checksum launches.
+// scratchBytes is the minimum scratch size: the driver's allocation granularity.
 const scratchBytes = 2 << 20
 
-// scratch is a stream's ring buffer for launch inputs (address lists, block tables) and
+// scratch is a stream's ring buffer for launch inputs (block tables) and
 // intermediate results. The CPU writes the page-locked host half, which is copied to the device
 // half in stream order. Pieces are freed in allocation order.
 type scratch struct {

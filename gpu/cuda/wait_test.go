@@ -20,7 +20,7 @@ func TestDeviceWithSynchronizingDriver(t *testing.T) {
 		stubSet("wait", 1)
 		return d
 	}
-	gputest.Run(t, gputest.Target{Open: open, Checksum: referencePageSum, Tolerance: 1e-5, Operations: 2000})
+	gputest.Run(t, gputest.Target{Open: open, Tolerance: 1e-5, Operations: 2000})
 }
 
 // A call that blocks in the driver must not prevent other calls on the device.
@@ -43,9 +43,6 @@ func TestCallsWhileTheDriverWaits(t *testing.T) {
 		"NewStream": func(dev *Device, _ gpu.Stream, _ gpu.Mem) error {
 			stream, err := dev.NewStream()
 			return errors.Join(err, stream.Close())
-		},
-		"first PageSum launch": func(_ *Device, stream gpu.Stream, memory gpu.Mem) error {
-			return stream.Launch(&gpu.PageSum{Pages: []gpu.Addr{memory.Addr()}, Bytes: 16, Out: memory.Addr() + 64})
 		},
 		"first Attention launch": func(_ *Device, stream gpu.Stream, _ gpu.Mem) error {
 			return stream.Launch(&gpu.Attention{Layout: gpu.NHD(gpu.BF16, 16, 1, 64), QHeads: 1, QType: gpu.FP32})

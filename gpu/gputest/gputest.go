@@ -19,8 +19,6 @@ import (
 type Target struct {
 	// Open returns a new device with at least 64 MiB of memory. The suite closes it.
 	Open func(t *testing.T) gpu.Device
-	// Checksum is the page checksum that the page_sum kernel is compared with.
-	Checksum func(page []byte) uint64
 	// Stall keeps a stream from running the work that is queued afterwards, until resume is called.
 	// If it is nil, the tests that need pending work are skipped.
 	Stall func(t *testing.T, s gpu.Stream) (resume func())
@@ -48,7 +46,6 @@ func Run(t *testing.T, target Target) {
 		{"Register", testRegister},
 		{"CopyEverySize", testCopyEverySize},
 		{"CopyBatches", testCopyBatches},
-		{"CopyWithinHost", testCopyWithinHost},
 		{"Fill", testFill},
 		{"InvalidAddresses", testInvalidAddresses},
 		{"StreamOrder", testStreamOrder},
@@ -59,7 +56,6 @@ func Run(t *testing.T, target Target) {
 		{"PoolOutlivesExporter", testPoolOutlivesExporter},
 		{"Attention", testAttention},
 		{"AttentionRejectsBadInput", testAttentionRejectsBadInput},
-		{"PageSum", testPageSum},
 		{"ConcurrentStreams", testConcurrentStreams},
 		{"RandomWork", testRandomWork},
 		{"CloseReportsLeaks", testCloseReportsLeaks},

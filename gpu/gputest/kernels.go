@@ -2,11 +2,9 @@ package gputest
 
 import (
 	"bytes"
-	"encoding/binary"
 	"fmt"
 	"math"
 	"math/rand/v2"
-	"slices"
 
 	"github.com/kvtier/kvtier/gpu"
 )
@@ -98,10 +96,6 @@ func (e *env) checkAttention(s gpu.Stream, launch *attentionCase, name string) {
 // Attention matches the reference for every element type, head dimension, layout and option.
 func testAttention(e *env) {
 	defer e.closeDevice()
-
-	if !slices.Contains(e.dev.Info().Kernels, gpu.AttentionKernel) {
-		e.Fatal("no attention kernel")
-	}
 
 	stream, rng := e.newStream(), newRand(7, 8)
 	seqLens := []int32{0, 1, 16, 17, 70}
@@ -267,48 +261,4 @@ func testAttentionRejectsBadInput(e *env) {
 	e.sync(stream)
 	e.closeStreams(stream)
 	e.free(launch.mem)
-}
-
-// The checksum kernel matches Target.Checksum for sizes on both sides of XXH3's and the chunks'
-// boundaries.
-func testPageSum(e *env) {
-	defer e.closeDevice()
-
-	if !slices.Contains(e.dev.Info().Kernels, gpu.PageSumKernel) {
-		e.Fatal("no page_sum kernel")
-	}
-
-	stream, rng := e.newStream(), newRand(11, 12)
-	for _, pageBytes := range []int64{
-		16, 32, 64, 128, 144, 240, 256, 1024, 1040, 4096,
-		65520, 65536, 65552, 65536 + 240, 1 << 20, 31 << 16, 2<<20 + 16,
-	} {
-		const count = 3
-		pool := e.alloc(count*pageBytes+64, gpu.Pool)
-		want := randomBytes(rng, int(count*pageBytes))
-		e.upload(stream, pool.Addr(), want)
-
-		// List the pages in reverse, so that a kernel that assumes consecutive pages fails.
-		launch := &gpu.PageSum{Bytes: pageBytes, Out: pool.Addr() + gpu.Addr(count*pageBytes)}
-		for i := range count {
-			launch.Pages = append(launch.Pages, pool.Addr()+gpu.Addr(int64(count-1-i)*pageBytes))
-		}
-
-		e.must(stream.Launch(launch))
-		got := e.download(stream, launch.Out, 8*count)
-		for i := range count {
-			page := want[int64(count-1-i)*pageBytes:][:pageBytes]
-			if sum := binary.LittleEndian.Uint64(got[8*i:]); sum != e.Checksum(page) {
-				e.Errorf("page of %d bytes: %#x, want %#x", pageBytes, sum, e.Checksum(page))
-			}
-		}
-		e.free(pool)
-	}
-
-	// Invalid addresses are rejected, and a launch without pages succeeds.
-	unmapped := &gpu.PageSum{Pages: []gpu.Addr{64}, Bytes: 4096, Out: 64}
-	e.expectError(stream.Launch(unmapped), gpu.ErrFault, "unmapped page")
-	e.expectError(stream.Launch(&gpu.PageSum{Pages: []gpu.Addr{8}, Bytes: 4096}), gpu.ErrAlign, "misaligned page")
-	e.must(stream.Launch(&gpu.PageSum{Bytes: 16}))
-	e.closeStreams(stream)
 }

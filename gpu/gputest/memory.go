@@ -202,37 +202,6 @@ func testCopyBatches(e *env) {
 	e.closeStreams(stream)
 }
 
-// Host-to-host copies are asynchronous.
-func testCopyWithinHost(e *env) {
-	defer e.closeDevice()
-
-	e.skipUnlessStallable()
-	const size = 1 << 20
-	s := e.newStream()
-	from := e.registerHost(size)
-	to := e.registerHost(size)
-	copy(from.b, randomBytes(newRand(15, 16), size))
-
-	// The first copy may allocate, which can block.
-	e.must(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: 16}}))
-
-	// Queue copies on a stalled stream. A synchronous copy would block here forever.
-	resume := e.Stall(e.T, s)
-	e.must(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: size / 2}}))
-	e.must(s.Copy([]gpu.Copy{
-		{Dst: to.Addr() + size/2, Src: from.Addr() + size/2, Bytes: 48},
-		{Dst: to.Addr() + size/2 + 48, Src: from.Addr() + size/2 + 48, Bytes: size/2 - 48},
-	}))
-
-	resume()
-	e.sync(s)
-	if !bytes.Equal(from.b, to.b) {
-		e.Error("the destination differs from the source")
-	}
-	e.closeStreams(s)
-	e.free(from, to)
-}
-
 func testFill(e *env) {
 	defer e.closeDevice()
 

@@ -22,8 +22,6 @@ type Config struct {
 	Ordinal int
 	// MemoryBytes is the total that Alloc may allocate. It is required.
 	MemoryBytes int64
-	// PageSum implements the checksum kernel. If it is nil, that kernel is unsupported.
-	PageSum func(page []byte) uint64
 	// Workers is the number of goroutines per attention launch (default: GOMAXPROCS).
 	Workers int
 	// Strict exposes synchronization bugs in tests. It makes streams lazy, so that they run work only
@@ -61,11 +59,6 @@ func Open(cfg Config) (*Device, error) {
 		cfg.Workers = runtime.GOMAXPROCS(0)
 	}
 
-	kernels := []string{gpu.AttentionKernel}
-	if cfg.PageSum != nil {
-		kernels = append(kernels, gpu.PageSumKernel)
-	}
-
 	// The UUID is the same in every process on this machine, and differs between ordinals.
 	uuid := bootID()
 	uuid[len(uuid)-1] ^= byte(cfg.Ordinal)
@@ -80,7 +73,6 @@ func Open(cfg Config) (*Device, error) {
 			GranuleBytes:  granuleBytes,
 			ComputeUnits:  cfg.Workers,
 			ReadOnlyPools: true,
-			Kernels:       kernels,
 		},
 		streams: map[*stream]struct{}{},
 	}, nil

@@ -3,7 +3,6 @@ package host
 import (
 	"errors"
 	"math/rand/v2"
-	"slices"
 	"testing"
 	"time"
 
@@ -11,12 +10,11 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/gputest"
-	"github.com/kvtier/kvtier/paging"
 )
 
 func openDevice(t *testing.T, strict bool) gpu.Device {
 	t.Helper()
-	d, err := Open(Config{MemoryBytes: 256 << 20, PageSum: paging.Checksum, Strict: strict})
+	d, err := Open(Config{MemoryBytes: 256 << 20, Strict: strict})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -38,7 +36,6 @@ func TestDevice(t *testing.T) {
 		gputest.Target{
 			Open:       func(t *testing.T) gpu.Device { return openDevice(t, false) },
 			Stall:      stallStream,
-			Checksum:   paging.Checksum,
 			Tolerance:  3e-6,
 			Operations: 20000,
 		},
@@ -51,7 +48,6 @@ func TestStrictDevice(t *testing.T) {
 		gputest.Target{
 			Open:       func(t *testing.T) gpu.Device { return openDevice(t, true) },
 			Stall:      stallStream,
-			Checksum:   paging.Checksum,
 			Tolerance:  3e-6,
 			Lazy:       true,
 			Operations: 5000,
@@ -66,26 +62,6 @@ func TestOpenRejectsBadConfig(t *testing.T) {
 		if _, err := Open(c); !errors.Is(err, gpu.ErrArgument) {
 			t.Errorf("Open(%+v) = %v, want ErrArgument", c, err)
 		}
-	}
-}
-
-func TestPageSumUnsupportedWithoutConfig(t *testing.T) {
-	d, err := Open(Config{MemoryBytes: 1 << 20})
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	s, err := d.NewStream()
-	if err != nil {
-		t.Fatal(err)
-	}
-	err = s.Launch(&gpu.PageSum{Pages: []gpu.Addr{0}, Bytes: 16})
-	if !errors.Is(err, gpu.ErrUnsupported) || slices.Contains(d.Info().Kernels, gpu.PageSumKernel) {
-		t.Errorf("Launch = %v with kernels %v, want ErrUnsupported and no page_sum", err, d.Info().Kernels)
-	}
-
-	if err := errors.Join(s.Close(), d.Close()); err != nil {
-		t.Error(err)
 	}
 }
 

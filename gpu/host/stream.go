@@ -198,32 +198,15 @@ func (s *stream) Fill(dst gpu.Addr, n int64, value byte) error {
 }
 
 // Launch implements gpu.Stream.
-func (s *stream) Launch(k gpu.Kernel) error {
-	if err := k.Validate(); err != nil {
+func (s *stream) Launch(launch *gpu.Attention) error {
+	if err := launch.Validate(); err != nil || launch.Batch() == 0 {
 		return err
 	}
 
 	// The kernel runs later, so copy its arguments and their slices.
-	switch k := k.(type) {
-	case *gpu.Attention:
-		a := *k
-		a.Table, a.SeqLens = slices.Clone(a.Table), slices.Clone(a.SeqLens)
-		if a.Batch() == 0 {
-			return nil
-		}
-		return s.submit(a.Name(), a.Spans, func(pinned []*mem) func() { return func() { s.runAttention(&a, pinned) } })
-	case *gpu.PageSum:
-		if s.dev.cfg.PageSum == nil {
-			break
-		}
-		p := *k
-		p.Pages = slices.Clone(p.Pages)
-		if len(p.Pages) == 0 {
-			return nil
-		}
-		return s.submit(p.Name(), p.Spans, func(pinned []*mem) func() { return func() { s.runPageSum(&p, pinned) } })
-	}
-	return fmt.Errorf("%w: kernel %s", gpu.ErrUnsupported, k.Name())
+	a := *launch
+	a.Table, a.SeqLens = slices.Clone(a.Table), slices.Clone(a.SeqLens)
+	return s.submit("attention", a.Spans, func(pinned []*mem) func() { return func() { s.runAttention(&a, pinned) } })
 }
 
 // runAttention runs the attention kernel on the pinned allocations.
@@ -243,17 +226,6 @@ func (s *stream) runAttention(a *gpu.Attention, pinned []*mem) {
 	pages := pinned[len(pinned)-1] // any allocation can serve as the base pointer
 	pool := pages.uncheckedSlice(a.Pool, a.PoolBytes(int(maxPage)+1))
 	attn.Decode(a, s.dev.cfg.Workers, q, pool, out)
-}
-
-// runPageSum runs the checksum kernel on the pinned allocations.
-func (s *stream) runPageSum(p *gpu.PageSum, pinned []*mem) {
-	out := sliceOf(pinned, p.Out, int64(len(p.Pages))*8)
-	for i, page := range p.Pages {
-		sum := s.dev.cfg.PageSum(sliceOf(pinned, page, p.Bytes))
-		for b := range 8 {
-			out[8*i+b] = byte(sum >> (8 * b))
-		}
-	}
 }
 
 // Record implements gpu.Stream.

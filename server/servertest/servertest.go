@@ -13,7 +13,6 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/internal/testutil"
-	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/node/config"
@@ -85,7 +84,7 @@ func (d *drivers) openHBM(
 	log *slog.Logger,
 	changed func(string),
 ) (attach.HBM, error) {
-	hostCfg := host.Config{Ordinal: name.Ordinal, MemoryBytes: int64(cfg.HBMBytes) + 1<<20, PageSum: paging.Checksum}
+	hostCfg := host.Config{Ordinal: name.Ordinal, MemoryBytes: int64(cfg.HBMBytes) + 1<<20}
 	device, err := host.Open(hostCfg)
 	if err != nil {
 		return nil, err

@@ -26,8 +26,8 @@ type Config struct {
 	ExtentBytes int64
 	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
-	// FreeMemory, if set, returns the available host memory in bytes. It is for devices that are
-	// emulated in host memory.
+	// FreeMemory, if set, returns the bytes that the pool may still take from others. It is called
+	// before each extent is allocated.
 	FreeMemory func() (int64, error)
 	// Changed, if set, is called without locks held when a tenant gains or loses an extent.
 	Changed func(tenant string)
@@ -41,7 +41,6 @@ const (
 	maxDefaultExtentBytes = 1 << 30
 	minExtents            = 8 // unless large pages need larger extents
 	pageDivisor           = 16
-	marginBytes           = 256 << 20 // host memory to leave free
 
 	// The low bits of an extent id hold its pool index; see extentID.
 	poolIndexBits = 10

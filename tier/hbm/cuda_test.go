@@ -53,7 +53,6 @@ func testFullDevice(t *testing.T, d gpu.Device) {
 		engine = append(engine, m)
 	}
 
-	// Transfer more pages than fit in one batch of checksums.
 	b := newBatch(t, a, nil, slices.Repeat([]uint32{4096, 8192}, 1000)...)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
 	b.checkErrors(t, "fill")

@@ -1,6 +1,7 @@
 package hbm
 
 import (
+	"context"
 	"errors"
 	"sync/atomic"
 	"testing"
@@ -8,7 +9,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/gpu"
-	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
@@ -77,52 +77,60 @@ func TestDeviceLost(t *testing.T) {
 	}
 }
 
-// gateBytes is the size of the checksum kernel that stalls a stream. No real page has that size.
-const gateBytes = 32
-
-// stallingDevice is a device whose streams can stall, and can fail Record or Launch.
+// stallingDevice is a device whose copies can be slow, and whose streams can fail.
 type stallingDevice struct {
 	gpu.Device
-	gate                 gpu.Mem     // a checksum of gateBytes at this address stalls its stream
-	stallNext            atomic.Bool // makes the next Copy or Launch wait for gate
-	recordErr, launchErr error       // if set, returned by Record and Launch
+	stallTime          time.Duration // if set, delays copies
+	recordErr, copyErr error         // if set, returned by Record, and by Copy after it has queued its batch
 }
 
 // stallingStream is a stream of a stallingDevice.
 type stallingStream struct {
 	gpu.Stream
-	dev *stallingDevice
+	dev     *stallingDevice
+	stalled chan struct{} // closed when the stalled copy is done
 }
 
 func (d *stallingDevice) NewStream() (gpu.Stream, error) {
 	s, err := d.Device.NewStream()
-	return &stallingStream{s, d}, err
-}
-
-// maybeStall queues a checksum of the device's gate if stallNext is set, and clears it.
-func (s *stallingStream) maybeStall() error {
-	if s.dev.stallNext.Swap(false) {
-		return s.Stream.Launch(
-			&gpu.PageSum{Pages: []gpu.Addr{s.dev.gate.Addr()}, Bytes: gateBytes, Out: s.dev.gate.Addr() + gateBytes},
-		)
-	}
-	return nil
+	return &stallingStream{Stream: s, dev: d}, err
 }
 
 func (s *stallingStream) Copy(batch []gpu.Copy) error {
-	return errors.Join(s.maybeStall(), s.Stream.Copy(batch))
+	if s.dev.stallTime == 0 {
+		return s.Stream.Copy(batch)
+	}
+
+	s.stalled = make(chan struct{})
+	time.AfterFunc(s.dev.stallTime, func() {
+		if s.Stream.Copy(batch) == nil && gpu.Sync(context.Background(), s.Stream) == nil {
+			close(s.stalled)
+		}
+	})
+	return s.dev.copyErr
 }
 
-func (s *stallingStream) Launch(k gpu.Kernel) error {
-	if s.dev.launchErr != nil {
-		return s.dev.launchErr
+// stalledFence completes when its channel is closed.
+type stalledFence struct {
+	gpu.Fence
+	done chan struct{}
+}
+
+func (f stalledFence) Wait(ctx context.Context) error {
+	select {
+	case <-f.done:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
 	}
-	return errors.Join(s.maybeStall(), s.Stream.Launch(k))
 }
 
 func (s *stallingStream) Record() (gpu.Fence, error) {
 	if s.dev.recordErr != nil {
 		return nil, s.dev.recordErr
+	}
+	if s.stalled != nil {
+		return stalledFence{done: s.stalled}, nil
 	}
 	return s.Stream.Record()
 }
@@ -133,13 +141,13 @@ func TestCopiesAfterAFailure(t *testing.T) {
 
 	for _, tc := range []struct {
 		name                      string
-		recordErr, launchErr      error
+		recordErr, copyErr        error
 		stallTime                 time.Duration
 		wantPendingIO, wantBypass bool
 	}{
-		{name: "checksum launch fails", launchErr: gpu.ErrDriver, stallTime: time.Second, wantBypass: true},
+		{name: "copy fails", copyErr: gpu.ErrDriver, stallTime: time.Second, wantBypass: true},
 		{
-			name: "checksum launch fails, slow copies", launchErr: gpu.ErrDriver, stallTime: 2 * batchTimeout,
+			name: "copy fails, slow copies", copyErr: gpu.ErrDriver, stallTime: 2 * batchTimeout,
 			wantPendingIO: true, wantBypass: true,
 		},
 		{
@@ -147,29 +155,14 @@ func TestCopiesAfterAFailure(t *testing.T) {
 			wantPendingIO: true, wantBypass: true,
 		},
 		{
-			name: "checksum launch and fence recording fail", recordErr: gpu.ErrLost, launchErr: gpu.ErrLost,
+			name: "copy and fence recording fail", recordErr: gpu.ErrLost, copyErr: gpu.ErrLost,
 			stallTime: time.Second, wantPendingIO: true, wantBypass: true,
 		},
-		{name: "device out of memory", launchErr: gpu.ErrNoMemory, stallTime: time.Second},
+		{name: "device out of memory", copyErr: gpu.ErrNoMemory, stallTime: time.Second},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				inner, err := host.Open(host.Config{MemoryBytes: 1 << 30, PageSum: func(page []byte) uint64 {
-					if len(page) == gateBytes {
-						time.Sleep(tc.stallTime)
-					}
-					return paging.Checksum(page)
-				}})
-				if err != nil {
-					t.Fatal(err)
-				}
-				t.Cleanup(func() { closeDevice(t, inner) })
-
-				device := &stallingDevice{Device: inner}
-				if device.gate, err = device.Alloc(4096, gpu.Private); err != nil {
-					t.Fatal(err)
-				}
-
+				device := &stallingDevice{Device: openHostDevice(t, false /* strict */)}
 				hbm := awaitFullSize(t, openArena(t, Config{Device: device, BudgetBytes: 64 << 20}))
 				ram, err := shm.CreateStaging("kvtier-test", pageBytes)
 				if err != nil {
@@ -186,9 +179,9 @@ func TestCopiesAfterAFailure(t *testing.T) {
 				batch.checkErrors(t, "fill")
 
 				// Stall the copy for stallTime and make the batch fail behind it.
-				device.stallNext.Store(true)
+				device.stallTime = tc.stallTime
 				device.recordErr = tc.recordErr
-				device.launchErr = tc.launchErr
+				device.copyErr = tc.copyErr
 				hbm.LoadAll(batch.pages, batch.refs, [][]byte{memory}, batch.errs)
 				if batch.errs[0] == nil {
 					t.Error("LoadAll succeeded, want an error")
@@ -213,11 +206,6 @@ func TestCopiesAfterAFailure(t *testing.T) {
 				if u := hbm.Usage(); (u.State == tier.Bypass) != tc.wantBypass {
 					t.Errorf("got state %v (%s), want bypass = %v", u.State, u.Reason, tc.wantBypass)
 				}
-
-				device.recordErr = nil
-				if err := device.gate.Free(); err != nil {
-					t.Error(err)
-				}
 			})
 		})
 	}
@@ -240,15 +228,13 @@ func (d *limitedDevice) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
 // Running out of memory at any point of Open returns an error and leaks nothing (closeDevice checks
 // for leaks).
 func TestOutOfMemoryAtEachAllocation(t *testing.T) {
-	for n := range 3 { // two lanes' result buffers, then the first extent
-		d := &limitedDevice{Device: openHostDevice(t, false /* strict */), allocsLeft: n}
-		if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 64 << 20}); !errors.Is(err, paging.ErrNoSpace) {
-			t.Errorf("Open with no memory for allocation %d: got %v, want ErrNoSpace", n, err)
-		}
+	d := &limitedDevice{Device: openHostDevice(t, false /* strict */)}
+	if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 64 << 20}); !errors.Is(err, paging.ErrNoSpace) {
+		t.Errorf("Open with no memory for the first extent: got %v, want ErrNoSpace", err)
 	}
 
 	// Later failures only stop growth.
-	d := &limitedDevice{Device: openHostDevice(t, false /* strict */), allocsLeft: 4}
+	d.allocsLeft = 2
 	a := openArena(t, Config{Device: d, BudgetBytes: 64 << 20})
 	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
 	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.AllocatedBytes >= u.BudgetBytes {

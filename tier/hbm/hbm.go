@@ -17,7 +17,7 @@ import (
 // Arena is the HBM tier of one device, and implements tier.Device. The embedded arena.Arena manages
 // the extents (device allocations) and the slots in them. This type moves the bytes: each call
 // turns its pages into a batch of transfers and runs it on an idle lane, which is a device stream
-// with scratch buffers.
+// with a bounce buffer.
 //
 // It is safe for concurrent use. Slices from Bytes must not be used after Close.
 type Arena struct {
@@ -48,10 +48,6 @@ const numLanes = 2
 func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 	if cfg, err = cfg.withDefaults(); err != nil {
 		return nil, err
-	}
-	if !slices.Contains(cfg.Device.Info().Kernels, gpu.PageSumKernel) {
-		return nil, fmt.Errorf("hbm tier: %s has no page checksum kernel: %w",
-			cfg.Device.Info().Name, paging.ErrInvalid)
 	}
 
 	a := &Arena{cfg: cfg, lanes: make(chan *lane, numLanes)}
@@ -150,18 +146,17 @@ func (a *Arena) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []er
 	a.closeMu.RLock()
 	defer a.closeMu.RUnlock()
 
-	if a.closed {
-		for i := range errs {
-			errs[i] = paging.ErrClosed
+	err := paging.ErrClosed
+	if !a.closed {
+		items := make([]pageTransfer, len(pages))
+		for i, p := range pages {
+			items[i] = pageTransfer{slot: a.Addr(refs[i]), host: src[i][:p.Bytes], toDevice: true}
 		}
-		return
+		err = a.transfer(items)
 	}
-
-	items := make([]pageTransfer, len(pages))
-	for i, p := range pages {
-		items[i] = pageTransfer{bytes: int64(p.Bytes), wantChecksum: p.Checksum, slot: a.Addr(refs[i]), src: src[i]}
+	for i := range errs {
+		errs[i] = err
 	}
-	a.transfer(items, errs)
 }
 
 // LoadAll implements tier.Device. Pages with invalid arguments fail without being transferred.
@@ -170,43 +165,32 @@ func (a *Arena) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs [
 	defer a.closeMu.RUnlock()
 
 	items := make([]pageTransfer, 0, len(pages))
-	var pageIndexes []int // index into pages of each item
 	for i, p := range pages {
-		errs[i] = a.CheckLoad(p, refs[i], dst[i])
-		if errs[i] == nil {
-			items = append(items, pageTransfer{
-				bytes:        int64(p.Bytes),
-				wantChecksum: p.Checksum,
-				slot:         a.Addr(refs[i]),
-				dst:          dst[i],
-			})
-			pageIndexes = append(pageIndexes, i)
+		if errs[i] = a.CheckLoad(p, refs[i], dst[i]); errs[i] == nil {
+			items = append(items, pageTransfer{slot: a.Addr(refs[i]), host: dst[i][:p.Bytes]})
 		}
 	}
 
-	results := make([]error, len(items))
-	a.transfer(items, results)
-	for j, i := range pageIndexes {
-		errs[i] = results[j]
+	// Verify the copies rather than the slots, to which an engine may write at any time.
+	err := a.transfer(items)
+	for i, p := range pages {
+		if errs[i] != nil {
+			continue
+		}
+		if errs[i] = err; err == nil && paging.Checksum(dst[i][:p.Bytes]) != p.Checksum {
+			errs[i] = fmt.Errorf("the page on the device does not match its checksum: %w", paging.ErrCorrupt)
+		}
 	}
 }
 
-// transfer runs items on a lane and stores each result in errs. The caller holds a.closeMu and has
-// checked that the arena is open.
-func (a *Arena) transfer(items []pageTransfer, errs []error) {
+// transfer runs items on a lane. An error applies to all of them. The caller holds a.closeMu and
+// has checked that the arena is open.
+func (a *Arena) transfer(items []pageTransfer) error {
 	if len(items) == 0 {
-		return
+		return nil
 	}
-
-	failAll := func(err error) {
-		for i := range errs {
-			errs[i] = err
-		}
-	}
-
 	if reason := a.failure.Load(); reason != nil {
-		failAll(fmt.Errorf("%s: %w", *reason, paging.ErrUnavailable))
-		return
+		return fmt.Errorf("%s: %w", *reason, paging.ErrUnavailable)
 	}
 
 	l := <-a.lanes
@@ -214,23 +198,21 @@ func (a *Arena) transfer(items []pageTransfer, errs []error) {
 
 	// The device may have failed during the wait for a lane, leaving work queued on this lane.
 	if reason := a.failure.Load(); reason != nil {
-		failAll(fmt.Errorf("%s: %w", *reason, paging.ErrUnavailable))
-		return
-	}
-	if err := l.run(a.addrOf, items); err != nil {
-		// An address that the device rejects or a temporary lack of device memory only fails this batch.
-		err = l.waitForQueuedWork(err)
-		recoverable := errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrNoSpace)
-		if !recoverable || paging.PendingIO(err) != nil {
-			a.markFailed(err)
-		}
-		failAll(err)
-		return
+		return fmt.Errorf("%s: %w", *reason, paging.ErrUnavailable)
 	}
 
-	for i := range items {
-		errs[i] = items[i].err
+	err := l.run(a.addrOf, items)
+	if err == nil {
+		return nil
 	}
+
+	// An address that the device rejects or a temporary lack of device memory only fails this batch.
+	err = l.waitForQueuedWork(err)
+	recoverable := errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrNoSpace)
+	if !recoverable || paging.PendingIO(err) != nil {
+		a.markFailed(err)
+	}
+	return err
 }
 
 // markFailed takes the device out of service.

@@ -22,7 +22,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction(
 // ends. For strict, see host.Config.Strict.
 func openHostDevice(t *testing.T, strict bool) gpu.Device {
 	t.Helper()
-	d, err := host.Open(host.Config{MemoryBytes: 1 << 30, PageSum: paging.Checksum, Strict: strict})
+	d, err := host.Open(host.Config{MemoryBytes: 1 << 30, Strict: strict})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -83,7 +83,7 @@ func TestConformanceOnStrictHost(t *testing.T) {
 	runConformance(t, func(t *testing.T) gpu.Device { return openHostDevice(t, true /* strict */) })
 }
 
-// Open rejects invalid configurations and unsuitable devices.
+// Open rejects invalid configurations.
 func TestConfig(t *testing.T) {
 	d := openHostDevice(t, false /* strict */)
 	for name, bad := range map[string]Config{
@@ -102,16 +102,6 @@ func TestConfig(t *testing.T) {
 	if !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("extent larger than the device: got %v, want ErrNoSpace", err)
 	}
-
-	noChecksums, err := host.Open(host.Config{MemoryBytes: 64 << 20})
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, err = Open(t.Context(), Config{Device: noChecksums, BudgetBytes: 8 << 20})
-	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("device without checksum support: got %v, want ErrInvalid", err)
-	}
-	closeDevice(t, noChecksums)
 }
 
 // batch holds the parallel slices that the arena's batch calls take.
@@ -201,14 +191,6 @@ func TestBatches(t *testing.T) {
 			} else if batch.errs[i] != nil || paging.Checksum(out[i]) != batch.pages[i].Checksum {
 				t.Errorf("%s: load of page %d: %v", name, i, batch.errs[i])
 			}
-		}
-
-		// Pages are verified on the way in too.
-		wrong := batch.pages[0]
-		wrong.Checksum++
-		hbm.Fill([]tier.Page{wrong}, batch.bytes[:1], batch.refs[:1], batch.errs[:1])
-		if !errors.Is(batch.errs[0], paging.ErrCorrupt) {
-			t.Errorf("%s: Fill with a wrong checksum: got %v, want ErrCorrupt", name, batch.errs[0])
 		}
 		hbm.Free(batch.refs...)
 	}

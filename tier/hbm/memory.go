@@ -51,7 +51,7 @@ func descriptors(id paging.ExtentID, m *memory) []shm.Extent {
 	}
 }
 
-// checkMemory returns an error if the host cannot spare the given bytes.
+// checkMemory returns an error if the given bytes cannot be spared.
 func (c *Config) checkMemory(bytes int64) error {
 	if c.FreeMemory == nil {
 		return nil
@@ -61,11 +61,11 @@ func (c *Config) checkMemory(bytes int64) error {
 	if err != nil {
 		return fmt.Errorf("hbm tier: query free memory: %w: %w", paging.ErrIO, err)
 	}
-	if bytes > free-marginBytes {
+	if bytes > free {
 		return fmt.Errorf(
-			"hbm tier: %d bytes are needed and %d are available: lower the HBM budget or raise the memory limit: %w",
+			"hbm tier: %d bytes are needed and %d are available: lower the HBM budget or leave more memory free: %w",
 			bytes,
-			max(0, free-marginBytes),
+			max(0, free),
 			paging.ErrNoSpace,
 		)
 	}

@@ -28,10 +28,13 @@ disks:
   paths: []
 
 gpus:
-  # Keep an HBM tier on the server's GPUs. Kubernetes still assigns those GPUs to engines, so
-  # configure the engines to leave this much GPU memory free.
+  # Let the node see the server's GPUs, so that it keeps pages on the NUMA node nearest to their
+  # engine. This uses no GPU memory, and Kubernetes still assigns the GPUs to engines.
   enabled: false
-  hbm: 4Gi  # on each GPU
+  # Size of an HBM tier on each GPU, such as 2Gi; "0" for none. vLLM's connector uses it as a prefetch
+  # buffer for queued requests. The node then also takes about 0.5 GiB of each GPU for its context,
+  # and pins its RAM tier. Engines must leave both free, plus 5% of the GPU's memory.
+  hbm: "0"
   runtimeClassName: nvidia
 
 socket:
@@ -97,3 +100,5 @@ vllmExample:
   image: ""
   model: HuggingFaceTB/SmolLM2-135M-Instruct
   gpus: 1
+  # vLLM's share of each GPU if the node has an HBM tier. By default vLLM would take all memory.
+  gpuMemoryUtilization: 0.8

@@ -17,7 +17,7 @@ import (
 var files embed.FS
 
 // Modules lists the names of the embedded modules. Pass one to PTX to get its code.
-var Modules = []string{"pages", "decode_bf16", "decode_fp16", "decode_fp32"}
+var Modules = []string{"decode_bf16", "decode_fp16", "decode_fp32"}
 
 // PTX returns a module's NUL-terminated text.
 func PTX(module string) ([]byte, error) {

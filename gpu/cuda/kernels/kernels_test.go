@@ -30,8 +30,7 @@ func TestModulesAreComplete(t *testing.T) {
 	}
 }
 
-// For performance, no kernel may use the stack, and the copy and decode kernels must use 16-byte
-// loads.
+// For performance, no kernel may use the stack, and the decode kernels must use 16-byte loads.
 func TestPTXUsesVectorLoads(t *testing.T) {
 	for _, m := range Modules {
 		text, err := PTX(m)
@@ -44,8 +43,7 @@ func TestPTXUsesVectorLoads(t *testing.T) {
 
 		for _, entry := range bytes.Split(text, []byte(".entry "))[1:] {
 			name, _, _ := bytes.Cut(entry, []byte("("))
-			if !bytes.HasPrefix(name, []byte("kv_sum")) && string(name) != "kv_decode_combine" &&
-				!bytes.Contains(entry, []byte("ld.global.nc.v4")) {
+			if string(name) != "kv_decode_combine" && !bytes.Contains(entry, []byte("ld.global.nc.v4")) {
 				t.Errorf("%s: no 16-byte load", name)
 			}
 		}

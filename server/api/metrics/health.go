@@ -88,7 +88,7 @@ func (m *Monitor) tierProblems() (out []string) {
 	}
 
 	for _, d := range m.Devices {
-		if u := d.Usage(); u.State == tier.Bypass && m.Devices.HasHBM() {
+		if u := d.Usage(); u.State == tier.Bypass && u.Reason != "" {
 			out = append(out, fmt.Sprintf("tier hbm is bypassed on device %v: %s", d, u.Reason))
 		} else if u.Degraded {
 			out = append(out, fmt.Sprintf("tier hbm on device %v: %s", d, u.Reason))

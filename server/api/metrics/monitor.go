@@ -127,8 +127,8 @@ func (m *Monitor) Snapshot() Snapshot {
 	if m.Certs != nil {
 		s.TLS = m.Certs.Status()
 	}
-	if m.Devices.HasHBM() {
-		s.HBM = new(m.Devices.TotalUsage())
+	if total := m.Devices.TotalUsage(); m.Devices.HasHBM() || total.Reason != "" {
+		s.HBM = &total
 		s.Devices = make(map[string]tier.Usage)
 		for _, d := range m.Devices {
 			s.Devices[d.String()] = d.Usage()

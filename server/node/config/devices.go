@@ -12,7 +12,7 @@ import (
 // The kinds of Device.
 const (
 	DeviceAuto = "auto" // the first CUDA device, or a host device if there is none
-	DeviceAll  = "all"  // every CUDA device, or a host device if there is none
+	DeviceAll  = "all"  // every CUDA device; never emulated
 	DeviceHost = "host" // emulated in host memory
 	DeviceCUDA = "cuda"
 )

@@ -177,7 +177,7 @@ def _check_device_pool(attach: Callable[[], Client]) -> None:
         try:
             mapping = extents.require_pool()
         except InvalidError as e:  # the client has logged a warning, unless the node has no HBM tier
-            print(f"      device pool: {e}")
+            print(f"      {e}")
             return
 
         # Write a random page, promote it to HBM and compare the bytes on the device.

@@ -185,20 +185,6 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "hbm is 90 GiB", fix: "lower hbm",
 		},
 		{
-			name: "old device",
-			mutate: func(h *Host, c *config.Config) {
-				h.probeCUDA = func() (cuda.Report, error) {
-					r := twoGPUs()
-					r.Devices[0].ComputeCapability = "7.5"
-					return r, nil
-				}
-				c.HBMBytes = 1 << 30
-				c.Devices = []string{"cuda:0"}
-			},
-			check: "CUDA devices", verdict: verdictFail,
-			found: "compute 7.5", fix: "8.0",
-		},
-		{
 			name: "no POSIX handle export",
 			mutate: func(h *Host, c *config.Config) {
 				h.probeCUDA = func() (cuda.Report, error) {

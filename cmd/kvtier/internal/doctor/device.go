@@ -37,14 +37,12 @@ func (h *Host) FindDevices(c config.Config) (devices attach.Devices, _ error) {
 		report, probeErr = h.probeCUDA()
 	}
 
-	// "all" means every visible CUDA device, or "auto" if there is none.
-	if specs[0].Kind == config.DeviceAll {
+	// "all" means every visible CUDA device. If there is none, it stays unresolved, so that the
+	// status reports why the HBM tier is missing.
+	if specs[0].Kind == config.DeviceAll && len(report.Devices) > 0 {
 		specs = nil
 		for _, d := range report.Devices {
 			specs = append(specs, config.Device{Kind: config.DeviceCUDA, Ordinal: d.Ordinal})
-		}
-		if specs == nil {
-			specs = []config.Device{{Kind: config.DeviceAuto}}
 		}
 	}
 
@@ -87,7 +85,7 @@ func OpenDevice(h *Host, spec config.Device, hbmBytes int64, log *slog.Logger) (
 		case err == nil:
 			log.Info("device opened", "driver", "cuda", "name", device.Info().Name, "arch", device.Info().Arch)
 			return device, nil
-		case kind == config.DeviceCUDA:
+		case kind != config.DeviceAuto:
 			return nil, fmt.Errorf("device %s: %w (run kvtier doctor for details): %w",
 				spec, err, paging.ErrUnavailable)
 		case errors.Is(err, gpu.ErrNoDevice) && !h.hasNVIDIADriver():
@@ -99,7 +97,7 @@ func OpenDevice(h *Host, spec config.Device, hbmBytes int64, log *slog.Logger) (
 	}
 
 	return hostdevice.Open(
-		hostdevice.Config{Ordinal: ordinal, MemoryBytes: hbmBytes + deviceOverheadBytes, PageSum: paging.Checksum})
+		hostdevice.Config{Ordinal: ordinal, MemoryBytes: hbmBytes + deviceOverheadBytes})
 }
 
 // hasNVIDIADriver reports whether the NVIDIA kernel module is loaded.

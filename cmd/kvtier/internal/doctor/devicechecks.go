@@ -16,20 +16,20 @@ import (
 	"github.com/kvtier/kvtier/server/node/config"
 )
 
-// minComputeMajor is the lowest major compute capability that kvtier's CUDA kernels support.
-const minComputeMajor = "8"
-
 // requiresCUDA reports whether the node cannot start without a CUDA device.
 func requiresCUDA(c *config.Config) bool {
 	devices, _ := c.ParseDevices()
 	return slices.ContainsFunc(devices, func(d config.Device) bool { return d.Kind == config.DeviceCUDA })
 }
 
-// cudaUnavailable returns a failure if the configuration requires CUDA, and otherwise a passing
-// finding with a hint.
+// cudaUnavailable returns a failure if the configuration requires CUDA, a warning if it asks for
+// all GPUs, and otherwise a passing finding with a hint.
 func cudaUnavailable(c *config.Config, fix, format string, args ...any) finding {
 	if requiresCUDA(c) {
 		return fail(fix+", or set device to host", format, args...)
+	}
+	if slices.Contains(c.Devices, config.DeviceAll) {
+		return warn(fix, format+"; the node would run without its GPUs", args...)
 	}
 	f := ok(format+"; an HBM tier would be emulated in host memory", args...)
 	f.Fix = fix + ", if this machine has a GPU"
@@ -55,14 +55,14 @@ func checkCUDADriver(_ context.Context, h *Host, c *config.Config) finding {
 		return cudaUnavailable(c, "check dmesg and nvidia-smi", "%s, but: %v", version, err)
 	}
 
-	batch := "no batch copies (they need CUDA 12.8); small pages are copied by a kernel"
+	batch := "no batch copies (they need CUDA 12.8); pages are copied one at a time"
 	if r.BatchCopies {
 		batch = "has batch copies (used below compute capability 10)"
 	}
 	return ok("%s, %s", version, batch)
 }
 
-// checkCUDADevices checks that the configured devices exist, are large and recent enough, and can
+// checkCUDADevices checks that the configured devices exist, are large enough, and can
 // export their memory.
 func checkCUDADevices(_ context.Context, host *Host, cfg *config.Config) finding {
 	probe, err := host.probeCUDA()
@@ -84,16 +84,6 @@ func checkCUDADevices(_ context.Context, host *Host, cfg *config.Config) finding
 		if used && int64(cfg.HBMBytes) > device.TotalBytes {
 			return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s",
 				units.FormatBytes(int64(cfg.HBMBytes)), names[len(names)-1])
-		}
-
-		// The versions are compared as strings, which is valid only for one digit. A two-digit
-		// major version is always recent enough.
-		major, _, _ := strings.Cut(device.ComputeCapability, ".")
-		if (used || len(configured) == 0) && len(major) == 1 && major < minComputeMajor {
-			return cudaUnavailable(cfg,
-				"use a device of compute "+minComputeMajor+".0 or later (A100, A10, L4, H100 and newer)",
-				"cuda:%d %s has compute %s, too old for the kernels",
-				device.Ordinal, device.Name, device.ComputeCapability)
 		}
 
 		if !device.VMM || !device.PosixFD {

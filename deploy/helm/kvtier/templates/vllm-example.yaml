@@ -28,6 +28,9 @@ spec:
           command: [vllm, serve, {{ .Values.vllmExample.model | quote }}]
           args:
             - --tensor-parallel-size={{ .Values.vllmExample.gpus | int }}
+            {{- if and .Values.gpus.enabled (ne (toString .Values.gpus.hbm) "0") }}
+            - --gpu-memory-utilization={{ .Values.vllmExample.gpuMemoryUtilization }}
+            {{- end }}
             - --prefix-caching-hash-algo=sha256_cbor
             - >-
               --kv-transfer-config={"kv_connector": "KvtierConnector", "kv_connector_module_path": "kvtier.vllm",

@@ -9,7 +9,6 @@ shim=(-x c++ -DKV_SIMT_SHIM)
 pids=()
 cxx -c stub.cpp -o "$tmp/stub.o" & pids+=($!)
 cxx -c simt.cpp -o "$tmp/simt.o" & pids+=($!)
-cxx "${shim[@]}" -c "$kernels"/pages.cu -o "$tmp/pages.o" & pids+=($!)
 for k in 0 1 2; do cxx "${shim[@]}" -DKV_TYPE=$k -c "$kernels"/decode.cu -o "$tmp/decode$k.o" & pids+=($!); done
 for p in "${pids[@]}"; do wait "$p"; done
 # Link the C++ runtime statically, so that the stub loads on older systems.

@@ -25,7 +25,7 @@ struct Fiber {
 
 const size_t STACK = 64 << 10;
 std::vector<Fiber> fibers;
-unsigned current, thread_count, block_index[3], grid_size[3];
+unsigned current, thread_count, block_index[3];
 void *scheduler_sp;
 const std::function<void()> *body;
 std::string failure;
@@ -131,7 +131,6 @@ void run_block() {
 
 unsigned simt_tid() { return current; }
 unsigned simt_block(int axis) { return block_index[axis]; }
-unsigned simt_grid(int axis) { return grid_size[axis]; }
 unsigned simt_threads() { return thread_count; }
 void simt_barrier() { wait_at(BARRIER); }
 float simt_shfl_xor(float v, unsigned lane_mask) {
@@ -146,7 +145,6 @@ std::string simt_run(const unsigned grid[3], unsigned threads, const std::functi
   body = &kernel;
   thread_count = threads;
   if (fibers.size() < threads) fibers.resize(threads);
-  for (int i = 0; i < 3; i++) grid_size[i] = grid[i];
   for (block_index[2] = 0; block_index[2] < grid[2]; block_index[2]++)
     for (block_index[1] = 0; block_index[1] < grid[1]; block_index[1]++)
       for (block_index[0] = 0; block_index[0] < grid[0] && failure.empty(); block_index[0]++) run_block();

@@ -6,7 +6,6 @@
 std::string simt_run(const unsigned grid[3], unsigned threads, const std::function<void()> &kernel);
 unsigned simt_tid();
 unsigned simt_block(int axis);
-unsigned simt_grid(int axis);
 unsigned simt_threads();
 void simt_barrier();
 float simt_shfl_xor(float v, unsigned lane_mask);

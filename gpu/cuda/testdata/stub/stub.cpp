@@ -402,6 +402,13 @@ API int cuGetErrorName(int code, const char **name) {
 
 // Memory.
 
+API int cuMemGetInfo_v2(size_t *free, size_t *total) {
+  BEGIN(NEED_HEALTHY)
+  *total = (size_t)settings["memory"];
+  *free = (size_t)std::max(0l, settings["memory"] - used_bytes);
+  return OK;
+}
+
 API int cuMemAlloc_v2(Ptr *p, size_t n) {
   BEGIN(NEED_HEALTHY)
   maybe_synchronize();
@@ -792,9 +799,6 @@ struct attention_args {
   float scale, cap_in, cap_log2;
 };
 extern "C" {
-void kv_copy_pages(const u64 *, const u64 *, u32, u32);
-void kv_sum_chunks(const u64 *, u64, u64 *);
-void kv_sum_pages(const u64 *, u32, u64, u32, u64 *);
 void kv_decode_combine(const float *, float *, const int *, int, int, int);
 #define D(name) void name(attention_args);
 #include "decode_names.h"
@@ -840,14 +844,6 @@ template <class T> static T param(void **params, int i) {
   return v;
 }
 
-// all_mapped reports whether a list of n page addresses and all of its pages are mapped.
-static bool all_mapped(const u64 *list, size_t n, u64 bytes, bool write) {
-  if (!is_mapped((Ptr)list, n * 8, false)) return false;
-  for (size_t i = 0; i < n; i++)
-    if (list[i] % 16 || !is_mapped(list[i], bytes, write)) return false;
-  return true;
-}
-
 static bool attention_inputs_mapped(const attention_args &a, u32 batch) {
   if (!is_mapped((Ptr)a.seqlens, 4 * batch, false)) return false;
   for (u32 b = 0; b < batch; b++) {
@@ -870,26 +866,7 @@ API int cuLaunchKernel(Function *f, u32 gx, u32 gy, u32 gz, u32 bx, u32 by, u32 
   // Copy the kernel's parameters now. Its memory is checked later, just before it runs.
   std::function<bool()> args_are_mapped;
   std::function<void()> body;
-  if (f->name == "kv_copy_pages") {
-    auto src = param<const u64 *>(params, 0), dst = param<const u64 *>(params, 1);
-    auto n = param<u32>(params, 2), bytes = param<u32>(params, 3);
-    args_are_mapped = [=] { return bytes % 16 == 0 && all_mapped(src, n, bytes, false) && all_mapped(dst, n, bytes, true); };
-    body = [=] { kv_copy_pages(src, dst, n, bytes); };
-  } else if (f->name == "kv_sum_chunks") {
-    auto pages = param<const u64 *>(params, 0);
-    auto bytes = param<u64>(params, 1);
-    auto sums = param<u64 *>(params, 2);
-    args_are_mapped = [=] { return all_mapped(pages, gy, bytes, false) && is_mapped((Ptr)sums, 8ull * gx * gy, true); };
-    body = [=] { kv_sum_chunks(pages, bytes, sums); };
-  } else if (f->name == "kv_sum_pages") {
-    auto sums = param<const u64 *>(params, 0);
-    auto chunks = param<u32>(params, 1);
-    auto bytes = param<u64>(params, 2);
-    auto n = param<u32>(params, 3);
-    auto out = param<u64 *>(params, 4);
-    args_are_mapped = [=] { return is_mapped((Ptr)sums, 8ull * n * chunks, false) && is_mapped((Ptr)out, 8ull * n, true); };
-    body = [=] { kv_sum_pages(sums, chunks, bytes, n, out); };
-  } else if (f->name == "kv_decode_combine") {
+  if (f->name == "kv_decode_combine") {
     auto part = param<const float *>(params, 0);
     auto out = param<float *>(params, 1);
     auto lens = param<const int *>(params, 2);
@@ -924,7 +901,7 @@ API int cuGetProcAddress_v2(const char *name, void **fn, int version, u64, int *
       E(cuCtxPushCurrent, cuCtxPushCurrent_v2, 4000), E(cuCtxPopCurrent, cuCtxPopCurrent_v2, 4000), E(cuCtxSynchronize, cuCtxSynchronize, 2000),
       E(cuMemcpyDtoH, cuMemcpyDtoH_v2, 3020), E(cuThreadExchangeStreamCaptureMode, cuThreadExchangeStreamCaptureMode, 10010),
       E(cuIpcGetMemHandle, cuIpcGetMemHandle, 4010), E(cuIpcOpenMemHandle, cuIpcOpenMemHandle_v2, 11000), E(cuIpcCloseMemHandle, cuIpcCloseMemHandle, 4010),
-      E(cuMemAlloc, cuMemAlloc_v2, 3020), E(cuMemFree, cuMemFree_v2, 3020), E(cuMemHostRegister, cuMemHostRegister_v2, 6050),
+      E(cuMemGetInfo, cuMemGetInfo_v2, 3020), E(cuMemAlloc, cuMemAlloc_v2, 3020), E(cuMemFree, cuMemFree_v2, 3020), E(cuMemHostRegister, cuMemHostRegister_v2, 6050),
       E(cuMemHostUnregister, cuMemHostUnregister, 4000), E(cuMemHostGetDevicePointer, cuMemHostGetDevicePointer_v2, 3020),
       E(cuMemGetAddressRange, cuMemGetAddressRange_v2, 3020), E(cuMemGetAllocationGranularity, cuMemGetAllocationGranularity, 10020), E(cuMemCreate, cuMemCreate, 10020), E(cuMemRelease, cuMemRelease, 10020),
       E(cuMemAddressReserve, cuMemAddressReserve, 10020), E(cuMemAddressFree, cuMemAddressFree, 10020), E(cuMemMap, cuMemMap, 10020),

@@ -104,10 +104,10 @@ var patches = []patch{
 		replacement: `if !failpoint.On("reuse-leased-slot") { $0 }`,
 	},
 	{
-		// Pages are neither copied to the device nor verified there.
+		// Pages are not copied to the device.
 		file:        "tier/hbm/lane.go",
-		anchor:      "if at, ok := resolve(item.src); ok {",
-		replacement: `if failpoint.On("skip-device-copy") { item.acceptAnyChecksum = true; continue }; $0`,
+		anchor:      "if at, ok := resolve(item.host); ok {",
+		replacement: `if failpoint.On("skip-device-copy") && item.toDevice { continue }; $0`,
 	},
 	{
 		// Commit records become durable without a sync of the page bytes.
