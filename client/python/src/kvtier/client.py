@@ -23,6 +23,7 @@ from kvtier._memory.pool import CAPTURES, Pool
 from kvtier._memory.presence import Query
 from kvtier._transport.connection import Connection, Timeouts
 from kvtier._transport.reconnector import Reconnector
+from kvtier._transport.reports import Fields
 from kvtier._transport.target import Target, default_socket
 from kvtier.errors import (
     ClosedError,
@@ -404,13 +405,13 @@ class Client:
         if not packed:
             return Prefix(0, 0, ())
 
-        request = pb.LookupRequest(namespace_id=ns.id, block_hashes=packed, first_block=first_block)
-        return self._lookup_in_index(ns, packed, first_block, 0, request if counted else None, is_peek=True)
+        request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
+        return self._lookup_in_index(ns, request, 0, report=counted, is_peek=True)
 
     def _lookup_in_index(
-        self, ns: Namespace, packed: bytes, first_block: int, parts: int, report: pb.LookupRequest | None, is_peek: bool
+        self, ns: Namespace, request: Fields, parts: int, report: bool, is_peek: bool
     ) -> Prefix | None:
-        """Answer a lookup from the presence table if possible, and then send report to the node."""
+        """Answer a LookupRequest from the presence table if possible, and then report it if asked to."""
         conn = self._reconnector.conn
         table = conn.extents.presence if conn is not None and conn.extents is not None else None
         if conn is None or table is None or not self.attached:
@@ -422,22 +423,20 @@ class Client:
                 return None  # the node decides whether that is an error
             query = self._queries[ns.id, parts] = Query(ns, parts or ns.layout.all_parts)
 
-        found = table.lookup(query, packed, first_block, prefix_only=is_peek)
+        found = table.lookup(query, request["block_hashes"], request["first_block"], prefix_only=is_peek)
         if found is None:
             return None
 
         usable, tiers = found
-        if report is not None:
-            conn.reports.add(
-                pb.LookupReport(
-                    request=report,
-                    usable_blocks=usable,
-                    tiers=tiers,
-                    count_hits=is_peek,
-                    prefill_tokens_per_second=self._prefill_rate,
-                ),
-                len(tiers),
-            )
+        if report:
+            fields = {
+                "request": request,
+                "usable_blocks": usable,
+                "tiers": tiers,
+                "count_hits": is_peek,
+                "prefill_tokens_per_second": self._prefill_rate,
+            }
+            conn.reports.add(fields, len(tiers))
         return Prefix(usable, usable * ns.layout.block_tokens, decode_tiers(tiers))
 
     def lookup(
@@ -478,23 +477,22 @@ class Client:
         if not blocks:
             return Prefix(0, 0, ())
 
-        request = pb.LookupRequest(
-            namespace_id=ns.id,
-            block_hashes=packed,
-            first_block=first_block,
-            parts=encode_parts(parts),
-            mode=enum_value(mode),
-            uncounted=not counted,
-        )
+        request: Fields = {
+            "namespace_id": ns.id,
+            "block_hashes": packed,
+            "first_block": first_block,
+            "parts": encode_parts(parts) if parts else None,
+            "mode": enum_value(mode),
+            "uncounted": not counted,
+        }
         if not ask_node:
-            is_existence_check = mode is Mode.SET and not counted  # the node counts nothing for these
-            report = None if is_existence_check else request
-            if (found := self._lookup_in_index(ns, packed, first_block, parts, report, is_peek=False)) is not None:
+            report = counted or mode is not Mode.SET  # the node records nothing for a mere existence check
+            if (found := self._lookup_in_index(ns, request, parts, report, is_peek=False)) is not None:
                 return found
 
         conn = self._connection()
         response: pb.LookupResponse = conn.unary(
-            conn.pages.Lookup, request, "lookup", call_timeout or self.timeouts.call
+            conn.pages.Lookup, pb.LookupRequest(**request), "lookup", call_timeout or self.timeouts.call
         )
         if len(response.tiers) != blocks or response.usable_blocks > blocks:
             raise InvalidError(f"lookup: {len(response.tiers)} tiers for {blocks} blocks")
@@ -978,8 +976,9 @@ def _pack_from(hashes: Hashes, first_block: int) -> bytes:
     """Pack the hashes of a chain from first_block on. The result may be empty."""
     if first_block < 0:
         raise InvalidError(f"first_block is {first_block}, want at least 0")
-    rest = hashes[first_block * BLOCK_HASH_BYTES :] if isinstance(hashes, bytes) else hashes[first_block:]
-    return pack_hashes(rest) if rest else b""
+    if first_block:
+        hashes = hashes[first_block * BLOCK_HASH_BYTES :] if isinstance(hashes, bytes) else hashes[first_block:]
+    return pack_hashes(hashes) if hashes else b""
 
 
 def _decode_rows(encoded: bytes, columns: int) -> SlotTable:

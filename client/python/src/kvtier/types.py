@@ -313,7 +313,7 @@ def pack_hashes(hashes: Hashes) -> bytes:
     if isinstance(hashes, bytes):
         if len(hashes) % BLOCK_HASH_BYTES:
             raise InvalidError(f"packed block hashes have {len(hashes)} bytes, want a multiple of {BLOCK_HASH_BYTES}")
-    elif set(map(len, hashes)) == {BLOCK_HASH_BYTES}:
+    elif list(map(len, hashes)).count(BLOCK_HASH_BYTES) == len(hashes):
         hashes = b"".join(hashes)
     else:
         index = next(i for i, h in enumerate(hashes) if len(h) != BLOCK_HASH_BYTES)

@@ -22,15 +22,21 @@ _GROUP_PARTS = 12
 _GROUP_MASK = (1 << _GROUP_PARTS) - 1
 _ON_DEVICES = 1 << 2 * _GROUP_PARTS
 _VALUE_MASK = 2 * _ON_DEVICES - 1
-_FINGERPRINT_MASK = ~np.uint64(_VALUE_MASK)
 _REMOTE_GROUPS = 32
 _GROUP_STEP = 0x9E3779B97F4A7C15
 _MIX = 0xBF58476D1CE4E5B9
 _WORD_MASK = (1 << 64) - 1
 _MULTIPLIERS = [pow(_MIX, power, 1 << 64) for power in range(1, 9)]
-_MULTIPLIER_ARRAY = np.array(_MULTIPLIERS, np.uint64)
 _HASH_WORDS = struct.Struct("<8I")
 _BUCKET = struct.Struct(f"<{_BUCKET_SLOTS}Q")
+_IN_RAM = bytes([Tier.RAM])
+
+# As operands, arrays are faster than Python integers.
+_MULTIPLIER_COLUMN = np.array(_MULTIPLIERS, np.uint64)[:, None]
+_HALF_BITS = np.array(32, np.uint64)
+_MIX_WORD = np.array(_MIX, np.uint64)
+_MAX_VALUE = np.array(_VALUE_MASK, np.uint64)
+_FINGERPRINT_MASK = np.array(_WORD_MASK - _VALUE_MASK, np.uint64)
 
 # Words of the header, and the values of the second one.
 _VERSION, _PEERS = 0, 1
@@ -59,6 +65,11 @@ class Query:
                 self.essential = (int(self.local_offsets[group]), 1 << bit)
         self._step = math.lcm(*(per_page for _, per_page in self.kinds))
 
+        # The values of a block that is in RAM, if every block needs every part.
+        self.row_in_ram = b""
+        if list(self.kinds) == [(0, 1)] and parts == ns.layout.all_parts:
+            self.row_in_ram = (self.kinds[0, 1] | self.kinds[0, 1] << _GROUP_PARTS).tobytes()
+
     def pages(self, first: int, blocks: int, usable: int = 0) -> Words:
         """Return the parts that have a page in each block, less those that a prefix of usable blocks skips."""
         pages = np.zeros((blocks, len(self.local_offsets)), np.uint64)
@@ -85,6 +96,7 @@ class PresenceTable:
         words = memory.view("<u8")
         self._header = memory[: _BUCKET.size].data.cast("Q")
         self._buckets = words[_BUCKET_SLOTS:].reshape(-1, _BUCKET_SLOTS)
+        self._bucket_count = np.array([len(self._buckets)], np.uint64)
         self._bucket_bytes = memory[_BUCKET.size :].data
 
     def lookup(self, query: Query, hashes: bytes, first: int, prefix_only: bool) -> tuple[int, bytes] | None:
@@ -120,20 +132,23 @@ class PresenceTable:
         return True
 
     def _lookup_all(self, query: Query, hashes: bytes, first: int, peers: int) -> tuple[int, bytes] | None:
-        digests = np.frombuffer(hashes, "<u4").reshape(-1, len(_MULTIPLIERS)).astype(np.uint64) @ _MULTIPLIER_ARRAY
+        digests = np.frombuffer(hashes, "<u4").reshape(-1, len(_MULTIPLIERS)) @ _MULTIPLIER_COLUMN
         blocks = len(digests)
-        local = self._values(digests[:, None] + query.local_offsets)
+        local = self._values(digests + query.local_offsets)
 
-        # In the most common hit, every block is complete and in RAM.
-        if len(query.kinds) == 1 and (mask := query.kinds.get((0, 1))) is not None:
-            in_ram = mask << _GROUP_PARTS
-            if (local & (in_ram | _ON_DEVICES) == in_ram).all():
-                return blocks, bytes([Tier.RAM]) * blocks
+        # In the most common hit, some leading blocks are complete and in RAM, and no node has the rest.
+        if row := query.row_in_ram:
+            found = local.tobytes()
+            hits = int(np.count_nonzero(local)) // local.shape[1]
+            is_local_prefix = found == (row * hits).ljust(len(found), b"\0")
+            is_final = hits == blocks or peers == _NO_PEERS
+            if is_local_prefix and (is_final or not self._values(digests[hits:] + query.remote_offsets).any()):
+                return hits, (_IN_RAM * hits).ljust(blocks, b"\0")
 
         pages = query.pages(first, blocks)
         available = local
         if peers != _NO_PEERS and (pages & ~local).any():
-            available = local | self._values(digests[:, None] + query.remote_offsets)
+            available = local | self._values(digests + query.remote_offsets)
             if peers == _PEER_UNREACHABLE and (pages & available & ~local).any():
                 return None
         usable = query.usable_prefix(first, pages & ~available)
@@ -153,14 +168,14 @@ class PresenceTable:
 
     def _values(self, keys: Words) -> Words:
         """Return the value of each key, or 0 if it has no entry."""
-        flat = keys.reshape(-1)
-        halves = ((flat ^ flat >> 32) * np.uint64(_MIX)).view("<u4")
-        indexes = (halves.astype(np.uint64) * len(self._buckets) >> 32).view(np.int64)
-        entries = self._buckets.take(indexes, axis=0).reshape(-1)
+        flat = keys.ravel()
+        halves = ((flat ^ flat >> _HALF_BITS) * _MIX_WORD).view("<u4")
+        indexes = (halves * self._bucket_count >> _HALF_BITS).view(np.int64)
+        entries = self._buckets.take(indexes, axis=0).ravel()
 
         # Only the value remains of an entry whose fingerprint matches.
         entries ^= (flat & _FINGERPRINT_MASK).repeat(2 * _BUCKET_SLOTS)
-        (matches,) = (entries <= _VALUE_MASK).nonzero()
+        (matches,) = (entries <= _MAX_VALUE).nonzero()
         values = np.zeros(len(flat), np.uint64)
         values[matches // (2 * _BUCKET_SLOTS)] = entries[matches]
         return values.reshape(keys.shape)

@@ -8,11 +8,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from typing import Any
 
 from kvtier._transport.mux import Mux
 from kvtier.v1 import pages_pb2 as pb
 
 log = logging.getLogger("kvtier")
+
+Fields = dict[str, Any]  # of a message that is not built yet, which saves copying its hashes
 
 _INTERVAL = 0.05  # seconds between batches
 _MAX_BATCH_BLOCKS = 1 << 16
@@ -27,7 +30,7 @@ class LookupReports:
         self._mux = mux
         self._wake = wake
         self._lock = threading.Lock()
-        self._queue: deque[tuple[int, pb.LookupReport]] = deque()
+        self._queue: deque[tuple[int, Fields]] = deque()
         self._queued_blocks = 0
         self._next_batch = 0.0
         self._warned = False
@@ -37,8 +40,8 @@ class LookupReports:
         """The time of the next batch, or infinity if there is nothing to send."""
         return self._next_batch if self._queue else math.inf
 
-    def add(self, report: pb.LookupReport, blocks: int) -> None:
-        """Queue the report of a lookup of that many blocks, or drop it if the queue is full."""
+    def add(self, report: Fields, blocks: int) -> None:
+        """Queue a LookupReport of that many blocks, or drop it if the queue is full."""
         blocks = max(blocks, _MIN_REPORT_BLOCKS)
         with self._lock:
             if self._queued_blocks + blocks > _MAX_QUEUED_BLOCKS:
@@ -69,4 +72,4 @@ class LookupReports:
                 self._queued_blocks -= blocks
                 batch.append(report)
         if batch:
-            self._mux.send(pb.AttachRequest(lookups=pb.LookupReports(reports=batch)), want_response=False)
+            self._mux.send(pb.AttachRequest(lookups={"reports": batch}), want_response=False)
