@@ -42,7 +42,8 @@ PAGE_SIZES = (32 << 10, 256 << 10, 2 * MIB)
 CALL_SIZES = (2 * MIB, BUFFER_BYTES)
 LOOKUP_KEYS = 512
 LOOKUP_PAGE_BYTES = 4096
-LOOKUP_REPEATS = 30
+LOOKUP_REPEATS = 100
+SETTLE_SECONDS = 0.06  # lets kvtier report its lookups to the node, which counts as their CPU time
 CALL_TIMEOUT_SECONDS = 300
 
 WORKER_ENVIRONMENT = {
@@ -62,6 +63,7 @@ def systems(binary: str) -> dict[str, dict[str, StoreFactory]]:
             "memcpy": stores.Memcpy,
             "kvtier": partial(stores.Kvtier, binary, "local"),
             "kvtier-registered": partial(stores.Kvtier, binary, "registered"),
+            "kvtier-rpc": partial(stores.Kvtier, binary, "rpc"),
             "mooncake-daemon": partial(stores.Mooncake, "daemon"),
             "mooncake-in-process": partial(stores.Mooncake, "embedded"),
             "lmcache-in-process": stores.LMCache,
@@ -131,16 +133,18 @@ class Sampler:
         self._store.remove(self._keys)
         return sample
 
-    def lookup(self) -> float:
-        """Return the median seconds to look up LOOKUP_KEYS stored keys."""
+    def lookup(self) -> Sample:
+        """Return the median time and the mean CPU time of looking up LOOKUP_KEYS stored keys."""
         self._store.set_page_bytes(LOOKUP_PAGE_BYTES)
         seconds = []
+        cpu = self._store.cpu_seconds()
         for _ in range(LOOKUP_REPEATS):
             start = time.perf_counter()
             found = self._store.lookup(self._lookup_keys)
             seconds.append(time.perf_counter() - start)
             require(found == LOOKUP_KEYS, f"lookup found {found} of {LOOKUP_KEYS} keys")
-        return statistics.median(seconds)
+        time.sleep(SETTLE_SECONDS)
+        return Sample(statistics.median(seconds), (self._store.cpu_seconds() - cpu) / LOOKUP_REPEATS)
 
 
 def serve(pipe: Connection, open_store: StoreFactory, log: Path) -> None:
@@ -202,7 +206,7 @@ def measure(workers: list[Worker], rounds: int) -> list[dict[str, Any]]:
         first = number % len(workers)
         order = workers[first:] + workers[:first]
         for worker in order:
-            lookups[worker.name].append(round(worker.call("lookup") * 1e6, 1))
+            lookups[worker.name].append(worker.call("lookup"))
 
         # Every system finishes its put before any starts its get, so that none reads from the CPU cache.
         for page, call, operation, worker in itertools.product(PAGE_SIZES, CALL_SIZES, ("put", "get"), order):
@@ -214,7 +218,8 @@ def measure(workers: list[Worker], rounds: int) -> list[dict[str, Any]]:
         {
             "system": name,
             "version": version,
-            "lookup512_us": lookups[name][1:],
+            "lookup512_us": [round(sample.seconds * 1e6, 1) for sample in lookups[name][1:]],
+            "lookup512_cpu_us": [round(sample.cpu_seconds * 1e6, 1) for sample in lookups[name][1:]],
             "transfers": [
                 {"operation": operation, "page_bytes": page, **fastest_call_size(by_call)}
                 for (system, operation, page), by_call in samples.items()
@@ -250,8 +255,27 @@ def print_table(group: str, measured: list[dict[str, Any]]) -> None:
             print(f"{operation:7}{system['system']:21}" + "".join(f"{cell:26}" for cell in cells))
 
     for system in measured:
-        print(f"lookup {system['system']:21}{statistics.median(system['lookup512_us']):.0f} us for 512 keys")
+        micros, cpu_micros = lookup_costs(system)
+        print(f"lookup {system['system']:21}{micros:.0f} us, {cpu_micros:.0f} CPU us for 512 keys")
+
+    by_name = {system["system"]: system for system in measured}
+    for title, costs, name, baseline in (
+        ("lookup time / CPU", lookup_costs, "kvtier", "redis-unix"),
+        ("lookup time / CPU", lookup_costs, "kvtier-rpc", "redis-unix"),
+        ("put CPU by page size", put_costs, "kvtier-registered", "mooncake-daemon"),
+    ):
+        if name in by_name and baseline in by_name:
+            ratios = np.divide(costs(by_name[name]), costs(by_name[baseline]))
+            print(f"{title}, {name} against {baseline}: " + " / ".join(f"{ratio:.2f}" for ratio in ratios))
     sys.stdout.flush()
+
+
+def lookup_costs(system: dict[str, Any]) -> list[float]:
+    return [statistics.median(system[key]) for key in ("lookup512_us", "lookup512_cpu_us")]
+
+
+def put_costs(system: dict[str, Any]) -> list[float]:
+    return [transfer["cpu_s_per_gb"] for transfer in system["transfers"] if transfer["operation"] == "put"]
 
 
 def enter_network_namespace() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import abc
 import ctypes
+import fcntl
 import importlib.metadata
 import mmap
 import os
@@ -64,8 +65,9 @@ def _wait_for_port(name: str, port: int) -> None:
 
 def _shared_buffer() -> tuple[int, Pages]:
     """Return the descriptor and a mapping of a new shared memory buffer."""
-    fd = os.memfd_create("pages")
+    fd = os.memfd_create("pages", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     os.ftruncate(fd, BUFFER_BYTES)
+    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)  # lets another process map it safely
     return fd, np.frombuffer(mmap.mmap(fd, BUFFER_BYTES), np.uint8)
 
 
@@ -146,6 +148,7 @@ class Kvtier(Store):
     Args:
         binary: Path of the kvtier program.
         mode: "local" uses shared memory. "registered" also registers the source buffer with HostRows.
+            "rpc" is like "local", but looks up over gRPC instead of in the presence index.
             "peer" reads through a local node from a second one. "stream" is a TCP client without a node.
         tls: Use TLS between the nodes of "peer".
     """
@@ -245,6 +248,8 @@ class Kvtier(Store):
             del stored  # a live view would delay the release
 
     def lookup(self, keys: list[Any]) -> int:
+        if self._mode == "rpc":
+            return self._reader.lookup(self._namespace, keys, ask_node=True).usable_blocks
         return self._reader.lookup(self._namespace, keys).usable_blocks
 
     def remove(self, keys: list[Any]) -> None:
