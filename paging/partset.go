@@ -173,14 +173,11 @@ func (s PartSet) NumWords() int {
 }
 
 // Words returns the wire form of the set: its words without trailing zeros.
-func (s PartSet) Words() []uint64 { return s.AppendWords(nil) }
-
-// AppendWords is like Words, but appends to dst so that hot paths can reuse it.
-func (s PartSet) AppendWords(dst []uint64) []uint64 {
+func (s PartSet) Words() (words []uint64) {
 	for i := range s.NumWords() {
-		dst = append(dst, s.Word(i))
+		words = append(words, s.Word(i))
 	}
-	return dst
+	return words
 }
 
 // PartSetFromWords is the inverse of Words. It returns ErrInvalid if there are too many words.

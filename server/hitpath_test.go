@@ -41,13 +41,12 @@ func TestHitPathAllocations(t *testing.T) {
 			Timeout:      time.Second,
 		}
 
-		var res kvtierv1.FetchResponse
-		var lost []uint64
 		return testing.AllocsPerRun(500, func() {
+			var res kvtierv1.FetchResponse
 			if done, err := att.TryFetch(&r, &res); !done || err != nil || int(res.UsableBlocks) != blocks {
 				t.Fatalf("TryFetch = %v, %v with %d usable blocks, want %d", done, err, res.UsableBlocks, blocks)
 			}
-			lost = att.Release([]uint64{res.LeaseId}, nil, lost[:0])
+			att.Release([]uint64{res.LeaseId}, nil)
 		})
 	}
 

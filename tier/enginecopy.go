@@ -18,8 +18,8 @@ func readPage(dst []byte, src io.ReaderAt) (uint64, error) {
 	})
 }
 
-// expireLateReads discards rows whose read from engine memory ended after the reservation's
-// deadline. From then on, an engine that got no response may reuse that memory.
+// expireLateReads discards rows whose copy ended after the reservation's
+// deadline. From then on, an engine that got no response may reuse their source.
 func (res *Reservation) expireLateReads(rows []CommitRow, out []paging.Outcome) {
 	if res.deadline.After(time.Now()) {
 		return
@@ -27,7 +27,7 @@ func (res *Reservation) expireLateReads(rows []CommitRow, out []paging.Outcome) 
 	res.h.mu.Lock()
 	defer res.h.mu.Unlock()
 	for i, r := range rows {
-		if out[i] == paging.OutcomeGranted && r.From != nil {
+		if out[i] == paging.OutcomeGranted {
 			res.freeRowLocked(&res.rows[r.Row])
 			out[i] = paging.OutcomeExpired
 		}

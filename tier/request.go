@@ -82,12 +82,12 @@ type CommitOptions struct {
 }
 
 // CommitRow gives the source of one row's pages. Exactly one of Src and From is set, with
-// one entry per requested part in ascending order.
+// one entry per requested part in ascending order. A row whose copy ends after the reservation's
+// deadline is not committed.
 type CommitRow struct {
 	Row int      // index into ReserveRequest.Hashes
 	Src [][]byte // host memory, not retained; may be nil for parts outside Reservation.Parts
-	// From holds a reader for each page. Pages whose read ends after the reservation's deadline are
-	// not committed.
+	// From holds a reader for each page.
 	From []io.ReaderAt
 }
 

@@ -12,12 +12,13 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// File is another process's unsealed shared memory, which may be resized at any time. It is
-// read with pread rather than mapped, so truncation causes an error instead of
-// SIGBUS.
+// File is another process's shared memory. Unless it is sealed, it may shrink at any time. It is
+// then read with pread rather than mapped, so that truncation causes an error instead of SIGBUS.
 type File struct {
-	file  *os.File
-	bytes int64
+	file   *os.File
+	bytes  int64
+	sealed bool   // it cannot shrink
+	data   []byte // nil unless it is mapped
 }
 
 // OpenFile validates f and, on success, takes ownership of it. It returns ErrIncompatible unless f
@@ -29,13 +30,15 @@ func OpenFile(f *os.File, bytes int64) (*File, error) {
 	fd := int(f.Fd())
 
 	// Check this first, because unlike fstat it never calls into the file system.
-	if _, err := unix.FcntlInt(uintptr(fd), unix.F_GET_SEALS, 0); err != nil {
+	seals, err := unix.FcntlInt(uintptr(fd), unix.F_GET_SEALS, 0)
+	if err != nil {
 		return nil, fmt.Errorf("shared memory: %w: the file is not in memory; use /dev/shm or a memfd: %w",
 			paging.ErrIncompatible, err)
 	}
 
-	// The file is now known to be in memory, so fstat cannot block.
-	err := unix.Fstat(fd, &st)
+	// The file is now known to be in memory, so fstat cannot block. The seals were read first, so a
+	// sealed file keeps the size that it has now.
+	err = unix.Fstat(fd, &st)
 	if err == nil {
 		err = unix.Fstatfs(fd, &fs)
 	}
@@ -57,8 +60,25 @@ func OpenFile(f *os.File, bytes int64) (*File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &File{f, bytes}, nil
+	return &File{file: f, bytes: bytes, sealed: seals&unix.F_SEAL_SHRINK != 0}, nil
 }
+
+// TryMap maps a sealed file read-only, which makes reads faster, and reports whether it did.
+func (f *File) TryMap() bool {
+	if !f.sealed {
+		return false
+	}
+	data, err := mapAligned(int(f.file.Fd()), f.bytes, unix.PROT_READ)
+	if err != nil {
+		return false
+	}
+	_ = unix.Madvise(data, unix.MADV_DONTDUMP) // keeps tenant data out of core dumps
+	f.data = data
+	return true
+}
+
+// Mapping returns the file's memory, or nil if it is not mapped. It must not be used after Close.
+func (f *File) Mapping() []byte { return f.data }
 
 // ReadAt reads len(p) bytes. It returns ErrIO if the file was truncated.
 func (f *File) ReadAt(p []byte, offset int64) (int, error) {
@@ -69,5 +89,11 @@ func (f *File) ReadAt(p []byte, offset int64) (int, error) {
 	return n, nil
 }
 
-// Close closes the file.
-func (f *File) Close() error { return f.file.Close() }
+// Close unmaps and closes the file.
+func (f *File) Close() (err error) {
+	if f.data != nil {
+		err = unmap(f.data)
+		f.data = nil
+	}
+	return errors.Join(err, f.file.Close())
+}

@@ -23,7 +23,7 @@ type FetchRequest struct {
 }
 
 // TryFetch serves a fetch that needs no I/O. Otherwise it returns false without pinning or counting
-// anything, and the caller should use Fetch. It reuses the buffers in resp.
+// anything, and the caller should use Fetch.
 func (a *Attachment) TryFetch(r *FetchRequest, resp *kvtierv1.FetchResponse) (bool, error) {
 	req, layout, err := a.resolveFetch(r)
 	if err != nil {
@@ -98,7 +98,7 @@ func (a *Attachment) readsSameBlocksAsRankZero() bool {
 	return len(a.ranks) > 0 && !slices.Contains(a.ranks, 0)
 }
 
-// grantLease takes ownership of pages, leases them and overwrites every field of resp.
+// grantLease takes ownership of pages, leases them and fills in resp, which is empty.
 func (a *Attachment) grantLease(
 	r *FetchRequest,
 	resolved *tier.FetchRequest,
@@ -109,18 +109,15 @@ func (a *Attachment) grantLease(
 	// The lease covers the parts that the caller named. A group fetch may have pinned more.
 	parts := cmp.Or(r.Parts, resolved.Parts)
 	table := slotTable{slots: pages.Slots, pinned: pages.Parts, parts: parts}
-	resp.Parts = parts.AppendWords(resp.Parts[:0])
+	resp.Parts = parts.Words()
 	resp.UsableBlocks = uint32(pages.UsableBlocks)
 	resp.UsableTokens = pages.UsableTokens
-	resp.Slots, resp.RemainingRows = table.appendRows(resp.Slots[:0], 0)
-	resp.Tiers = AppendEnums(resp.Tiers[:0], pages.Tiers)
+	resp.Slots, resp.RemainingRows = table.encodeRows(0)
+	resp.Tiers = AppendEnums(nil, pages.Tiers)
 	resp.Misses = EncodeMisses(pages.Misses, 0)
-	resp.LeaseId = 0
-	resp.AdoptToken = nil
 
 	// A complete miss needs no lease.
 	if len(pages.Slots) == 0 {
-		resp.LeaseTtl = nil
 		pages.Release()
 		return nil
 	}
@@ -147,14 +144,8 @@ func (a *Attachment) grantLease(
 		resp.AdoptToken = token[:]
 	}
 
-	// Update the duration in place to save an allocation on the hit path.
 	ttl := cmp.Or(r.TTL, a.mgr.cfg.LeaseTTL)
-	if resp.LeaseTtl == nil {
-		resp.LeaseTtl = new(durationpb.Duration)
-	}
-
-	resp.LeaseTtl.Seconds = int64(ttl / time.Second)
-	resp.LeaseTtl.Nanos = int32(ttl % time.Second)
+	resp.LeaseTtl = durationpb.New(ttl)
 
 	var bytes int64
 	for i := range pages.Slots {
@@ -222,7 +213,7 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 	}
 
 	table := slotTable{slots: pins.Slots, pinned: pins.Parts, parts: parts}
-	slots, remaining := table.appendRows(nil, 0)
+	slots, remaining := table.encodeRows(0)
 	id, err := a.addLease(&lease{
 		pins:      pins,
 		table:     table,
@@ -245,9 +236,9 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 	}, nil
 }
 
-// Release ends leases and adopt tokens, ignoring unknown ones. It appends to lost the leases whose
-// slots were reused while they were held.
-func (a *Attachment) Release(ids []uint64, tokens []ID, lost []uint64) []uint64 {
+// Release ends leases and adopt tokens, ignoring unknown ones. It returns the leases whose slots
+// were reused while they were held.
+func (a *Attachment) Release(ids []uint64, tokens []ID) (lost []uint64) {
 	type released struct {
 		id   uint64
 		pins pinSet
@@ -281,11 +272,11 @@ func (a *Attachment) Release(ids []uint64, tokens []ID, lost []uint64) []uint64 
 	return lost
 }
 
-// Renew extends leases by ttl, or by the node's default if ttl is 0. It appends to unknown the
-// leases that are not held.
-func (a *Attachment) Renew(ids []uint64, ttl time.Duration, unknown []uint64) []uint64 {
+// Renew extends leases by ttl, or by the node's default if ttl is 0. It returns the leases that
+// are not held.
+func (a *Attachment) Renew(ids []uint64, ttl time.Duration) (unknown []uint64) {
 	if len(ids) == 0 {
-		return unknown
+		return nil
 	}
 	if ttl == 0 {
 		ttl = a.mgr.cfg.LeaseTTL

@@ -29,7 +29,7 @@ func TestReleaseReportsLostLeases(t *testing.T) {
 	a := &Attachment{mgr: &Manager{}}
 	a.leases.add(1, &lease{pins: &fakePins{}})
 	a.leases.add(2, &lease{pins: &fakePins{lost: true}})
-	if lost := a.Release([]uint64{1, 2, 3}, nil, nil); !slices.Equal(lost, []uint64{2}) {
+	if lost := a.Release([]uint64{1, 2, 3}, nil); !slices.Equal(lost, []uint64{2}) {
 		t.Errorf("lost = %v, want [2]", lost)
 	}
 }

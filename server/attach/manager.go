@@ -59,6 +59,7 @@ type Manager struct {
 	memory          memoryPool
 	fetchLimiter    *auth.FairLimiter // pages in the slot tables of large running fetches
 	prefetchLimiter *auth.FairLimiter // bytes that prefetches have in flight
+	mapLimiter      *auth.FairLimiter // bytes of mapped regions
 	fdServer        fdServer
 	counters        counters
 	lastID          atomic.Uint64
@@ -78,6 +79,7 @@ func NewManager(o Options) *Manager {
 		groups:          groupTable{pageLimiter: o.Accounts.NewLimiter(pageLimit)},
 		fetchLimiter:    o.Accounts.NewLimiter(max(pageLimit, paging.MaxCallPages)),
 		prefetchLimiter: o.Accounts.NewLimiter(int64(o.Config.PrefetchBytes)),
+		mapLimiter:      o.Accounts.NewLimiter(mappedRegionsPerRAM * int64(o.Config.RAMBytes)),
 		memory: memoryPool{
 			ram:            o.RAM,
 			log:            o.Logger,

@@ -8,12 +8,14 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
 )
 
 // region is an engine's memory file that holds pages of one namespace in a layout the engine chose.
 // A part's page in block b starts at byte Offset + b*BlockStride. The node only reads it.
 type region struct {
 	file       *shm.File
+	release    func() // returns its share of Manager.mapLimiter; nil unless the file is mapped
 	namespace  paging.NamespaceID
 	layout     *paging.Layout
 	blocks     uint32
@@ -21,15 +23,47 @@ type region struct {
 	placements [paging.MaxParts]*kvtierv1.RegionPart
 }
 
+// mapWithin maps the region if its file is sealed and the tenant's share of limiter allows it.
+func (r *region) mapWithin(limiter *auth.FairLimiter, tenant string, bytes int64) {
+	if limiter.TryAcquire(tenant, bytes) != nil {
+		return
+	}
+	if !r.file.TryMap() {
+		limiter.Release(tenant, bytes)
+		return
+	}
+	r.release = func() { limiter.Release(tenant, bytes) }
+}
+
+// close unmaps and closes the region's file.
+func (r *region) close() error {
+	if r.release != nil {
+		defer r.release()
+	}
+	return r.file.Close()
+}
+
 // locateRow returns the locations of a block's pages in the region. columns lists all parts of the
 // write, and parts is the subset that this block still needs.
 func (r *region) locateRow(block uint32, columns, parts paging.PartSet) stagedRow {
-	row := stagedRow{locations: make([]paging.Location, columns.Len()), readers: make([]io.ReaderAt, columns.Len())}
+	row := stagedRow{locations: make([]paging.Location, columns.Len())}
+	mapping := r.file.Mapping()
+	if mapping != nil {
+		row.src = make([][]byte, columns.Len())
+	} else {
+		row.readers = make([]io.ReaderAt, columns.Len())
+	}
+
 	for column, part := range columns.All() {
-		if parts.Has(part) {
-			p := r.placements[part]
-			offset := p.Offset + uint64(block)*p.BlockStride
-			row.readers[column] = io.NewSectionReader(r.file, int64(offset), int64(r.layout.Parts[part].PageBytes))
+		if !parts.Has(part) {
+			continue
+		}
+		p := r.placements[part]
+		offset, bytes := p.Offset+uint64(block)*p.BlockStride, r.layout.Parts[part].PageBytes
+		if mapping != nil {
+			row.src[column] = mapping[offset : offset+bytes]
+		} else {
+			row.readers[column] = io.NewSectionReader(r.file, int64(offset), int64(bytes))
 		}
 	}
 	return row

@@ -21,6 +21,10 @@ const (
 	regionFDTimeout = 5 * time.Second // the descriptor travels on a different socket than the call
 )
 
+// mappedRegionsPerRAM limits the regions that the node maps, as a multiple of the RAM tier. Engines
+// choose their sizes, and could otherwise exhaust the node's address space.
+const mappedRegionsPerRAM = 4
+
 // regionTable holds an engine's regions: the memory files that it has shared so that the node can
 // read pages from them. The engine first sends a descriptor over the fd socket, labeled with a
 // handle, and then calls RegisterRegion with the same handle. A region lasts as long as the
@@ -70,9 +74,10 @@ func (a *Attachment) RegisterRegion(
 		return 0, err
 	}
 
+	reg.mapWithin(a.mgr.mapLimiter, a.caller.Tenant, fd.bytes)
 	id, err := a.regions.add(reg)
 	if err != nil {
-		return 0, errors.Join(err, reg.file.Close())
+		return 0, errors.Join(err, reg.close())
 	}
 	return id, nil
 }
@@ -222,7 +227,7 @@ func (t *regionTable) find(
 // freeRegions closes the files of regions, and logs any error.
 func (p *memoryPool) freeRegions(regions []*region) {
 	for _, r := range regions {
-		if err := r.file.Close(); err != nil {
+		if err := r.close(); err != nil {
 			p.log.Error("failed to close an engine's memory file", "error", err)
 		}
 	}

@@ -20,8 +20,8 @@ import (
 // of src and readers is set.
 type stagedRow struct {
 	locations []paging.Location // Extent is 0 where there is no page
-	src       [][]byte          // pages in host staging
-	readers   []io.ReaderAt     // pages in an engine's memory file
+	src       [][]byte          // pages in staging, or in a mapped region
+	readers   []io.ReaderAt     // pages in a region that is not mapped
 }
 
 // estimateFreeRows returns about how many blocks fit in the allocator, at least 1. It keeps the

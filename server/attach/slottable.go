@@ -22,12 +22,13 @@ type slotTable struct {
 
 func (t *slotTable) rows() int { return len(t.slots) / max(t.pinned.Len(), 1) }
 
-// appendRows encodes as many rows as fit in one message, starting at row first. It also returns how
+// encodeRows encodes as many rows as fit in one message, starting at row first. It also returns how
 // many rows remain.
-func (t *slotTable) appendRows(dst []byte, first int) (encoded []byte, remaining uint32) {
+func (t *slotTable) encodeRows(first int) (encoded []byte, remaining uint32) {
 	end := min(t.rows(), first+maxMessageRows(t.parts))
-	t.forEachSlot(first, end, func(slot *paging.Slot) { dst = paging.AppendSlot(dst, *slot) })
-	return dst, uint32(t.rows() - end)
+	encoded = make([]byte, 0, (end-first)*t.parts.Len()*paging.SlotBytes)
+	t.forEachSlot(first, end, func(slot *paging.Slot) { encoded = paging.AppendSlot(encoded, *slot) })
+	return encoded, uint32(t.rows() - end)
 }
 
 // pageBytes returns the total size of the table's pages.
@@ -68,6 +69,6 @@ func (a *Attachment) ListSlots(leaseID uint64, firstRow int) (*kvtierv1.ListSlot
 		return nil, fmt.Errorf("first_row is %d, but the lease has %d rows: %w", firstRow, rows, paging.ErrInvalid)
 	}
 
-	slots, _ := l.table.appendRows(make([]byte, 0, wire.MaxMessageSlots*paging.SlotBytes), firstRow)
+	slots, _ := l.table.encodeRows(firstRow)
 	return &kvtierv1.ListSlotsResponse{Slots: slots}, nil
 }

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import gc
 import os
 import threading
+from pathlib import Path
 
 import pytest
 from conftest import LAYOUT, Node, chain, eventually, local_client
@@ -22,6 +25,32 @@ def test_store_after_close_fails(shared_node: Node) -> None:
         rows.close()
         with pytest.raises(kvtier.ClosedError):
             rows.store(client.register(LAYOUT), chain(602, 1), [0])
+
+
+@pytest.mark.parametrize("sealed", [False, True])
+def test_node_maps_only_a_sealed_file(shared_node: Node, sealed: bool) -> None:
+    def node_mappings() -> list[str]:
+        lines = Path(f"/proc/{shared_node.pid}/maps").read_text().splitlines()
+        return [line.split()[1] for line in lines if "memfd:mappable" in line]
+
+    data, hashes = os.urandom(3 * 4096), chain(605 + sealed, 2)
+    with (
+        local_client(shared_node, fences=True) as client,
+        open(os.memfd_create("mappable", os.MFD_ALLOW_SEALING), "wb", buffering=0) as file,
+    ):
+        file.write(data)
+        if sealed:
+            fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+        ns = client.register(layout_with(parts=(kvtier.Part("kv", 4096),)))
+        rows = HostRows(client, file.fileno(), 4096, 3)
+        assert rows.store(ns, hashes, [2, 0]) == [kvtier.WriteOutcome.COMMITTED] * 2
+        assert node_mappings() == (["r--s"] if sealed else [])
+        with client.fetch(ns, hashes) as lease:
+            assert [page.tobytes() for page in lease.pages()] == [data[8192:], data[:4096]]
+        rows.close()
+
+    del client, rows, lease  # the attachment ends with its last mapping
+    eventually("the node to unmap the file", lambda: gc.collect() >= 0 and not node_mappings())
 
 
 def test_slow_call_does_not_reinstate_old_attachment(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

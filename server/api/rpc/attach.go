@@ -166,7 +166,7 @@ func (s *attachStream) sendLease(m *kvtierv1.AttachResponse) error {
 	if token := m.GetFetch().GetAdoptToken(); len(token) > 0 {
 		tokens = append(tokens, attach.ID(token))
 	}
-	s.att.Release([]uint64{cmp.Or(m.GetFetch().GetLeaseId(), m.GetAdopt().GetLeaseId())}, tokens, nil)
+	s.att.Release([]uint64{cmp.Or(m.GetFetch().GetLeaseId(), m.GetAdopt().GetLeaseId())}, tokens)
 	return s.sendError(m.GetRequestId(), err)
 }
 
@@ -381,7 +381,7 @@ func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest
 		return s.sendError(requestID, err)
 	}
 
-	lost := s.att.Release(m.GetLeaseIds(), tokens, nil)
+	lost := s.att.Release(m.GetLeaseIds(), tokens)
 	if requestID == 0 {
 		timer.end(nil)
 		return nil
@@ -429,7 +429,7 @@ func (s *attachStream) serveRenew(requestID uint64, m *kvtierv1.RenewRequest) er
 		return s.sendError(requestID, err)
 	}
 
-	unknown := s.att.Renew(m.GetLeaseIds(), ttl, nil)
+	unknown := s.att.Renew(m.GetLeaseIds(), ttl)
 	if requestID == 0 {
 		timer.end(nil)
 		return nil

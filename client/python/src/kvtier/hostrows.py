@@ -28,6 +28,7 @@ class HostRows:
     """A shared-memory file, such as one in /dev/shm, in which each row is one page. Thread-safe.
 
     The node reads rows through the file descriptor, so the client needs no copy and no staging.
+    It is faster with a memfd that has F_SEAL_SHRINK, which the node maps.
 
     A fence protects each commit. It is a counter in memory shared with the node: if the client
     gives up on a commit, it raises the counter, and the node then discards whatever it read from
@@ -81,7 +82,7 @@ class HostRows:
             InvalidError: rows does not match hashes or is out of range.
             ClosedError: `close` was called.
         """
-        if len(rows) != len(hashes) or any(not 0 <= row < self._rows for row in rows):
+        if len(rows) != len(hashes) or (len(rows) and not 0 <= min(rows) <= max(rows) < self._rows):
             raise InvalidError(
                 f"want one row below {self._rows} for each of {len(hashes)} blocks, got {len(rows)} rows"
             )
@@ -119,18 +120,17 @@ class HostRows:
 
         try:
             reserved: pb.ReserveResponse = conn.unary(conn.pages.Reserve, reserve, "reserve", call_timeout + timeout)
-            outcomes = decode_write_outcomes(reserved.outcomes)
-            granted = [i for i, outcome in enumerate(outcomes) if outcome is WriteOutcome.GRANTED]
-            if granted:
+            outcomes = np.frombuffer(reserved.outcomes, np.uint8).copy()
+            granted = outcomes == WriteOutcome.GRANTED
+            if granted.any():
                 commit = pb.CommitRequest(
                     attachment=conn.attachment,
                     reservation=reservation,
                     abort_fence=pb.Fence(slot=slot, value=cancel_value),
                 )
                 committed: pb.CommitResponse = conn.unary(conn.pages.Commit, commit, "commit", call_timeout)
-                for i, outcome in zip(granted, decode_write_outcomes(committed.outcomes), strict=True):
-                    outcomes[i] = outcome
-            return outcomes
+                outcomes[granted] = np.frombuffer(committed.outcomes, np.uint8)
+            return decode_write_outcomes(outcomes.tobytes())
         except BaseException:
             fences[slot] = cancel_value  # cancel the commit before the caller can overwrite the rows
             conn.abandon_reservation(reservation)
