@@ -17,6 +17,7 @@ LATEST    := bin/engines-latest
 PEERS     := bin/peers
 TOOLS     := bin/tools
 PYPROTO   := $(TOOLS)/protoc-python
+CUDA_H    := $(TOOLS)/cuda-headers
 PTXAS     := $(TOOLS)/ptxas
 MKDOCS    := $(TOOLS)/mkdocs
 PLOTS     := $(TOOLS)/matplotlib
@@ -32,7 +33,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
 	test-engines test-budgets test-console test-deploy test-monitoring test-all soak torture fuzz engines \
-	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check
+	lint lint-go lint-python lint-cuda fmt docs docs-reference proto proto-python proto-check ptx ptx-check
 
 # --- Build and run
 
@@ -235,7 +236,7 @@ fuzz: ## Fuzz the gRPC services and the router API of a running node, for FUZZTI
 
 # --- Lint and documentation
 
-lint: lint-go lint-python proto-check docs ## Run all linters and check generated code and docs
+lint: lint-go lint-python lint-cuda proto-check docs ## Run all linters and check generated code and docs
 
 # Packages with architecture-specific or low-level code.
 PER_ARCH := ./gpu ./gpu/cuda ./gpu/gputest ./gpu/host/... ./paging/... ./tier/hbm ./tier/ram
@@ -251,6 +252,9 @@ lint-python: $(PYENV)/ready
 	$(RUFF) check . ../../examples ../../bench/scripts
 	$(RUFF) format --check . ../../examples ../../bench/scripts
 	cd client/python && $(CURDIR)/$(PYENV)/bin/mypy
+
+lint-cuda: $(CUDA_H)/ready
+	$(PYTHON) gpu/cuda/abi_check.py "$$(dirname "$$(find $(CUDA_H)/ -name cuda.h)")"
 
 fmt: $(PYENV)/ready ## Format the Go and Python code
 	$(LINTER) fmt ./...
@@ -319,7 +323,8 @@ $(NGINX):
 # The protoc version is pinned because generated Python code needs a protobuf runtime of the same
 # or the next major version.
 $(PYPROTO)/ready: PACKAGES := grpcio-tools==1.76.0
-# NVIDIA's assembler has its own licence. It is used for checks and never shipped.
+# NVIDIA's assembler and headers have their own licence. They are used for checks and never shipped.
+$(CUDA_H)/ready: PACKAGES := --no-deps nvidia-cuda-runtime==13.0.96
 $(PTXAS)/ready: PACKAGES := --no-deps nvidia-cuda-nvcc==13.5.37
 $(MKDOCS)/ready: PACKAGES := -r docs/requirements.txt
 $(PLOTS)/ready: PACKAGES := matplotlib==3.11.2

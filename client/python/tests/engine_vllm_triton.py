@@ -1,7 +1,7 @@
 """Runs the GPU check of the connector without a GPU, on the official vLLM wheel.
 
 vLLM's GPU model runner and its Triton attention kernel run in Triton's interpreter. The node's HBM
-tier is on the stub CUDA driver, whose device memory is ordinary memory. This checks scheduling,
+tier is on the stub CUDA driver, which lets the CPU read device memory here. This checks scheduling,
 block-table translation and address arithmetic, but not streams or CUDA graphs.
 """
 
@@ -25,6 +25,7 @@ def test_triton_backend_reads_the_device_pool(nodes: Nodes, tmp_path: Path, monk
         patch.setenv("LD_LIBRARY_PATH", str(tmp_path))
         node = nodes(hbm="64MiB", device="cuda:0")
     monkeypatch.setattr("kvtier._memory.cuda._LIBRARY", str(driver))
+    monkeypatch.setenv("CUDA_STUB_CPU", "1")
     monkeypatch.setenv("KVTIER_SOCKET", node.socket)
     os.environ.update(ENVIRONMENT)
 

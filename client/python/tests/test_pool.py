@@ -293,7 +293,23 @@ def test_several_cuda_devices(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.e2e
 @pytest.mark.usefixtures("stub_driver")
-def test_cuda_pool(nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_node_starts_on_a_full_gpu(
+    nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first process leaves enough for an extent of 8 MiB, but not for the margin too."""
+    monkeypatch.setenv("CUDA_STUB_MACHINE", str(tmp_path))
+    monkeypatch.setenv("CUDA_STUB_MEMORY", str(256 << 20))
+    with (tmp_path / f"0.{os.getpid()}").open("w") as used_by_this_process:
+        used_by_this_process.truncate(240 << 20)
+    with local_client(nodes(hbm="64MiB", device="all"), device_pool=True) as client:
+        check_works_without_pool(client, "leave more memory free", caplog)
+
+
+@pytest.mark.e2e
+@pytest.mark.usefixtures("stub_driver")
+def test_cuda_pool(
+    nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config = tmp_path / "config.yaml"
     token = "b" * 40
     config.write_text(
@@ -304,6 +320,7 @@ def test_cuda_pool(nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixtur
     with local_client(node, device_pool=True) as no_driver:
         check_works_without_pool(no_driver, "Stub GPU 0, which this process cannot use", caplog)
     child = [sys.executable, Path(__file__).with_name("gpu_child.py"), node.socket, token]
+    monkeypatch.setenv("CUDA_STUB_CPU", "1")  # numpy stands in for kernels
     result = subprocess.run(child, capture_output=True, text=True, timeout=120)
     assert result.returncode == 0, result.stderr
     assert "device pool: cuda, Stub GPU 0" in result.stdout

@@ -1,11 +1,15 @@
-// A fake libcuda.so.1 for tests. Device memory is host memory, backed by memfds where it can be
-// exported. Streams are lazy: nothing runs until it is observed, so missing synchronization shows
-// up as wrong bytes. Addresses are checked both when work is queued and when it runs. Tests can
-// inject errors and implicit device synchronization, and count live resources.
+// A fake libcuda.so.1 for tests. Device memory is backed by memfds, and the CPU cannot access it.
+// Each device has its own context, whose streams, events, kernels and memory no other can use.
+// Streams are lazy: nothing runs until it is observed, so missing synchronization shows up as wrong
+// bytes. Addresses are checked both when work is queued and when it runs. Tests can inject errors
+// and implicit device synchronization, and count live resources.
 //
+// Kernels run as C++. Of their PTX, only the header and the parameter lists are checked.
 // It does not model timing, the memory model, races between blocks or driver bugs.
-#include <fcntl.h>
+#include <dirent.h>
 #include <errno.h>
+#include <fcntl.h>
+#include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -20,6 +24,7 @@
 #include <mutex>
 #include <set>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "simt.hpp"
@@ -28,15 +33,23 @@ typedef unsigned long long u64;
 typedef unsigned int u32;
 typedef u64 Ptr;
 
-enum { OK = 0, INVALID = 1, NO_MEMORY = 2, NOT_INITIALIZED = 3, NO_DEVICE = 100, BAD_DEVICE = 101, BAD_CONTEXT = 201, BAD_PTX = 218,
+enum { OK = 0, INVALID = 1, NO_MEMORY = 2, NOT_INITIALIZED = 3, NO_DEVICE = 100, BAD_DEVICE = 101, BAD_CONTEXT = 201, NO_BINARY = 209, BAD_PTX = 218,
        BAD_HANDLE = 400, NOT_FOUND = 500, NOT_READY = 600, ILLEGAL_ADDRESS = 700, ALREADY_REGISTERED = 712, NOT_SUPPORTED = 801, CAPTURING = 900, UNKNOWN = 999 };
 
 #define API extern "C" __attribute__((visibility("default")))
 
 namespace {
 
+const int max_devices = 16, every_device = -1;
+
+// Context is the primary context of a device. Its index in `contexts` is the device's ordinal.
+struct Context {
+  long retains, cost; // cost is the memory that it occupies while it is retained
+  long used_bytes;    // by this process, including cost
+};
 struct Stream;
 struct Event {
+  int device;
   Stream *stream = nullptr;
   u64 at = 0; // completes once the stream has finished this many operations
 };
@@ -44,11 +57,13 @@ struct Op {
   std::function<int()> run; // OK or an error
 };
 struct Stream {
+  int device;
   std::deque<Op> queue;
   u64 queued = 0, done = 0;
 };
 struct Range {
   u64 size = 0;
+  int device = every_device; // the one that may use it
   bool accessible = true, read_only = false;
   char kind = 'a'; // a: cuMemAlloc, r: registered, v: mapped, i: imported by IPC handle
   int fd = -1; // cuMemAlloc only
@@ -58,14 +73,19 @@ struct Range {
 struct Handle {
   int fd;
   u64 size;
-  bool mapped = false, released = false;
+  int device;
+  bool imported = false, released = false;
   int maps = 0;
 };
-struct Module {
-  std::string text;
-};
 struct Function {
+  int device;
   std::string name;
+  std::vector<size_t> param_bytes; // as the PTX declares them
+};
+struct Module {
+  int device;
+  std::string text;
+  std::map<std::string, Function> functions;
 };
 
 // Sticky errors, after which every call fails.
@@ -75,19 +95,24 @@ std::recursive_mutex lock_;
 // Settings for stub_set:
 //   - devices, version, memory, compute: the reported device count, driver version, memory size and
 //     major compute capability.
-//   - batch=0, vmm=0, fd=0: no batched copies, virtual memory management or exportable descriptors.
+//   - first=n: the first n devices of the machine are hidden from this process.
+//   - batch=0, vmm=0, fd=0, readonly=0: no batched copies, virtual memory management, exportable
+//     descriptors or read-only registration of host memory.
+//   - cpu=1: the CPU can access device memory, for tests that stand in for kernels.
 //   - eager=1: work runs as soon as it is queued.
 //   - wait=1: calls that may synchronize the device always do.
 //   - capture=1: a graph capture is active in global mode.
 //   - stall=s: the stream with handle s runs nothing.
 //   - pace=n: a stream advances by n operations per query.
 //
-// CUDA_STUB_DEVICES, CUDA_STUB_MEMORY (in bytes) and CUDA_STUB_VMM=0 configure other processes.
+// CUDA_STUB_DEVICES, CUDA_STUB_FIRST, CUDA_STUB_MEMORY (in bytes), CUDA_STUB_VMM and CUDA_STUB_CPU
+// configure other processes. Those with the same directory in CUDA_STUB_MACHINE share their memory.
 long from_env(const char *name, long otherwise) {
   const char *v = getenv(name);
   return v ? atol(v) : otherwise;
 }
-const std::map<std::string, long> defaults{{"devices", from_env("CUDA_STUB_DEVICES", 1)}, {"version", 12080}, {"memory", from_env("CUDA_STUB_MEMORY", 1l << 30)}, {"batch", 1}, {"vmm", from_env("CUDA_STUB_VMM", 1)}, {"fd", 1}, {"eager", 0}, {"wait", 0}, {"capture", 0}, {"pace", 0}, {"stall", 0}, {"compute", 9}};
+const std::map<std::string, long> defaults{{"devices", from_env("CUDA_STUB_DEVICES", 1)}, {"version", 12080}, {"memory", from_env("CUDA_STUB_MEMORY", 1l << 30)}, {"first", from_env("CUDA_STUB_FIRST", 0)},
+  {"cpu", from_env("CUDA_STUB_CPU", 0)}, {"readonly", 1}, {"batch", 1}, {"vmm", from_env("CUDA_STUB_VMM", 1)}, {"fd", 1}, {"eager", 0}, {"wait", 0}, {"capture", 0}, {"pace", 0}, {"stall", 0}, {"compute", 9}};
 std::map<std::string, long> settings = defaults;
 struct Fault {
   std::string call;
@@ -106,11 +131,11 @@ std::map<Ptr, Handle *> mappings;
 std::set<Stream *> streams;
 std::set<Event *> events;
 std::set<Module *> modules;
-long contexts, used_bytes;
-thread_local void *current_context;
-thread_local std::vector<void *> context_stack; // what was current before each push
+Context contexts[max_devices];
+int active_device; // of the call or the queued operation that is running
+thread_local Context *current_context;
+thread_local std::vector<Context *> context_stack; // what was current before each push
 thread_local int capture_mode; // 0 global, 1 of this thread, 2 relaxed
-char primary_context;
 
 // breaks_capture reports whether a call invalidates an active graph capture. Synchronization always
 // does. Memory and context calls do unless the thread is in relaxed mode.
@@ -124,7 +149,7 @@ bool breaks_capture(const std::string &name) {
 enum Precondition {
   NEED_NOTHING,
   NEED_INIT,    // cuInit has been called
-  NEED_CONTEXT, // the primary context is current
+  NEED_CONTEXT, // a live context is current
   NEED_HEALTHY, // there is no sticky error
 };
 
@@ -137,7 +162,8 @@ int begin(const char *name, Precondition need) {
       return f.code;
     }
   if (need >= NEED_INIT && !initialized) return NOT_INITIALIZED;
-  if (need >= NEED_CONTEXT && current_context != &primary_context) return BAD_CONTEXT;
+  if (need >= NEED_CONTEXT && (!current_context || !current_context->retains)) return BAD_CONTEXT;
+  if (current_context) active_device = (int)(current_context - contexts);
   if (need >= NEED_HEALTHY && sticky_error) return sticky_error;
   if (settings["capture"] && breaks_capture(name)) return calls["broken captures"]++, CAPTURING;
   return OK;
@@ -148,7 +174,10 @@ int begin(const char *name, Precondition need) {
   std::lock_guard<std::recursive_mutex> guard(lock_); \
   if (int e = begin(__func__, need)) return e;
 
-// is_mapped reports whether n bytes at p are mapped, and writable if write is set.
+// owns reports whether x is a live object of the active device.
+template <class T> bool owns(const std::set<T *> &live, T *x) { return live.count(x) && x->device == active_device; }
+
+// is_mapped reports whether n bytes at p are mapped on the active device, and writable if write is set.
 bool is_mapped(Ptr p, u64 n, bool write) {
   while (n > 0) {
     auto i = ranges.upper_bound(p);
@@ -156,11 +185,40 @@ bool is_mapped(Ptr p, u64 n, bool write) {
     --i;
     u64 offset = p - i->first;
     if (offset >= i->second.size || !i->second.accessible || (write && i->second.read_only)) return false;
+    if (i->second.device != every_device && i->second.device != active_device) return false;
     u64 bytes_left = i->second.size - offset;
     if (bytes_left >= n) return true;
     p += bytes_left, n -= bytes_left;
   }
   return true;
+}
+
+// set_cpu_access opens or closes the device memory within n bytes at p to the CPU. It is open only
+// while the stub does the device's work.
+void set_cpu_access(Ptr p, u64 n, bool open) {
+  auto i = ranges.upper_bound(p);
+  for (i = i == ranges.begin() ? i : std::prev(i); i != ranges.end() && i->first < p + n; ++i) {
+    const Range &r = i->second;
+    Ptr from = std::max(p, i->first) / getpagesize() * getpagesize(), to = std::min(p + n, i->first + r.size);
+    int access = r.read_only ? PROT_READ : PROT_READ | PROT_WRITE;
+    if (r.kind != 'r' && from < to) mprotect((void *)from, to - from, r.accessible && (open || settings["cpu"]) ? access : PROT_NONE);
+  }
+}
+
+// Exposed gives the CPU access to device memory for its lifetime.
+struct Exposed {
+  Ptr p;
+  u64 n;
+  Exposed(Ptr p, u64 n) : p(p), n(n) { set_cpu_access(p, n, true); }
+  ~Exposed() { set_cpu_access(p, n, false); }
+};
+
+// add_range records memory of the active device.
+Range &add_range(Ptr p, u64 n, char kind) {
+  Range &r = ranges[p];
+  r.size = n, r.kind = kind, r.device = active_device;
+  set_cpu_access(p, n, false);
+  return r;
 }
 
 // raise_illegal_address fails the context permanently, as a bad access on the device does.
@@ -173,18 +231,22 @@ int raise_illegal_address(const char *what) {
 // advance runs s until it has completed `to` operations or is blocked.
 void advance(Stream *s, u64 to) {
   if (settings["stall"] == (long)s) return;
+  int caller = std::exchange(active_device, s->device);
   while (s->done < to && !sticky_error && !s->queue.empty()) {
     s->queue.front().run();
     s->queue.pop_front();
     s->done++;
   }
+  active_device = caller;
 }
 
 // yield_lock briefly releases the lock, which the caller holds exactly once.
 void yield_lock() {
+  int caller = active_device;
   lock_.unlock();
   usleep(50);
   lock_.lock();
+  active_device = caller;
 }
 
 // run_until_idle runs all runnable work and reports whether none is left.
@@ -209,7 +271,7 @@ const size_t max_queue = 1024; // per stream; the driver blocks beyond it
 
 // queue appends an operation to s, and blocks while its queue is full.
 int queue(Stream *s, std::function<int()> run) {
-  if (!streams.count(s)) return BAD_HANDLE;
+  if (!owns(streams, s)) return BAD_HANDLE;
   while (s->queue.size() >= max_queue && !sticky_error) {
     advance(s, s->queued);
     if (s->queue.size() >= max_queue) yield_lock();
@@ -231,11 +293,46 @@ int observe(Stream *s, u64 at) {
 
 u64 granularity = 2 << 20;
 
-// charge_memory accounts for n bytes of device memory, and reports whether they fit.
-bool charge_memory(u64 n) {
-  if (used_bytes + (long)n > settings["memory"]) return false;
-  used_bytes += n;
-  return true;
+// A process publishes its use of each device as the size of the file MACHINE/DEVICE.PID.
+const char *machine = getenv("CUDA_STUB_MACHINE");
+
+// free_bytes returns the memory of a device that no live process uses.
+long free_bytes(int device) {
+  long used = contexts[device].used_bytes;
+  if (DIR *dir = machine ? opendir(machine) : nullptr) {
+    while (dirent *e = readdir(dir)) {
+      int id, pid;
+      struct stat st;
+      bool other = sscanf(e->d_name, "%d.%d", &id, &pid) == 2 && id == settings["first"] + device && pid != getpid();
+      if (other && kill(pid, 0) == 0 && fstatat(dirfd(dir), e->d_name, &st, 0) == 0) used += st.st_size;
+    }
+    closedir(dir);
+  }
+  return std::max(0l, settings["memory"] - used);
+}
+
+// charge_memory accounts for n bytes of a device's memory, and reports whether they fit. A negative
+// n frees them.
+bool charge_memory(int device, long n) {
+  if (n > free_bytes(device)) return false;
+  contexts[device].used_bytes += n;
+  if (!machine) return true;
+  std::string path = std::string(machine) + "/" + std::to_string(settings["first"] + device) + "." + std::to_string(getpid());
+  close(open(path.c_str(), O_CREAT | O_WRONLY | O_CLOEXEC, 0600));
+  return truncate(path.c_str(), contexts[device].used_bytes) == 0;
+}
+
+bool is_visible(long device) { return device >= 0 && device < settings["devices"]; }
+
+// host_allows reports whether this process has mapped n bytes at p readable, and writable if write is set.
+bool host_allows(Ptr p, u64 n, bool write) {
+  FILE *maps = fopen("/proc/self/maps", "re");
+  Ptr end = p + n, from, to;
+  char access[5];
+  while (p < end && fscanf(maps, "%llx-%llx %4s%*[^\n]", &from, &to, access) == 3)
+    if (from <= p && p < to && access[0] == 'r' && (!write || access[1] == 'w')) p = to;
+  fclose(maps);
+  return p >= end;
 }
 
 } // namespace
@@ -261,8 +358,10 @@ API long stub_count(const char *what) {
   if (w == "streams") return (long)streams.size();
   if (w == "events") return (long)events.size();
   if (w == "modules") return (long)modules.size();
-  if (w == "contexts") return contexts;
-  if (w == "used") return used_bytes;
+  long retains = 0, used = 0;
+  for (auto &c : contexts) retains += c.retains, used += c.used_bytes;
+  if (w == "contexts") return retains;
+  if (w == "used") return used;
   return calls[w];
 }
 
@@ -301,20 +400,20 @@ API int cuDeviceGetCount(int *n) {
 
 API int cuDeviceGet(int *d, int ordinal) {
   BEGIN(NEED_INIT)
-  if (ordinal < 0 || ordinal >= settings["devices"]) return BAD_DEVICE;
+  if (!is_visible(ordinal)) return BAD_DEVICE;
   *d = ordinal;
   return OK;
 }
 
 API int cuDeviceGetName(char *name, int len, int d) {
   BEGIN(NEED_INIT)
-  snprintf(name, (size_t)len, "Stub GPU %d", d);
+  snprintf(name, (size_t)len, "Stub GPU %ld", settings["first"] + d);
   return OK;
 }
 
 API int cuDeviceGetUuid_v2(unsigned char *uuid, int d) {
   BEGIN(NEED_INIT)
-  for (int i = 0; i < 16; i++) uuid[i] = (unsigned char)(0x40 + d + i);
+  for (int i = 0; i < 16; i++) uuid[i] = (unsigned char)(0x40 + settings["first"] + d + i);
   return OK;
 }
 
@@ -332,6 +431,7 @@ API int cuDeviceGetAttribute(int *v, int attribute, int) {
   case 76: *v = 0; break; // minor compute capability
   case 102: *v = (int)settings["vmm"]; break;
   case 103: *v = (int)settings["fd"]; break;
+  case 113: *v = (int)settings["readonly"]; break;
   default: *v = 0;
   }
   return OK;
@@ -343,35 +443,41 @@ API int cuDeviceCanAccessPeer(int *can, int a, int b) {
   return OK;
 }
 
-API int cuDevicePrimaryCtxRetain(void **ctx, int) {
+API int cuDevicePrimaryCtxRetain(Context **ctx, int d) {
   BEGIN(NEED_INIT)
-  contexts++;
-  *ctx = &primary_context;
+  if (!is_visible(d)) return BAD_DEVICE;
+  Context &c = contexts[d];
+  if (!c.retains) {
+    c.cost = settings["memory"] / 128; // like 0.6 GiB of 80
+    if (!charge_memory(d, c.cost)) return NO_MEMORY;
+  }
+  c.retains++;
+  *ctx = &c;
   return OK;
 }
 
-API int cuDevicePrimaryCtxRelease_v2(int) {
+API int cuDevicePrimaryCtxRelease_v2(int d) {
   BEGIN(NEED_INIT)
-  if (contexts == 0) return INVALID;
-  contexts--;
+  if (d < 0 || d >= max_devices || !contexts[d].retains) return INVALID;
+  if (!--contexts[d].retains) charge_memory(d, -contexts[d].cost);
   return OK;
 }
 
-API int cuCtxSetCurrent(void *ctx) {
+API int cuCtxSetCurrent(Context *ctx) {
   BEGIN(NEED_INIT)
   current_context = ctx;
   return OK;
 }
 
-API int cuCtxPushCurrent_v2(void *ctx) {
+API int cuCtxPushCurrent_v2(Context *ctx) {
   BEGIN(NEED_INIT)
-  if (ctx != &primary_context) return BAD_CONTEXT;
+  if (ctx < contexts || ctx >= contexts + max_devices) return BAD_CONTEXT;
   context_stack.push_back(current_context);
   current_context = ctx;
   return OK;
 }
 
-API int cuCtxPopCurrent_v2(void **ctx) {
+API int cuCtxPopCurrent_v2(Context **ctx) {
   BEGIN(NEED_INIT)
   if (context_stack.empty()) return BAD_CONTEXT;
   *ctx = current_context;
@@ -405,7 +511,7 @@ API int cuGetErrorName(int code, const char **name) {
 API int cuMemGetInfo_v2(size_t *free, size_t *total) {
   BEGIN(NEED_HEALTHY)
   *total = (size_t)settings["memory"];
-  *free = (size_t)std::max(0l, settings["memory"] - used_bytes);
+  *free = (size_t)free_bytes(active_device);
   return OK;
 }
 
@@ -413,14 +519,13 @@ API int cuMemAlloc_v2(Ptr *p, size_t n) {
   BEGIN(NEED_HEALTHY)
   maybe_synchronize();
   if (n == 0) return INVALID;
-  if (!charge_memory(n)) return NO_MEMORY;
+  if (!charge_memory(active_device, (long)n)) return NO_MEMORY;
   int fd = memfd_create("stub", MFD_CLOEXEC); // a memfd, so that IPC handles can share it
   if (fd < 0 || ftruncate(fd, (off_t)n)) return NO_MEMORY;
   void *m = mmap(nullptr, n, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
   if (m == MAP_FAILED) return NO_MEMORY;
   memset(m, 0xa5, n);
-  ranges[(Ptr)m].size = n;
-  ranges[(Ptr)m].fd = fd;
+  add_range((Ptr)m, n, 'a').fd = fd;
   *p = (Ptr)m;
   return OK;
 }
@@ -430,7 +535,7 @@ API int cuMemFree_v2(Ptr p) {
   maybe_synchronize();
   auto i = ranges.find(p);
   if (i == ranges.end() || i->second.kind != 'a') return INVALID;
-  used_bytes -= (long)i->second.size;
+  charge_memory(i->second.device, -(long)i->second.size);
   munmap((void *)p, i->second.size);
   close(i->second.fd);
   ranges.erase(i);
@@ -438,19 +543,20 @@ API int cuMemFree_v2(Ptr p) {
 }
 
 struct IpcHandle {
-  u64 pid, fd, size, rest[5];
+  u64 pid, fd, size, device, rest[4];
 };
 API int cuIpcGetMemHandle(IpcHandle *out, Ptr p) {
   BEGIN(NEED_HEALTHY)
   auto i = ranges.upper_bound(p); // a handle covers the whole allocation
   if (i == ranges.begin() || p - (--i)->first >= i->second.size || i->second.kind != 'a') return INVALID;
-  *out = IpcHandle{(u64)getpid(), (u64)i->second.fd, i->second.size, {1, 2, 3, 4, 5}};
+  *out = IpcHandle{(u64)getpid(), (u64)i->second.fd, i->second.size, (u64)(settings["first"] + i->second.device), {1, 2, 3, 4}};
   return OK;
 }
 
 API int cuIpcOpenMemHandle_v2(Ptr *p, IpcHandle h, u32 flags) {
   BEGIN(NEED_HEALTHY)
-  if (flags != 1 || h.rest[0] != 1 || h.rest[4] != 5) return INVALID; // the struct was passed with the wrong ABI
+  if (flags != 1 || h.rest[0] != 1 || h.rest[3] != 4) return INVALID; // the struct was passed with the wrong ABI
+  if ((long)h.device != settings["first"] + active_device) return BAD_DEVICE;
   char path[64];
   snprintf(path, sizeof path, "/proc/%llu/fd/%llu", (unsigned long long)h.pid, (unsigned long long)h.fd);
   int fd = open(path, O_RDWR | O_CLOEXEC);
@@ -466,12 +572,9 @@ API int cuIpcOpenMemHandle_v2(Ptr *p, IpcHandle h, u32 flags) {
   void *m = mmap(nullptr, h.size, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
   close(fd);
   if (m == MAP_FAILED) return INVALID;
-  Range r;
-  r.size = h.size;
-  r.kind = 'i';
+  Range &r = add_range((Ptr)m, h.size, 'i');
   r.memory = st.st_ino;
   r.opens = 1;
-  ranges[(Ptr)m] = r;
   *p = (Ptr)m;
   return OK;
 }
@@ -496,15 +599,18 @@ API int cuMemGetAddressRange_v2(Ptr *base, size_t *n, Ptr p) {
   return OK;
 }
 
-API int cuMemHostRegister_v2(void *p, size_t n, u32) {
+API int cuMemHostRegister_v2(Ptr p, size_t n, u32 flags) {
   BEGIN(NEED_HEALTHY)
   maybe_synchronize();
-  if (n == 0 || n % getpagesize()) return INVALID;
-  if (ranges.count((Ptr)p)) return ALREADY_REGISTERED;
-  Range r;
-  r.size = n;
-  r.kind = 'r';
-  ranges[(Ptr)p] = r;
+  const u32 portable = 1, device_map = 2, read_only = 8;
+  if (n == 0 || n % getpagesize() || flags & ~(portable | device_map | read_only)) return INVALID;
+  if (flags & read_only && !settings["readonly"]) return NOT_SUPPORTED;
+  auto next = ranges.lower_bound(p + n);
+  if (next != ranges.begin() && (--next)->first + next->second.size > p) return next->second.kind == 'r' ? ALREADY_REGISTERED : INVALID;
+  if (!host_allows(p, n, !(flags & read_only))) return INVALID;
+  Range &r = add_range(p, n, 'r');
+  r.read_only = flags & read_only;
+  if (flags & portable) r.device = every_device;
   return OK;
 }
 
@@ -551,14 +657,16 @@ API int cuMemCreate(u64 *out, size_t n, const AllocProp *prop, u64 flags) {
   maybe_synchronize();
   if (n == 0 || n % granularity || prop->type != 1 || prop->location.type != 1 || flags) return INVALID;
   if (prop->handle_types & ~1) return NOT_SUPPORTED;
-  if (!charge_memory(n)) return NO_MEMORY;
-  int fd = memfd_create("stub-device-memory", MFD_CLOEXEC);
+  int device = prop->location.id;
+  if (!is_visible(device)) return BAD_DEVICE;
+  if (!charge_memory(device, (long)n)) return NO_MEMORY;
+  int fd = memfd_create(("stub-device-memory-" + std::to_string(settings["first"] + device)).c_str(), MFD_CLOEXEC);
   if (fd < 0 || ftruncate(fd, (off_t)n)) return NO_MEMORY;
   void *m = mmap(nullptr, n, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
   if (m == MAP_FAILED) return NO_MEMORY;
   memset(m, 0xa5, n);
   munmap(m, n);
-  auto h = new Handle{fd, n};
+  auto h = new Handle{fd, n, device};
   handles.insert(h);
   *out = (u64)h;
   return OK;
@@ -566,7 +674,7 @@ API int cuMemCreate(u64 *out, size_t n, const AllocProp *prop, u64 flags) {
 // free_if_unused frees h once it is released and no longer mapped.
 static void free_if_unused(Handle *h) {
   if (!h->released || h->maps) return;
-  used_bytes -= (long)h->size;
+  if (!h->imported) charge_memory(h->device, -(long)h->size);
   close(h->fd);
   handles.erase(h);
   delete h;
@@ -581,14 +689,21 @@ API int cuMemRelease(u64 handle) {
   return OK;
 }
 
-API int cuMemAddressReserve(Ptr *p, size_t n, size_t, Ptr, u64) {
+// A reservation is at its hint if that range is free. Otherwise it is about 128 TiB below the memory
+// from cuMemAlloc, as has been observed with NVIDIA's driver.
+API int cuMemAddressReserve(Ptr *p, size_t n, size_t alignment, Ptr hint, u64 flags) {
   BEGIN(NEED_HEALTHY)
-  if (n == 0 || n % granularity) return INVALID;
-  void *m = mmap(nullptr, n + granularity, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-  if (m == MAP_FAILED) return NO_MEMORY;
-  *p = ((Ptr)m + granularity - 1) / granularity * granularity;
-  munmap(m, *p - (Ptr)m);
-  munmap((void *)(*p + n), (Ptr)m + granularity - *p);
+  if (n == 0 || n % granularity || hint % granularity || alignment & (alignment - 1) || flags) return INVALID;
+  auto reserve_at = [&](Ptr at) {
+    void *m = mmap((void *)at, n, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    if (m != MAP_FAILED && (Ptr)m != at) munmap(m, n);
+    return (Ptr)m == at;
+  };
+  *p = hint;
+  for (Ptr low = 0x302000000; !*p || !reserve_at(*p); low += n) {
+    if (low >= 1ull << 44) return NO_MEMORY;
+    *p = low;
+  }
   reserved[*p] = n;
   return OK;
 }
@@ -613,13 +728,14 @@ API int cuMemMap(Ptr p, size_t n, size_t offset, u64 handle, u64) {
   if (p + n > i->first + i->second) return INVALID;
   auto next = ranges.lower_bound(p + n); // never replace an existing mapping
   if (next != ranges.begin() && (--next)->first + next->second.size > p) return INVALID;
-  if (mmap((void *)p, n, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, h->fd, 0) == MAP_FAILED) return NO_MEMORY;
+  if (mmap((void *)p, n, PROT_NONE, MAP_SHARED | MAP_FIXED, h->fd, 0) == MAP_FAILED) return NO_MEMORY;
   mappings[p] = h;
   h->maps++;
   Range r;
   r.size = n;
   r.accessible = false;
   r.kind = 'v';
+  r.device = h->device;
   ranges[p] = r;
   return OK;
 }
@@ -642,9 +758,10 @@ API int cuMemSetAccess(Ptr p, size_t n, const AccessDesc *desc, size_t count) {
   BEGIN(NEED_HEALTHY)
   auto i = ranges.find(p);
   if (i == ranges.end() || i->second.size != n || count != 1 || desc->location.type != 1 || (desc->flags != 1 && desc->flags != 3)) return INVALID;
+  if (desc->location.id != i->second.device) return BAD_DEVICE; // no peer access
   i->second.accessible = true;
   i->second.read_only = desc->flags == 1;
-  mprotect((void *)p, n, desc->flags == 1 ? PROT_READ : PROT_READ | PROT_WRITE);
+  set_cpu_access(p, n, false);
   return OK;
 }
 
@@ -665,11 +782,13 @@ API int cuMemImportFromShareableHandle(u64 *out, void *os, int type) {
   if (type != 1 || fstat(from, &st)) return INVALID;
   char path[64], name[64] = {};
   snprintf(path, sizeof path, "/proc/self/fd/%d", from);
-  if (readlink(path, name, sizeof name - 1) < 0 || !strstr(name, "stub-device-memory")) return UNKNOWN; // not exported by this driver
+  int device;
+  if (readlink(path, name, sizeof name - 1) < 0 || sscanf(name, "/memfd:stub-device-memory-%d", &device) != 1) return UNKNOWN; // not exported by this driver
+  device -= (int)settings["first"];
+  if (!is_visible(device)) return BAD_DEVICE;
   int fd = dup(from);
   if (fd < 0) return INVALID;
-  used_bytes += st.st_size; // charged per handle, matching free_if_unused
-  auto h = new Handle{fd, (u64)st.st_size};
+  auto h = new Handle{fd, (u64)st.st_size, device, true};
   handles.insert(h);
   *out = (u64)h;
   return OK;
@@ -681,14 +800,14 @@ API int cuStreamCreate(Stream **s, u32 flags) {
   BEGIN(NEED_HEALTHY)
   maybe_synchronize();
   if (flags != 1) return INVALID; // the legacy stream's order would hide missing waits
-  *s = new Stream;
+  *s = new Stream{active_device};
   streams.insert(*s);
   return OK;
 }
 
 API int cuStreamDestroy_v2(Stream *s) {
   BEGIN(NEED_CONTEXT)
-  if (!streams.count(s)) return BAD_HANDLE;
+  if (!owns(streams, s)) return BAD_HANDLE;
   streams.erase(s);
   delete s;
   return OK;
@@ -696,21 +815,21 @@ API int cuStreamDestroy_v2(Stream *s) {
 
 API int cuStreamQuery(Stream *s) {
   BEGIN(NEED_HEALTHY)
-  if (!streams.count(s)) return BAD_HANDLE;
+  if (!owns(streams, s)) return BAD_HANDLE;
   return observe(s, s->queued);
 }
 
 API int cuEventCreate(Event **e, u32 flags) {
   BEGIN(NEED_HEALTHY)
   if (flags != 2) return INVALID;
-  *e = new Event;
+  *e = new Event{active_device};
   events.insert(*e);
   return OK;
 }
 
 API int cuEventDestroy_v2(Event *e) {
   BEGIN(NEED_CONTEXT)
-  if (!events.count(e)) return BAD_HANDLE;
+  if (!owns(events, e)) return BAD_HANDLE;
   events.erase(e);
   delete e;
   return OK;
@@ -718,7 +837,7 @@ API int cuEventDestroy_v2(Event *e) {
 
 API int cuEventRecord(Event *e, Stream *s) {
   BEGIN(NEED_HEALTHY)
-  if (!events.count(e) || !streams.count(s)) return BAD_HANDLE;
+  if (!owns(events, e) || !owns(streams, s)) return BAD_HANDLE;
   int err = queue(s, [] { return (int)OK; });
   e->stream = s;
   e->at = s->queued;
@@ -727,7 +846,7 @@ API int cuEventRecord(Event *e, Stream *s) {
 
 API int cuEventQuery(Event *e) {
   BEGIN(NEED_HEALTHY)
-  if (!events.count(e)) return BAD_HANDLE;
+  if (!owns(events, e)) return BAD_HANDLE;
   return !e->stream || !streams.count(e->stream) ? OK : observe(e->stream, e->at);
 }
 
@@ -741,6 +860,7 @@ static int queue_copy(Stream *s, Ptr dst, Ptr src, size_t n) {
   if (!is_mapped(dst, n, true) || !is_mapped(src, n, false)) return INVALID;
   int e = queue(s, [=] {
     if (!is_mapped(dst, n, true) || !is_mapped(src, n, false)) return raise_illegal_address("copy");
+    Exposed to(dst, n), from(src, n);
     memmove((void *)dst, (void *)src, n);
     return (int)OK;
   });
@@ -757,6 +877,7 @@ API int cuMemcpyAsync(Ptr dst, Ptr src, size_t n, Stream *s) {
 API int cuMemcpyDtoH_v2(void *dst, Ptr src, size_t n) {
   BEGIN(NEED_HEALTHY)
   if (!is_mapped(src, n, false)) return INVALID;
+  Exposed from(src, n);
   memcpy(dst, (void *)src, n);
   return OK;
 }
@@ -769,7 +890,7 @@ static_assert(sizeof(CopyAttributes) == 24, "size of the driver API");
 API int cuMemcpyBatchAsync(Ptr *dsts, Ptr *srcs, size_t *sizes, size_t count, CopyAttributes *attrs, size_t *indices, size_t attr_count, size_t *fail, Stream *s) {
   BEGIN(NEED_HEALTHY)
   *fail = SIZE_MAX;
-  if (!s || !streams.count(s) || attr_count != 1 || indices[0] != 0 || attrs[0].src_access_order != 1) return INVALID;
+  if (!s || !owns(streams, s) || attr_count != 1 || indices[0] != 0 || attrs[0].src_access_order != 1) return INVALID;
   for (size_t i = 0; i < count; i++)
     if (!is_mapped(dsts[i], sizes[i], true) || !is_mapped(srcs[i], sizes[i], false)) return *fail = i, INVALID;
   for (size_t i = 0; i < count; i++)
@@ -782,6 +903,7 @@ API int cuMemsetD8Async(Ptr p, unsigned char v, size_t n, Stream *s) {
   if (!is_mapped(p, n, true)) return INVALID;
   return queue(s, [=] {
     if (!is_mapped(p, n, true)) return raise_illegal_address("memset");
+    Exposed to(p, n);
     memset((void *)p, v, n);
     return (int)OK;
   });
@@ -813,15 +935,19 @@ static const std::map<std::string, void (*)(attention_args)> decoders = {
 API int cuModuleLoadDataEx(Module **m, const void *image, u32, int *, void **) {
   BEGIN(NEED_HEALTHY)
   maybe_synchronize();
-  if (!strstr((const char *)image, ".version 7.8")) return BAD_PTX;
-  *m = new Module{(const char *)image};
+  const char *header = strstr((const char *)image, "\n.version ");
+  int major, minor, target, address_bits;
+  if (!header || sscanf(header, " .version %d.%d .target sm_%d .address_size %d", &major, &minor, &target, &address_bits) != 4) return BAD_PTX;
+  if (major * 10 + minor > 80 || address_bits != 64) return BAD_PTX; // CUDA 12.0 accepts up to PTX 8.0
+  if (target > 10 * settings["compute"]) return NO_BINARY;
+  *m = new Module{active_device, (const char *)image};
   modules.insert(*m);
   return OK;
 }
 
 API int cuModuleUnload(Module *m) {
   BEGIN(NEED_CONTEXT)
-  if (!modules.count(m)) return BAD_HANDLE;
+  if (!owns(modules, m)) return BAD_HANDLE;
   modules.erase(m);
   delete m;
   return OK;
@@ -829,12 +955,19 @@ API int cuModuleUnload(Module *m) {
 
 API int cuModuleGetFunction(Function **f, Module *m, const char *name) {
   BEGIN(NEED_HEALTHY)
-  if (!modules.count(m)) return BAD_HANDLE;
-  if (m->text.find(".entry " + std::string(name) + "(") == std::string::npos) return NOT_FOUND;
-  static std::map<std::string, Function *> all; // function handles live as long as the process
+  if (!owns(modules, m)) return BAD_HANDLE;
+  size_t at = m->text.find(".entry " + std::string(name) + "(");
+  if (at == std::string::npos) return NOT_FOUND;
   maybe_synchronize(); // kernels are loaded lazily
-  if (!all[name]) all[name] = new Function{name};
-  *f = all[name];
+  *f = &(m->functions[name] = Function{m->device, name});
+
+  // A parameter is declared as ".param .u32 name" or ".param .align 8 .b8 name[128]".
+  for (size_t end = m->text.find(')', at); (at = m->text.find(".param ", at + 1)) < end;) {
+    std::string line = m->text.substr(at, m->text.find('\n', at) - at);
+    size_t n = 0;
+    if (sscanf(line.c_str(), ".param .align %*d .b8 %*[^[][%zu]", &n) != 1 && sscanf(line.c_str(), ".param .%*c%zu", &n) == 1) n /= 8;
+    (*f)->param_bytes.push_back(n);
+  }
   return OK;
 }
 
@@ -861,12 +994,14 @@ static bool attention_inputs_mapped(const attention_args &a, u32 batch) {
 API int cuLaunchKernel(Function *f, u32 gx, u32 gy, u32 gz, u32 bx, u32 by, u32 bz, u32 shared, Stream *s, void **params, void **extra) {
   BEGIN(NEED_HEALTHY)
   if (!gx || !gy || !gz || by != 1 || bz != 1 || !bx || bx > 1024 || gy > 65535 || gz > 65535 || shared || extra) return INVALID;
+  if (f->device != active_device) return BAD_HANDLE;
   calls[f->name]++;
 
   // Copy the kernel's parameters now. Its memory is checked later, just before it runs.
   std::function<bool()> args_are_mapped;
   std::function<void()> body;
   if (f->name == "kv_decode_combine") {
+    if (f->param_bytes != std::vector<size_t>{8, 8, 8, 4, 4, 4}) return INVALID;
     auto part = param<const float *>(params, 0);
     auto out = param<float *>(params, 1);
     auto lens = param<const int *>(params, 2);
@@ -874,6 +1009,7 @@ API int cuLaunchKernel(Function *f, u32 gx, u32 gy, u32 gz, u32 bx, u32 by, u32 
     args_are_mapped = [=] { return is_mapped((Ptr)part, 4ull * gy * heads * splits * (dim + 2), false) && is_mapped((Ptr)out, 4ull * gy * heads * dim, true); };
     body = [=] { kv_decode_combine(part, out, lens, splits, heads, dim); };
   } else if (decoders.count(f->name)) {
+    if (f->param_bytes != std::vector<size_t>{sizeof(attention_args)}) return INVALID;
     auto a = param<attention_args>(params, 0);
     auto run = decoders.at(f->name);
     args_are_mapped = [=] { return attention_inputs_mapped(a, gz); };
@@ -882,6 +1018,7 @@ API int cuLaunchKernel(Function *f, u32 gx, u32 gy, u32 gz, u32 bx, u32 by, u32 
     return BAD_HANDLE;
   }
   return queue(s, [=] {
+    Exposed everything(0, ~0ull);
     if (!args_are_mapped()) return raise_illegal_address(f->name.c_str());
     const u32 grid[3] = {gx, gy, gz};
     std::string failure = simt_run(grid, bx, body);
