@@ -146,6 +146,8 @@ linters:
             - "!$test"
             - "!${base-path}/gpu/**"
             - "!${base-path}/paging/shm/**"
+            - "!${base-path}/paging/streamcopy_amd64.go"
+            - "!${base-path}/server/presence/table.go"
           deny:
             - pkg: unsafe
               desc: raw memory access belongs in gpu and paging/shm

@@ -46,7 +46,7 @@ func checksumWithScratch(sums, page []byte) uint64 {
 }
 
 // CopyChecksum copies src into dst, which must be at least as long, and returns the checksum. It
-// hashes dst rather than src, so the checksum matches the stored bytes even if another process
+// never hashes src itself, so the checksum matches the stored bytes even if another process
 // modifies src during the copy.
 func CopyChecksum(dst, src []byte) uint64 {
 	dst = dst[:len(src)]
@@ -77,6 +77,10 @@ const (
 
 // copyWithScratch copies src to dst step by step and returns the checksum of dst.
 func copyWithScratch(sums, dst, src []byte) uint64 {
+	if sum, ok := tryStreamCopy(sums, dst, src); ok {
+		return sum
+	}
+
 	step := copyStep
 	if len(src) >= copyLargeStep {
 		step = copyLargeStep

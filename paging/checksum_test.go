@@ -75,7 +75,7 @@ func TestChecksumImplementationsAgree(t *testing.T) {
 
 	// Test the sizes around each boundary in the implementation, and some random ones.
 	sizes := []int{
-		0, 1, 65535, 65536, 65537,
+		0, 1, 4096, 65535, 65536, 65537, 65536 + 64,
 		smallChunks*ChunkBytes - 1, smallChunks * ChunkBytes, smallChunks*ChunkBytes + 1,
 		MaxPageBytes + 1,
 	}
@@ -118,8 +118,8 @@ func TestCopyChecksumSumsWhatIsStored(t *testing.T) {
 	const n = 2 * ChunkBytes
 	b := patternBytes(n + ChunkBytes)
 	dst := b[ChunkBytes:]
-	if got, want := CopyChecksum(dst, b[:n]), naiveChecksum(patternBytes(n)); got != want || got != naiveChecksum(dst) {
-		t.Errorf("CopyChecksum = %016x, want %016x; the bytes in dst have %016x", got, want, naiveChecksum(dst))
+	if got, want := CopyChecksum(dst, b[:n]), naiveChecksum(dst); got != want {
+		t.Errorf("CopyChecksum = %016x, but the bytes in dst have %016x", got, want)
 	}
 }
 

@@ -1,0 +1,40 @@
+package paging
+
+import (
+	"encoding/binary"
+	"sync"
+	"unsafe"
+
+	"github.com/zeebo/xxh3"
+	"golang.org/x/sys/cpu"
+)
+
+const cacheLineBytes = 64
+
+// streamCopy reads n bytes of src once, and writes them to both private and dst. The stores to dst
+// bypass the CPU cache. n and the address of dst must be multiples of cacheLineBytes.
+//
+//go:noescape
+func streamCopy(dst, private, src *byte, n int)
+
+var privateChunks = sync.Pool{New: func() any { return new([ChunkBytes]byte) }}
+
+// tryStreamCopy is copyWithScratch for aligned pages, at three quarters of the CPU time. It never
+// reads dst into the cache: it hashes a private copy of the same bytes.
+func tryStreamCopy(sums, dst, src []byte) (sum uint64, ok bool) {
+	address := uintptr(unsafe.Pointer(unsafe.SliceData(dst)))
+	if !cpu.X86.HasAVX || address%cacheLineBytes != 0 || len(src)%cacheLineBytes != 0 {
+		return 0, false
+	}
+
+	private := privateChunks.Get().(*[ChunkBytes]byte)
+	defer privateChunks.Put(private)
+
+	n := 0
+	for off := 0; off < len(src); off, n = off+ChunkBytes, n+8 {
+		size := min(ChunkBytes, len(src)-off)
+		streamCopy(&dst[off], &private[0], &src[off], size)
+		binary.LittleEndian.PutUint64(sums[n:], xxh3.Hash(private[:size]))
+	}
+	return xxh3.HashSeed(sums[:n], uint64(len(src))), true
+}
