@@ -102,10 +102,10 @@ func (w *blockWriter) beginPage(ctx context.Context, block, part int, bytes uint
 	}
 
 	switch {
-	case block < previous || block >= len(w.outcomes):
-		return nil, fmt.Errorf(
-			"got block %d after block %d of %d; blocks must be in range and in ascending order: %w",
-			block, previous, len(w.outcomes), paging.ErrInvalid)
+	case block >= len(w.outcomes):
+		return nil, invalid("got block %d, but the header has %d blocks", block, len(w.outcomes))
+	case block < previous:
+		return nil, invalid("got block %d after block %d; blocks must be in ascending order", block, previous)
 	case part >= len(w.layout.Parts) || !w.layout.PagesAt(w.firstBlock+block, w.parts).Has(part):
 		return nil, fmt.Errorf("block %d has no page of part %d in this write: %w", block, part, paging.ErrInvalid)
 	case bytes != w.layout.Parts[part].PageBytes:

@@ -183,9 +183,10 @@ func (p *pagesService) WritePages(stream kvtierv1.PagesService_WritePagesServer)
 		return err
 	}
 
+	// A stream without any message is rejected below, because it has no header.
 	first, err := stream.Recv()
-	if err != nil {
-		return ignoreEOF(err)
+	if err != nil && !errors.Is(err, io.EOF) {
+		return err
 	}
 
 	w, err := p.newBlockWriter(caller, first.GetHeader())

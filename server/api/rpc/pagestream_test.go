@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -92,6 +93,17 @@ func TestStalledReaderIsChargedAndDisconnected(t *testing.T) {
 		node.closeIfStalled()
 		return node.RequestBytes.Used() == 0 && node.Hierarchy.Metrics().PinnedSets == 0
 	})
+}
+
+// A call that succeeded without a response would make generated stubs return nothing, or fail obscurely.
+func TestWriteWithoutMessagesIsInvalid(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	stream, err := newTestNode(t).client.WritePages(ctx)
+	must(t, err)
+	if _, err := stream.CloseAndRecv(); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
+		t.Errorf("got %v, want invalid", err)
+	}
 }
 
 // A writer that stalls holds only buffers that are charged, and no reservation. Without memory for a
