@@ -108,6 +108,8 @@ func parseRequest(text []byte) (Request, error) {
 		return r, errors.New("output_length or block_tokens is negative")
 	case r.Blocks == nil && r.InputTokens >= PublicBlockTokens: // a shorter prompt may have no block
 		return r, errors.New("hash_ids is missing")
+	case len(slices.Compact(slices.Sorted(slices.Values(r.Blocks)))) < len(r.Blocks):
+		return r, errors.New("hash_ids repeats an ID, but an ID stands for a block and all blocks before it")
 	}
 	return r, nil
 }

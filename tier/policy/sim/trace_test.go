@@ -112,7 +112,7 @@ func TestParseTrace(t *testing.T) {
 
 	for _, bad := range []string{
 		`{"timestamp": "x", "input_length": 1}`, `{"input_length": -1}`, `{"input_length": 5000}`, `{"hash_ids": [1]}`,
-		`{"input_length": 1`, `{}`, `null`,
+		`{"input_length": 1`, `{}`, `null`, `{"input_length": 1536, "hash_ids": [1, 2, 1]}`,
 	} {
 		if _, err := ParseTrace([]byte("\n" + bad)); err == nil || !strings.Contains(err.Error(), "line 2") {
 			t.Errorf("ParseTrace(%q) = %v, want an error of line 2", bad, err)
