@@ -2,6 +2,7 @@ package bench
 
 import (
 	"fmt"
+	"io"
 
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/tier/policy/sim"
@@ -13,13 +14,16 @@ type PolicyConfig struct {
 	Seed        uint64 // of a generated workload
 	Policy      string
 	Capacity    int64 // blocks
-	BlockTokens int64
+	BlockTokens int64 // as for Trace.ResolveBlockTokens
 }
 
 // Policy simulates an eviction policy on a trace.
-func Policy(cfg PolicyConfig) (*PolicyReport, error) {
+func Policy(cfg PolicyConfig, warnings io.Writer) (*PolicyReport, error) {
 	trace, err := OpenTrace(cfg.Trace, cfg.Seed, cfg.BlockTokens)
 	if err != nil {
+		return nil, err
+	}
+	if cfg.BlockTokens, err = trace.ResolveBlockTokens(cfg.BlockTokens, warnings); err != nil {
 		return nil, err
 	}
 

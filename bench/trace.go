@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/tier/policy/sim"
@@ -55,6 +58,60 @@ func OpenTrace(name string, seed uint64, blockTokens int64) (*Trace, error) {
 		return nil, fmt.Errorf("trace %s is empty", name)
 	}
 	return &Trace{Name: filepath.Base(name), Requests: requests}, nil
+}
+
+// ResolveBlockTokens returns the trace's block size. requested is the value of --block-tokens, or 0.
+// If the trace mixes block sizes, only the requests of the requested size are kept.
+func (t *Trace) ResolveBlockTokens(requested int64, warnings io.Writer) (int64, error) {
+	counts := map[int64]int{} // requests by recorded block size; 0 means not recorded
+	for _, r := range t.Requests {
+		counts[r.BlockTokens]++
+	}
+	recordedSizes := slices.Sorted(maps.Keys(counts))
+
+	tokens := requested
+	switch {
+	case len(recordedSizes) == 1 && (recordedSizes[0] == 0 || requested == 0):
+		// There is no conflict. Prefer the flag, then the recorded size, and infer it as a last
+		// resort.
+		tokens = cmp.Or(requested, recordedSizes[0], sim.InferBlockTokens(t.Requests))
+	case requested == 0:
+		return 0, fmt.Errorf("the trace mixes block sizes %v; select one with --block-tokens, "+
+			"or record one model at a time with kvtier trace record --model", recordedSizes)
+	case counts[requested] == 0:
+		return 0, fmt.Errorf("--block-tokens %d contradicts the trace, which was recorded with block_tokens %v",
+			requested, recordedSizes)
+	case len(recordedSizes) > 1:
+		fmt.Fprintf(warnings, "warning: ignoring %d of %d requests, which have another block size\n",
+			len(t.Requests)-counts[requested], len(t.Requests))
+		t.Requests = slices.DeleteFunc(t.Requests, func(r sim.Request) bool { return r.BlockTokens != requested })
+	}
+	return tokens, t.checkBlockTokens(tokens, warnings)
+}
+
+// checkBlockTokens warns if a block size contradicts the lengths of some prompts. It returns an error
+// instead if another size fits them all.
+func (t *Trace) checkBlockTokens(tokens int64, warnings io.Writer) error {
+	countMismatches := func(tokens int64) (n int) {
+		for _, r := range t.Requests {
+			if !r.FitsBlockTokens(tokens) {
+				n++
+			}
+		}
+		return n
+	}
+	n := countMismatches(tokens)
+	if n == 0 {
+		return nil
+	}
+
+	problem := fmt.Sprintf("a block size of %d tokens contradicts input_length and hash_ids in %d of %d requests",
+		tokens, n, len(t.Requests))
+	if inferred := sim.InferBlockTokens(t.Requests); countMismatches(inferred) == 0 {
+		return fmt.Errorf("%s; a size of %d fits them all", problem, inferred)
+	}
+	fmt.Fprintf(warnings, "warning: %s, so the hit rates may be wrong; check --block-tokens\n", problem)
+	return nil
 }
 
 // ReplayUnlimited simulates the first n requests with an unlimited cache, giving an upper bound on the hit

@@ -57,7 +57,7 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 
 	nodeConfig := func() harness.NodeConfig { return harness.NodeConfig{Program: *program} }
 	for _, b := range append([]benchmark{
-		policyBenchmark(), replayBenchmark(nodeConfig, tempDir),
+		policyBenchmark(stderr), replayBenchmark(nodeConfig, tempDir, stderr),
 		localBenchmark(nodeConfig, tempDir), commitBenchmark(nodeConfig, tempDir),
 		pressureBenchmark(nodeConfig, tempDir),
 		deviceBenchmark(),
@@ -85,7 +85,7 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 	return cmd
 }
 
-func policyBenchmark() benchmark {
+func policyBenchmark(stderr io.Writer) benchmark {
 	var cfg bench.PolicyConfig
 	return benchmark{
 		use: "policy", short: "Simulate an eviction policy's hit rate on a trace",
@@ -96,16 +96,16 @@ func policyBenchmark() benchmark {
 			flags.StringVar(&cfg.Policy, "policy", policy.Default,
 				"eviction policy: "+strings.Join(policy.Names(), ", "))
 			flags.Int64Var(&cfg.Capacity, "capacity", 1000, "cache capacity in `blocks`")
-			flags.Int64Var(&cfg.BlockTokens, "block-tokens", bench.DefaultBlockTokens, "tokens per block")
+			flags.Int64Var(&cfg.BlockTokens, "block-tokens", 0, blockTokensUsage)
 		},
 		run: func(context.Context, bool, func(done, total int64)) (report.Report, error) {
-			if cfg.Capacity < 1 || cfg.BlockTokens < 1 {
-				return nil, cli.Usagef("--capacity and --block-tokens: want at least 1")
+			if cfg.Capacity < 1 || cfg.BlockTokens < 0 {
+				return nil, cli.Usagef("--capacity must be at least 1; --block-tokens must not be negative")
 			}
 			if !slices.Contains(policy.Names(), cfg.Policy) {
 				return nil, cli.Usagef("--policy: %q: want one of %s", cfg.Policy, strings.Join(policy.Names(), ", "))
 			}
-			rep, err := bench.Policy(cfg)
+			rep, err := bench.Policy(cfg, stderr)
 			if err != nil {
 				return nil, &cli.UsageError{Err: err} // unreadable trace
 			}
@@ -117,10 +117,12 @@ func policyBenchmark() benchmark {
 const traceUsage = "JSON Lines trace `file` (plain or gzip), or " +
 	bench.AgentWorkload + " or " + bench.ChatWorkload + " for a generated workload"
 
+const blockTokensUsage = "tokens per block of the trace (default: as recorded, or inferred from the prompts)"
+
 // shortReplayRequests is the length of "bench replay" without --trace, --requests and --full.
 const shortReplayRequests = 500
 
-func replayBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
+func replayBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string, stderr io.Writer) benchmark {
 	var cfg bench.ReplayConfig
 	var trace string
 	blockBytes := units.Size(64 << 10)
@@ -146,7 +148,7 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			flags.IntVar(&cfg.Requests, "requests", shortReplayRequests,
 				"number of requests to replay; 0 for all, which is the default with --trace or --full")
 			flags.Var(&blockBytes, "block-bytes", "page size of each block")
-			flags.IntVar(&cfg.BlockTokens, "block-tokens", bench.DefaultBlockTokens, "tokens per block")
+			flags.IntVar(&cfg.BlockTokens, "block-tokens", 0, blockTokensUsage)
 			flags.Var(&hbm, "hbm", "size of an emulated HBM tier to fetch all pages to; 0 disables it")
 			flags.Var(&ram, "ram", "size of the RAM tier")
 			flags.Var(&nvme, "nvme", "size of the NVMe tier; 0 disables it; 16GiB with --full")
@@ -183,6 +185,11 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			if cfg.Trace, err = bench.OpenTrace(trace, cfg.Seed, int64(cfg.BlockTokens)); err != nil {
 				return nil, &cli.UsageError{Err: err}
 			}
+			blockTokens, err := cfg.Trace.ResolveBlockTokens(int64(cfg.BlockTokens), stderr)
+			if err != nil {
+				return nil, &cli.UsageError{Err: err}
+			}
+			cfg.BlockTokens = int(blockTokens)
 
 			// A simulation starts no node, so it needs none of the settings below.
 			if sim.enabled {
@@ -203,10 +210,10 @@ With --simulate no node is started. Only eviction and replica selection are simu
 
 // checkReplay validates the flags of "bench replay".
 func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
-	if min(int64(cfg.Clients), int64(cfg.BlockTokens), blockBytes) < 1 ||
-		min(cfg.Requests, cfg.DurableEvery, cfg.DamageFlips) < 0 {
-		return cli.Usagef("--clients, --block-tokens and --block-bytes must be at least 1; " +
-			"--requests, --durable-every and --damage must not be negative")
+	if min(int64(cfg.Clients), blockBytes) < 1 ||
+		min(cfg.BlockTokens, cfg.Requests, cfg.DurableEvery, cfg.DamageFlips) < 0 {
+		return cli.Usagef("--clients and --block-bytes must be at least 1; " +
+			"--block-tokens, --requests, --durable-every and --damage must not be negative")
 	}
 
 	for _, at := range cfg.KillAt {

@@ -1,11 +1,9 @@
 package benchcmd
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -73,8 +71,7 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 
 	flags := cmd.Flags()
 	flags.StringVar(&f.trace, "trace", "", traceUsage)
-	flags.Int64Var(&f.cfg.BlockTokens, "block-tokens", 0,
-		"tokens per block of the trace (default: as recorded, or inferred from the prompts)")
+	flags.Int64Var(&f.cfg.BlockTokens, "block-tokens", 0, blockTokensUsage)
 	flags.DurationVar(&f.timeUnit, "time-unit", time.Millisecond, "unit of the trace's timestamps, such as 1s")
 	flags.StringVar(&f.modelConfig, "model-config", "", "the model's config.json `file`, instead of --bytes-per-token")
 	flags.StringVar(&f.kvDType, "kv-dtype", "", "data `type` of the KV cache, such as fp8 (default: the model's)")
@@ -174,65 +171,10 @@ func (f *capacityFlags) loadTrace(stderr io.Writer) error {
 		}
 	}
 
-	f.cfg.TraceName, f.cfg.Requests = trace.Name, trace.Requests
-	if err := f.resolveBlockTokens(stderr); err != nil {
+	if f.cfg.BlockTokens, err = trace.ResolveBlockTokens(f.cfg.BlockTokens, stderr); err != nil {
 		return err
 	}
-	return f.checkBlockTokens(stderr)
-}
-
-// resolveBlockTokens sets the block size from the flag, the trace or the prompt lengths. If the trace
-// mixes block sizes, the flag selects the requests to replay.
-func (f *capacityFlags) resolveBlockTokens(stderr io.Writer) error {
-	c := &f.cfg
-	counts := map[int64]int{} // requests by recorded block size; 0 means not recorded
-	for _, r := range c.Requests {
-		counts[r.BlockTokens]++
-	}
-	recordedSizes := slices.Sorted(maps.Keys(counts))
-
-	switch {
-	case len(recordedSizes) == 1 && (recordedSizes[0] == 0 || c.BlockTokens == 0):
-		// There is no conflict. Prefer the flag, then the recorded size, and infer it as a last
-		// resort.
-		c.BlockTokens = cmp.Or(c.BlockTokens, recordedSizes[0], sim.InferBlockTokens(c.Requests))
-	case c.BlockTokens == 0:
-		return fmt.Errorf("the trace mixes block sizes %v; select one with --block-tokens, "+
-			"or record one model at a time with kvtier trace record --model", recordedSizes)
-	case counts[c.BlockTokens] == 0:
-		return fmt.Errorf("--block-tokens %d contradicts the trace, which was recorded with block_tokens %v",
-			c.BlockTokens, recordedSizes)
-	case len(recordedSizes) > 1:
-		fmt.Fprintf(stderr, "warning: ignoring %d of %d requests, which have another block size\n",
-			len(c.Requests)-counts[c.BlockTokens], len(c.Requests))
-		c.Requests = slices.DeleteFunc(c.Requests, func(r sim.Request) bool { return r.BlockTokens != c.BlockTokens })
-	}
-	return nil
-}
-
-// checkBlockTokens warns if the block size contradicts the lengths of some prompts. It returns an
-// error instead if another size fits them all.
-func (f *capacityFlags) checkBlockTokens(stderr io.Writer) error {
-	c := &f.cfg
-	countMismatches := func(tokens int64) (n int) {
-		for _, r := range c.Requests {
-			if !r.FitsBlockTokens(tokens) {
-				n++
-			}
-		}
-		return n
-	}
-	n := countMismatches(c.BlockTokens)
-	if n == 0 {
-		return nil
-	}
-
-	problem := fmt.Sprintf("a block size of %d tokens contradicts input_length and hash_ids in %d of %d requests",
-		c.BlockTokens, n, len(c.Requests))
-	if inferred := sim.InferBlockTokens(c.Requests); countMismatches(inferred) == 0 {
-		return fmt.Errorf("%s; a size of %d fits them all", problem, inferred)
-	}
-	fmt.Fprintf(stderr, "warning: %s, so the hit rates may be wrong; check --block-tokens\n", problem)
+	f.cfg.TraceName, f.cfg.Requests = trace.Name, trace.Requests
 	return nil
 }
 
