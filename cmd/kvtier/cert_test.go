@@ -14,7 +14,7 @@ import (
 // certOutput is the JSON that the cert commands print.
 type certOutput struct {
 	Identity, Cluster, Certificate, Key, CA string
-	NotAfter                                time.Time `json:"not_after"`
+	NotAfter                                time.Time `json:"notAfter"`
 }
 
 // Creates a CA with a node and a client certificate, checks that a node can load them, and then

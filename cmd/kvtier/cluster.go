@@ -92,18 +92,18 @@ func localUser() string {
 
 // recoveryOutput is the JSON output of "cluster recover".
 type recoveryOutput struct {
-	DryRun       bool      `json:"dry_run"`
+	DryRun       bool      `json:"dryRun"`
 	Node         string    `json:"node"`
-	OldCluster   string    `json:"old_cluster"`
-	NewCluster   string    `json:"new_cluster,omitempty"`
+	OldCluster   string    `json:"oldCluster"`
+	NewCluster   string    `json:"newCluster,omitempty"`
 	Backup       string    `json:"backup,omitempty"`
-	LastLogIndex uint64    `json:"last_log_index"`
-	LastLogTerm  uint64    `json:"last_log_term"`
-	LastChange   time.Time `json:"last_change"`
+	LastLogIndex uint64    `json:"lastLogIndex"`
+	LastLogTerm  uint64    `json:"lastLogTerm"`
+	LastChange   time.Time `json:"lastChange"`
 	Sessions     int       `json:"sessions"`
-	SessionEpoch uint64    `json:"session_epoch"`
+	SessionEpoch uint64    `json:"sessionEpoch"`
 	Claims       int64     `json:"claims"`
-	OtherNodes   []string  `json:"other_nodes"`
+	OtherNodes   []string  `json:"otherNodes"`
 	Warning      string    `json:"warning"`
 }
 

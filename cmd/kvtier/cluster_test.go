@@ -88,6 +88,8 @@ func TestClusterCommands(t *testing.T) {
 		{"snapshot save -", exitOK, "kvtier-test"},
 		{"cluster init", exitOK, "already exists"},
 		{"explain --namespace " + base64.StdEncoding.EncodeToString(ns[:]) + " " + prompt, exitOK, "never stored"},
+		{"blocks inspect " + base64.StdEncoding.EncodeToString(ns[:]) + "/" +
+			base64.StdEncoding.EncodeToString(hashes[0][:]), exitOK, hashes[0].String()},
 		{"health --wait -o json", exitOK, `"healthy": true`},
 		{"nodes remove n1", exitFailed, "would lose quorum"},
 		{"undrain n1", exitOK, "was not drained"},

@@ -60,7 +60,7 @@ type certOutput struct {
 	Key         string    `json:"key"`
 	CA          string    `json:"ca,omitempty"`
 	Hosts       []string  `json:"hosts,omitempty"`
-	NotAfter    time.Time `json:"not_after"`
+	NotAfter    time.Time `json:"notAfter"`
 }
 
 func printCertificate(out *cli.Output, c *certOutput) error {

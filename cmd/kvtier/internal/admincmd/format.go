@@ -26,6 +26,11 @@ func shortHex(id []byte, digits int) string { return hex.EncodeToString(id[:min(
 // hexArgument converts an ID that was copied from JSON output, where it is in base64, to hex. It
 // returns any other text unchanged. IDs have 16 or 32 bytes, so their base64 form is always padded.
 func hexArgument(text string) string {
+	// Base64 may contain slashes, so only the padding shows where NAMESPACE/HASH divides.
+	if namespace, hash, ok := strings.Cut(text, "=/"); ok {
+		return hexArgument(namespace+"=") + "/" + hexArgument(hash)
+	}
+
 	id, err := base64.StdEncoding.DecodeString(text)
 	if err != nil || (len(id) != 16 && len(id) != 32) {
 		return text

@@ -39,8 +39,8 @@ type snapshotOutput struct {
 	Bytes      int64               `json:"bytes"`
 	Version    uint32              `json:"version"`
 	Time       time.Time           `json:"time"`
-	LogIndex   uint64              `json:"log_index"` // 0 if not recorded
-	LogTerm    uint64              `json:"log_term"`
+	LogIndex   uint64              `json:"logIndex"` // 0 if not recorded
+	LogTerm    uint64              `json:"logTerm"`
 	Commands   uint64              `json:"commands"`
 	Claims     int64               `json:"claims"`
 	Sessions   int64               `json:"sessions"`
@@ -55,7 +55,7 @@ type snapshotNode struct {
 	Incarnation   uint64 `json:"incarnation"`
 	Address       string `json:"address"`
 	State         string `json:"state"`
-	MissedUpdates bool   `json:"missed_updates"` // the directory missed some of the node's claim updates
+	MissedUpdates bool   `json:"missedUpdates"` // the directory missed some of the node's claim updates
 	Claims        int64  `json:"claims"`
 }
 
