@@ -80,7 +80,7 @@ func TestPackagedCheck(t *testing.T) {
 		filepath.Join(dir, "libcuda-stub.so"): true,
 		filepath.Join(dir, "nothing.so"):      false,
 	} {
-		var r result
+		var report struct{ Device result }
 		out, err := exec.CommandContext(t.Context(), filepath.Join(dir, "run.sh"), "-library", library, "-scale",
 			"64").Output()
 		var exit *exec.ExitError
@@ -88,9 +88,10 @@ func TestPackagedCheck(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if err := json.Unmarshal(out, &r); err != nil {
+		if err := json.Unmarshal(out, &report); err != nil {
 			t.Fatalf("no report: %v\n%s", err, out)
 		}
+		r := report.Device
 		if ok := err == nil && len(r.Errors) == 0; ok != wantSuccess {
 			t.Errorf("%s: got %v and errors %v, want success: %v", filepath.Base(library), err, r.Errors, wantSuccess)
 		}

@@ -1,16 +1,10 @@
 """Check the vLLM connector on a GPU: a prefix from kvtier must give the answer that vLLM's own cache gives.
 
-Usage: vllm_check.py copy|in_place
-
-It needs vLLM, the kvtier package and a node with an HBM tier at KVTIER_SOCKET. The result is printed
-as JSON.
+It needs vLLM, the kvtier package and a node with an HBM tier at KVTIER_SOCKET. compare.py runs it.
 """
 
-import json
 import os
 import random
-import sys
-import tempfile
 import time
 
 os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"  # keep the connector's counters in this process
@@ -87,10 +81,3 @@ def compare_with_own_cache(llm, mode):
     loaded_as_requested = counts["hit_tokens"] == 2 * BLOCK_TOKENS and copied_nothing == (mode == "in_place")
     passed = loaded_as_requested and got == want and wrong != want
     return {"mode": mode, "passed": passed, "tokens": [want, got, wrong], **counts}
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as model:
-        result = compare_with_own_cache(start_engine(model, sys.argv[1]), sys.argv[1])
-    print(json.dumps(result))
-    sys.exit(not result["passed"])

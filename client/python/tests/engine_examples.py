@@ -134,3 +134,21 @@ def test_bench_runs_every_measurement() -> None:
     assert "not measured" not in output
     for label in ("fetch of 64 local pages", "store, 128 pages", "host rows", "prefix of 256", "vLLM miss TTFT"):
         assert re.search(rf"^{label}.* \d", output, re.MULTILINE), output
+
+
+def test_gpu_comparison_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs the comparison of `make gpu-check`, except for vLLM's offloading, which needs a GPU."""
+    script = ROOT / "bench/gpucheck/compare.py"
+    options = f"--kvtier {BINARY} --device host:0 --scale 64 --variants none kvtier".split()
+    report = json.loads(run_script([str(script), *options], VLLM_CPU_CI_ENV="1"))
+    result = report["kvtier"]
+    assert result["passed"]
+    assert result["decode_vs_none"] > 0
+    assert "on_a_par" not in result
+
+    monkeypatch.syspath_prepend(script.parent)
+    import compare
+
+    for speedup, on_a_par in ((1, True), (2, False)):
+        compare.add_ratios(report | {"offloading": result | {"load_ms": result["load_ms"] / speedup}})
+        assert result["on_a_par"] == on_a_par
