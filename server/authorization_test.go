@@ -75,6 +75,7 @@ var allowedCallers = map[string]roles{
 	"PagesService.Attach.renew":      engines,
 	"PagesService.Attach.revoked":    engines | noReply,
 	"PagesService.Attach.abort":      engines,
+	"PagesService.Attach.lookups":    engines,
 	"PagesService.RegisterNamespace": engines,
 	"PagesService.Lookup":            engines,
 	"PagesService.ListSlots":         engines,

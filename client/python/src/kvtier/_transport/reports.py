@@ -55,19 +55,23 @@ class LookupReports:
                 self._wake()
 
     def send_if_due(self, now: float) -> None:
-        """Send a batch if it is time."""
-        if now >= self.due:
+        """Send a batch if it is time, unless the stream is backed up."""
+        if now < self.due:
+            return
+        if self._mux.idle:
             self.send()
+        else:
+            self._next_batch = now + _INTERVAL
 
     def send(self) -> None:
-        """Send a batch, unless the stream is backed up. It precedes later requests on the stream."""
+        """Send a batch now, ahead of later requests on the stream."""
         batch = []
         with self._lock:
             if not self._queue:
                 return
             self._next_batch = time.monotonic() + _INTERVAL
             remaining = max(self._queued_blocks - _MAX_BATCH_BLOCKS, 0)
-            while self._queued_blocks > remaining and self._mux.idle:
+            while self._queued_blocks > remaining:
                 blocks, report = self._queue.popleft()
                 self._queued_blocks -= blocks
                 batch.append(report)
