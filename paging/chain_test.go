@@ -18,15 +18,15 @@ type hashVector struct {
 	Algo     string
 	Seed     json.RawMessage
 
-	BlockSize   int      `json:"block_size"`
-	PageSize    int      `json:"page_size"`
-	Tokens      []uint32 `json:"tokens"`
-	ExtraKeys   [][]any  `json:"extra_keys_per_block"`
-	Input       string   `json:"input_hex"`
-	Expected    []string `json:"expected_hex"`
-	FirstCBOR   string   `json:"first_block_cbor_hex"`
-	EventU64    []string `json:"expected_event_u64"`
-	EventI64    []string `json:"expected_event_i64"`
+	BlockSize int      `json:"block_size"`
+	PageSize  int      `json:"page_size"`
+	Tokens    []uint32 `json:"tokens"`
+	ExtraKeys [][]any  `json:"extra_keys_per_block"`
+	Input     string   `json:"input_hex"`
+	Expected  []string `json:"expected_hex"`
+	FirstCBOR string   `json:"first_block_cbor_hex"`
+	EventU64  []string `json:"expected_event_u64"`
+	EventI64  []string `json:"expected_event_i64"`
 }
 
 // seedText returns the vector's seed, which must be a JSON string.

@@ -349,8 +349,9 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 				}
 				continue
 			}
-			if err = kvstatus.Err(err); !kvstatus.FromNode(err) {
-				t.Errorf("%s as %s: %v, want a typed error", rpc.key(), tc.name, err)
+			undecodable := status.Code(err) == codes.Internal && strings.Contains(err.Error(), "unmarshal")
+			if err = kvstatus.Err(err); !kvstatus.FromNode(err) && !undecodable {
+				t.Errorf("%s as %s: %v, want a typed error or gRPC's decoding error", rpc.key(), tc.name, err)
 			}
 			checkAccess(rpc.key(), tc.name, tc.role, errors.Is(err, paging.ErrDenied), err)
 

@@ -29,7 +29,11 @@ func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 
 	status := must(adminClient.Status(t.Context()))
 	if status.State != "joining" || !strings.Contains(fmt.Sprint(status.Problems), "not every join address") {
-		t.Errorf("got state %s, problems %q; want joining, because the join address is silent", status.State, status.Problems)
+		t.Errorf(
+			"got state %s, problems %q; want joining, because the join address is silent",
+			status.State,
+			status.Problems,
+		)
 	}
 	if _, _, err := adminClient.Sessions(t.Context(), client.SessionFilter{}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("listing sessions without a cluster: got %v, want ErrUnavailable", err)
