@@ -3,6 +3,7 @@ package attach
 import (
 	"context"
 	"io"
+	"math"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -27,10 +28,15 @@ type stagedRow struct {
 // estimateFreeRows returns about how many blocks fit in the allocator, at least 1. It keeps the
 // tier from evicting for blocks that could not be staged anyway.
 func estimateFreeRows(slots *paging.Allocator, l *paging.Layout, parts paging.PartSet) int {
-	rowBytes := uint64(0)
-	for i := range l.Parts {
-		if parts.Has(i) && l.Parts[i].BlocksPerPage <= 1 {
-			rowBytes += roundUpToUnit(l.Parts[i].PageBytes)
+	// Count the parts whose pages cover the fewest blocks, which are in the most rows.
+	rowBytes, span := uint64(0), uint32(math.MaxUint32)
+	for _, i := range parts.All() {
+		part := &l.Parts[i]
+		if part.BlocksPerPage < span {
+			rowBytes, span = 0, part.BlocksPerPage
+		}
+		if part.BlocksPerPage == span {
+			rowBytes += roundUpToUnit(part.PageBytes)
 		}
 	}
 	if rowBytes == 0 || slots == nil {
