@@ -29,6 +29,7 @@ type catalog struct {
 	changes    changeLog
 	history    history
 	spaceFreed broadcast // a write-back or offload has ended, so an allocation may succeed now
+	loadEnded  broadcast // a load or a lease has ended, so a waiting load may fit now
 	metrics    *Metrics
 
 	onPublish func(b *block, part int) // a page has become visible in RAM

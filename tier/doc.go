@@ -39,7 +39,8 @@
 //	evictor        slot allocation in RAM and HBM
 //
 // Requests combine these components. A fetch decides which blocks it can return and pins them, its
-// loader transfers the missing pages, and a Reservation writes new blocks.
+// loader transfers the missing pages once the loadQueue has admitted it, and a Reservation writes
+// new blocks.
 //
 // # Ownership
 //

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/paging"
@@ -116,6 +117,8 @@ type fetch struct {
 	target *level // where the pages must end up
 	now    uint32 // start of the call, Unix seconds
 
+	mayLoad bool // as requested; req.ResidentOnly is also set when time runs out
+
 	rows        []fetchRow
 	maxRows     int // upper bound on plannedRows; lowered when a row cannot be loaded
 	plannedRows int // length of the current plan; equals maxRows in ModeSet
@@ -152,6 +155,7 @@ func (h *Hierarchy) newFetch(req FetchRequest) *fetch {
 	f := h.fetches.Get().(*fetch)
 	f.h = h
 	f.req = req
+	f.mayLoad = !req.ResidentOnly
 	f.rows = append(f.rows, make([]fetchRow, min(len(req.Hashes), paging.MaxCallBlocks))...)
 	return f
 }
@@ -187,18 +191,31 @@ func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
 	case f.req.ResidentOnly:
 		f.keepResidentLocked(paging.ReasonTimeout)
 	default:
-		f.h.mu.applyHits() // loading evicts, so the policies must be up to date
+		if f.req.Windowed {
+			f.limitToWindowLocked(firstMissing)
+		}
 		f.loadLocked(ctx)
 	}
 
-	f.recordPromptLocked()
+	if !f.continues() {
+		f.recordPromptLocked()
+	}
 	return f.buildResultLocked(), nil
 }
 
+// continues reports whether the caller will ask again for the rows after the plan, which therefore
+// have not missed yet.
+func (f *fetch) continues() bool { return f.req.Windowed && (!f.mayLoad || f.plannedRows > 0) }
+
 // loadLocked brings in the pages that are not resident, and times the wait.
 func (f *fetch) loadLocked(ctx context.Context) {
+	start := time.Now()
+	defer f.admitLocked(ctx)()
+
+	f.h.mu.applyHits() // loading evicts, so the policies must be up to date
 	l := newLoader(ctx, f)
 	if !f.req.Migration {
+		f.ns.traffic().ReadWait[StageQueue] += time.Since(start)
 		l.flow.clock = startWaitClock(&f.ns.traffic().ReadWait)
 		defer l.flow.clock.charge()
 	}
@@ -222,6 +239,8 @@ func (f *fetch) validateLocked() (err error) {
 	switch {
 	case req.Mode > ModeSet:
 		return fmt.Errorf("mode %d: %w", req.Mode, paging.ErrInvalid)
+	case req.Windowed && req.Mode != ModePrefix:
+		return fmt.Errorf("a windowed fetch needs prefix mode: %w", paging.ErrInvalid)
 	case req.Positions != nil && (len(req.Positions) != len(req.Hashes) || req.Mode != ModeSet):
 		return fmt.Errorf("%d positions for %d blocks; positions need set mode and one entry per block: %w",
 			len(req.Positions), len(req.Hashes), paging.ErrInvalid)
@@ -584,12 +603,16 @@ func (f *fetch) buildResultLocked() *PinnedPages {
 	if f.req.Mode == ModePrefix {
 		pinned.UsableTokens = uint64(rows) * uint64(f.ns.spec.Layout.BlockTokens)
 	}
-	pinned.Misses = f.missesLocked(0, pinned.Tiers)
+	requested := pinned.UsableBlocks
+	if !f.continues() {
+		requested = len(f.rows)
+		pinned.Misses = f.missesLocked(0, pinned.Tiers)
+	}
 	h.metrics.PinnedSets++
 
 	// A migration is not an engine's read, so it stays out of the hit rate and traffic counters.
 	if !f.req.Migration {
-		h.metrics.countFetch(len(f.rows), pinned)
+		h.metrics.countFetch(requested, pinned)
 		f.countTrafficLocked(pinned)
 	} else if f.target == h.catalog.ram {
 		h.metrics.MigratedBlocks += int64(pinned.UsableBlocks)

@@ -163,7 +163,8 @@ func TestExpiredFetchReturnsResidentBlocks(t *testing.T) {
 	})
 }
 
-// When leases fill RAM, fetches and writes fail immediately and leave the leased pages intact.
+// When leases fill RAM, a fetch misses within its timeout and a write fails immediately. The leased
+// pages stay intact.
 func TestRAMFullOfLeases(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
 		cache.putOnDiskOnly(promptHashes(9, 1))
@@ -175,7 +176,6 @@ func TestRAMFullOfLeases(t *testing.T) {
 
 		// Lease every page in RAM. Neither a load from disk nor a write can now get a slot.
 		leases := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
-		start := time.Now()
 		pinned := cache.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: promptHashes(9, 1)})
 		if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
 			t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonNoSpace",
@@ -183,6 +183,7 @@ func TestRAMFullOfLeases(t *testing.T) {
 		}
 
 		pinned.Release()
+		start := time.Now()
 		out = cache.putPrefix(promptHashes(2, 2))
 		if out[0] != paging.OutcomeNoSpace || out[1] != paging.OutcomeNotReached {
 			t.Errorf("put = %v, want OutcomeNoSpace and then OutcomeNotReached", out)

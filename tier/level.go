@@ -71,6 +71,7 @@ type tenantShare struct {
 	limit        int64 // the quota or the level's budget, whichever is smaller
 	policy       *policy.Policy
 	spareWindows blockList // copies with sliding-window pages unlikely to be read, oldest first
+	loads        loadQueue // for RAM
 
 	// Every stored page is counted in exactly one of these three.
 	pinned int64

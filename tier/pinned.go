@@ -90,6 +90,7 @@ func (pinned *PinnedPages) Release() (intact bool) {
 		}
 	}
 	h.metrics.PinnedSets--
+	h.catalog.loadEnded.notify()
 	return intact
 }
 

@@ -1759,7 +1759,11 @@ type FetchRequest struct {
 	// whatever can arrive in time.
 	PrefillTokensPerSecond float64 `protobuf:"fixed64,13,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
 	// Leave the call out of the hit rate, because it repeats another one for the same prompt.
-	Uncounted     bool `protobuf:"varint,14,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	Uncounted bool `protobuf:"varint,14,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	// The caller will release the lease and then ask for the rest, so the prefix may exceed RAM. The
+	// node loads a fraction of its RAM at a time, and reports misses only if it can return nothing
+	// within a timeout above 0. Needs mode PREFIX.
+	Windowed      bool `protobuf:"varint,15,opt,name=windowed,proto3" json:"windowed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1867,6 +1871,13 @@ func (x *FetchRequest) GetPrefillTokensPerSecond() float64 {
 func (x *FetchRequest) GetUncounted() bool {
 	if x != nil {
 		return x.Uncounted
+	}
+	return false
+}
+
+func (x *FetchRequest) GetWindowed() bool {
+	if x != nil {
+		return x.Windowed
 	}
 	return false
 }
@@ -4695,7 +4706,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12\x1d\n" +
 	"\n" +
 	"count_hits\x18\x04 \x01(\bR\tcountHits\x129\n" +
-	"\x19prefill_tokens_per_second\x18\x05 \x01(\x01R\x16prefillTokensPerSecond\"\xce\x03\n" +
+	"\x19prefill_tokens_per_second\x18\x05 \x01(\x01R\x16prefillTokensPerSecond\"\xea\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -4710,7 +4721,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vfirst_block\x18\v \x01(\rR\n" +
 	"firstBlock\x129\n" +
 	"\x19prefill_tokens_per_second\x18\r \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
-	"\tuncounted\x18\x0e \x01(\bR\tuncounted\"\xe8\x02\n" +
+	"\tuncounted\x18\x0e \x01(\bR\tuncounted\x12\x1a\n" +
+	"\bwindowed\x18\x0f \x01(\bR\bwindowed\"\xe8\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12#\n" +

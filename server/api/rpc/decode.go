@@ -288,6 +288,7 @@ const maxFetchTimeout = 10 * time.Minute
 func (d *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) (err error) {
 	*r = attach.FetchRequest{}
 	r.ForGroup, r.SkipHitStats = m.GetForGroup(), m.GetUncounted()
+	r.Windowed = m.GetWindowed()
 	r.FirstBlock = int(m.GetFirstBlock())
 	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
 		return err

@@ -511,6 +511,7 @@ class Client:
         ttl: float = 0.0,
         for_group: bool = False,
         force_load: bool = False,
+        windowed: bool = False,
         counted: bool = True,
         call_timeout: float | None = None,
     ) -> Lease:
@@ -530,6 +531,9 @@ class Client:
             for_group: Let the group's other members `adopt` the result.
             force_load: Load blocks even if the engine could recompute them faster, judging by the
                 client's prefill_rate. By default, such blocks miss with `Reason.TOO_SLOW`.
+            windowed: The caller will release the lease and then fetch the rest, so the prefix may be
+                larger than the node's RAM. The node may return a part of it, and reports misses only
+                if it can return nothing within a timeout above 0. A remote client ignores this.
             counted: Count the blocks in the node's hit rate. Pass False if the call repeats another
                 one for the same prompt.
             call_timeout: Limit on the whole call.
@@ -574,6 +578,7 @@ class Client:
             timeout=to_duration(timeout),
             lease_ttl=to_duration(ttl),
             for_group=for_group,
+            windowed=windowed,
             uncounted=not counted,
             prefill_tokens_per_second=prefill_rate,
             first_block=first_block,

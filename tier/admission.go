@@ -1,0 +1,124 @@
+package tier
+
+import (
+	"context"
+	"slices"
+	"time"
+)
+
+// This file keeps fetches that load pages from taking each other's RAM. Without it, each fetch of a
+// burst would pin a part of its prefix, and none would find room for the rest.
+
+const (
+	// windowDivisor limits one window of a windowed fetch to this fraction of the tenant's RAM.
+	windowDivisor = 8
+	// admissionPollInterval bounds the wait for pins that end without a notification.
+	admissionPollInterval = 50 * time.Millisecond
+)
+
+// loadQueue admits one tenant's loads into RAM in order of arrival. Guarded by the indexLock.
+type loadQueue struct {
+	waiting       []*fetch
+	admittedBytes int64 // that the running loads will have pinned when they end
+}
+
+// limitToWindowLocked shortens the plan of a windowed fetch to its resident rows and one window of
+// the others. A sliding window or a recurrent state is small, and is useful only at the full length.
+func (f *fetch) limitToWindowLocked(firstMissing int) {
+	for _, part := range f.parts.All() {
+		if f.ns.spec.Layout.Parts[part].LastBlocks > 0 {
+			return
+		}
+	}
+
+	// Not every length is usable if a page covers several blocks, so grow until one is.
+	windowBytes := f.h.catalog.ram.shares[f.ns.tenant.num].limit / windowDivisor
+	fullPlan := f.plannedRows
+	for rows := int(max(1, windowBytes/f.ns.blockSlotBytes)); firstMissing+rows < fullPlan; rows *= 2 {
+		if plan := f.planLocked(firstMissing + rows); plan > firstMissing {
+			f.plannedRows, f.maxRows = plan, plan
+			f.pinRowsLocked()
+			return
+		}
+	}
+}
+
+// admitLocked waits until the planned pages fit in RAM beside those that others have pinned, and
+// returns the function to call when the load has ended. It holds no pins while it waits. Near ctx's
+// deadline it gives up waiting, and the load gets what room there is.
+//
+// A fetch without a deadline does not wait, because leases can last for hours.
+func (f *fetch) admitLocked(ctx context.Context) (done func()) {
+	h, ram := f.h, f.h.catalog.ram
+	if _, hasDeadline := ctx.Deadline(); !hasDeadline || f.req.Migration || f.target != ram {
+		return func() {}
+	}
+
+	queue := &ram.shares[f.ns.tenant.num].loads
+	giveUp := newCutoff(ctx, time.Now(), 0).safeDeadline
+	mayWait := func() bool { return time.Now().Before(giveUp) && ctx.Err() == nil && !h.lifecycle.closed }
+	queue.waiting = append(queue.waiting, f)
+
+	bytes := f.bytesToLoadLocked()
+	for bytes > 0 && mayWait() && (queue.waiting[0] != f || !f.hasRoomLocked(bytes)) {
+		f.releaseLocked()
+		for first := true; mayWait() && (first || queue.waiting[0] != f); first = false {
+			h.mu.wait(ctx, h.catalog.loadEnded.next(), min(time.Until(giveUp), admissionPollInterval))
+		}
+
+		// Blocks may have been evicted or loaded meanwhile.
+		f.plannedRows = f.planLocked(f.maxRows)
+		f.pinRowsLocked()
+		bytes = f.bytesToLoadLocked()
+	}
+
+	queue.waiting = slices.DeleteFunc(queue.waiting, func(other *fetch) bool { return other == f })
+	queue.admittedBytes += bytes
+	h.catalog.loadEnded.notify() // the next in line may fit too
+	return func() {
+		queue.admittedBytes -= bytes
+		h.catalog.loadEnded.notify()
+	}
+}
+
+// bytesToLoadLocked returns the slot bytes of the planned pages that are neither in RAM nor on
+// their way there.
+func (f *fetch) bytesToLoadLocked() (bytes int64) {
+	for i := range f.plannedRows {
+		f.maybeYieldLocked()
+		missing := f.wantedPartsLocked(i)
+		if b := f.blockLocked(i); b != nil {
+			missing = missing.Minus(f.target.parts(b)).Minus(f.h.scheduler.arrivingPartsLocked(f.target, b))
+		}
+		for _, part := range missing.All() {
+			bytes += f.ns.slotBytes[part]
+		}
+	}
+	return bytes
+}
+
+// hasRoomLocked reports whether the fetch can pin the given bytes, or waiting would not help.
+func (f *fetch) hasRoomLocked(bytes int64) bool {
+	ram := f.h.catalog.ram
+	share := ram.shares[f.ns.tenant.num]
+
+	// Staging areas and fragmentation take a part of the limit.
+	capacity := share.limit - share.limit/strandedDivisor
+	if share.capacity > 0 {
+		capacity = min(capacity, share.capacity)
+	}
+	if bytes > capacity {
+		bytes = capacity / 2 // it never fits, so it only waits for a useful part
+	}
+
+	// Tenants without a quota compete for the same space.
+	var taken int64
+	contended := f.h.metrics.PinnedSets > 0
+	for _, other := range ram.shares {
+		if other == share || (share.quota == 0 && other.quota == 0) {
+			taken += other.pinned + other.loads.admittedBytes
+			contended = contended || other.loads.admittedBytes > 0
+		}
+	}
+	return !contended || taken+bytes <= capacity
+}

@@ -1,0 +1,108 @@
+package tier_test
+
+import (
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+const admissionPageBytes = 64 << 10
+
+// openWithPromptsOnDisk returns a cache with RAM for 64 blocks, and prompts that are only on its disk.
+func openWithPromptsOnDisk(t *testing.T, prompts, blocks int) (*testCache, [][]paging.BlockHash) {
+	cache := openCache(
+		t,
+		singlePartNamespace(admissionPageBytes),
+		4*mib,
+		tier.Config{},
+		tiertest.NewMap(paging.TierNVMe, 64*mib),
+	)
+	chains := make([][]paging.BlockHash, prompts)
+	for i := range chains {
+		chains[i] = promptHashes(i, blocks)
+		for first := 0; first < blocks; first += 16 {
+			cache.putOnDiskOnly(chains[i][first : first+16])
+		}
+	}
+	return cache, chains
+}
+
+// Sixteen prompts total four times RAM. Each is leased briefly, so all can hit within the timeout.
+func TestBurstWaitsItsTurn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache, chains := openWithPromptsOnDisk(t, 16, 16)
+		var fetches sync.WaitGroup
+		for i, hashes := range chains {
+			fetches.Go(func() {
+				pinned := cache.fetch(timeoutContext(t, 20*time.Second), tier.FetchRequest{Hashes: hashes})
+				defer pinned.Release()
+				if pinned.UsableBlocks != len(hashes) {
+					t.Errorf("prompt %d: got %d blocks and misses %v, want all", i, pinned.UsableBlocks, pinned.Misses)
+				}
+				time.Sleep(50 * time.Millisecond)
+			})
+		}
+		fetches.Wait()
+	})
+}
+
+// A load that waits for room pins nothing and delays no hit. If no room appears, it takes what there is.
+func TestWaitingLoadHoldsNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache, chains := openWithPromptsOnDisk(t, 2, 32)
+		cache.fetchPrefixLen(chains[1][:4])
+		held := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: chains[0]})
+		defer held.Release()
+
+		result := make(chan *tier.PinnedPages, 1)
+		go func() { result <- cache.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: chains[1]}) }()
+		synctest.Wait()
+		if got := cache.Metrics().LeasedBytes; len(result) > 0 || got != 32*admissionPageBytes {
+			t.Fatalf("%d bytes are pinned and %d fetches ended, want only the first lease", got, len(result))
+		}
+
+		hit := cache.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: chains[1][:4]})
+		if hit.Release(); hit.UsableBlocks != 4 || len(result) > 0 {
+			t.Errorf("got %d resident blocks, want 4 while the load still waits", hit.UsableBlocks)
+		}
+
+		late := <-result
+		if late.Release(); late.UsableBlocks < 16 {
+			t.Errorf("got %d blocks after waiting, want those that fit", late.UsableBlocks)
+		}
+	})
+}
+
+// A prompt of five times RAM arrives whole, in windows, and counts no miss.
+func TestWindowedFetch(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache, chains := openWithPromptsOnDisk(t, 1, 320)
+		hashes := chains[0]
+		probe := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Windowed: true, ResidentOnly: true})
+		if probe.Release(); probe.UsableBlocks != 0 || len(probe.Misses) > 0 {
+			t.Fatalf("probe: got %d blocks and misses %v, want neither", probe.UsableBlocks, probe.Misses)
+		}
+
+		for first := 0; first < len(hashes); {
+			req := tier.FetchRequest{Hashes: hashes[first:], FirstBlock: first, Windowed: true}
+			pinned := cache.fetch(timeoutContext(t, time.Minute), req)
+			if pinned.Release(); pinned.UsableBlocks != 8 || len(pinned.Misses) > 0 {
+				t.Fatalf("block %d: got %d blocks and misses %v, want 8", first, pinned.UsableBlocks, pinned.Misses)
+			}
+			first += pinned.UsableBlocks
+		}
+
+		absent := cache.fetch(
+			timeoutContext(t, time.Minute),
+			tier.FetchRequest{Hashes: promptHashes(9, 4), Windowed: true},
+		)
+		if absent.Release(); len(absent.Misses) != 1 || absent.Misses[0].Reason != paging.ReasonNotFound {
+			t.Errorf("got misses %v, want ReasonNotFound", absent.Misses)
+		}
+	})
+}
