@@ -196,6 +196,7 @@ test-engine-latest: build $(CUDA_STUB) $(LATEST)/ready ## Test the vLLM adapters
 test-budgets: build $(LATEST)/ready ## Check what the vLLM connector costs an engine, in counts
 	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(LATEST)/bin/python -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_vllm_copy_budgets.py
+	$(LATEST_PYTEST) client/python/tests/engine_vllm_budgets.py
 
 # Needs root for crun, and micromamba for the Kubernetes programs. It builds for amd64 and arm64.
 test-deploy: build dist $(K8S)/ready ## Test the image, the Helm chart and the packages

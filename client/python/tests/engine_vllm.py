@@ -307,14 +307,14 @@ def test_interruption_during_load(
     loader = get_kv_transfer_group().worker._loader
     started = threading.Event()
     resume = threading.Event()
-    real_copy = loader._copy_pages
+    real_copy = loader._locate_pages
 
-    def paused_copy(*args: Any) -> None:
+    def paused_copy(*args: Any) -> Any:
         started.set()
         assert resume.wait(60)
-        real_copy(*args)
+        return real_copy(*args)
 
-    monkeypatch.setattr(loader, "_copy_pages", paused_copy)
+    monkeypatch.setattr(loader, "_locate_pages", paused_copy)
     request_id = llm.llm_engine.add_request("loads", {"prompt_token_ids": ids}, sampling(NEW_TOKENS, None))
     tokens = []
     while not started.is_set():

@@ -104,7 +104,7 @@ def kill_self_on_next_load() -> None:
     """Make the engine kill itself while it holds leased pages."""
     from kvtier.vllm.loader import Loader
 
-    def kill_process(self: Loader, job: Any, lease: Any) -> None:
+    def kill_process(self: Loader, load: Any, shard: Any, row: int, lease: Any) -> None:
         print(f"LEASE {lease.id}", flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -92,7 +92,7 @@ def test_host_and_device_copies_agree(
         target, _ = vllm_caches(layout, kernel_block)
         want = {name: cache.clone().unflatten(0, (9, -1)) for name, cache in target.items()}
 
-        save_copier.save(Blocks(dict.fromkeys(order, layer_bytes), source, 9), saved_ids, addresses, staging)
+        save_copier.save(Blocks(dict.fromkeys(order, layer_bytes), source, 9), saved_ids, addresses)
         load_copier.load(Blocks(dict.fromkeys(order, layer_bytes), target, 9), loaded_ids, addresses)
         for name in order:
             want[name][loaded_ids] = source[name].unflatten(0, (9, -1))[saved_ids]

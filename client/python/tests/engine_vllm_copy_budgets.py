@@ -129,7 +129,7 @@ class Rank:
         ns = self.client.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", blocks.page_bytes),)))
         hashes = chain(next(CHAINS), count)
         with self.client.reserve(ns, hashes, timeout=20) as reservation:
-            self.copier.save(blocks, scattered(blocks, count), reservation.addresses(), reservation.memory)
+            self.copier.save(blocks, scattered(blocks, count), reservation.addresses())
             reservation.commit()
         return self.client.fetch(ns, hashes)
 
@@ -235,7 +235,7 @@ def test_copies_move_the_right_bytes(
 
             addresses = memory.ctypes.data + slots * blocks.slot_bytes
             with contextlib.closing(DeviceCopier(CPU, 0, pinner)) as copier:
-                copier.save(blocks, saved_ids, addresses, memory)
+                copier.save(blocks, saved_ids, addresses)
                 copier.load(blocks, loaded_ids, addresses)
             assert np.array_equal(memory, want_memory)
             assert np.array_equal(np.hstack(pages()), want)

@@ -20,12 +20,11 @@ class KvtierConnector(connector.KvtierConnector):
     def build_connector_meta(self, scheduler_output: Any) -> Any:
         plan = super().build_connector_meta(scheduler_output)
 
-        # With an unknown token, workers fetch the job's hashes themselves.
         for load in plan.loads:
             if "failed-load" in load.request:
-                load.token, load.hashes[-1] = bytes(16), bytes(32)
+                load.hashes[-1] = bytes(32)
             elif "wrong-page" in load.request:
-                load.token, load.hashes[-1] = bytes(16), self._earlier_block
+                load.hashes[-1] = self._earlier_block
             else:
                 self._earlier_block = load.hashes[0]
 

@@ -101,7 +101,10 @@ def test_failed_load(server: Server) -> None:
     prompt, want = stored_prompt(server, "Clara")
     with server.counting() as counts:
         assert server.complete(prompt, 8, request_id="failed-load") == want
-    assert (counts["kvtier_failed_loads"], counts["kvtier_hit_tokens"], counts["kvtier_copied_bytes"]) == (1, 0, 0)
+
+    # The second page is missing, so nothing is mapped and the first page is copied.
+    assert (counts["kvtier_failed_loads"], counts["kvtier_hit_tokens"]) == (1, HIT_TOKENS // 2)
+    assert (counts["kvtier_in_place_bytes"], counts["kvtier_copied_bytes"]) == (0, PAGE_BYTES)
 
 
 def test_preemption(server: Server) -> None:

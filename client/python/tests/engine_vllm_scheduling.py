@@ -11,6 +11,7 @@ import threading
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -29,7 +30,7 @@ import kvtier
 from kvtier._integration import logs
 from kvtier._transport.connection import Connection
 from kvtier.lease import LeaseState
-from kvtier.vllm import blocks, fetcher
+from kvtier.vllm import blocks, matcher
 from kvtier.vllm.loader import Loader
 from kvtier.vllm.saver import Saver
 
@@ -169,12 +170,12 @@ def test_random_traffic(
     assert engine.run(prompt(170)) == [160]
 
     # Fail the loads of every seventh request.
-    real = Loader._lease_pages
+    real = Loader._fetch
 
-    def lease_or_fail(self: Loader, job: Any) -> Any:
-        return real(self, job) if int(job.request) % 7 else raise_unavailable()
+    def lease_or_fail(self: Loader, load: Any, *args: Any, **kwargs: Any) -> Any:
+        return real(self, load, *args, **kwargs) if int(load.job.request) % 7 else raise_unavailable()
 
-    monkeypatch.setattr(Loader, "_lease_pages", lease_or_fail)
+    monkeypatch.setattr(Loader, "_fetch", lease_or_fail)
 
     rng = random.Random(1)
     client, ns, _ = stored_chain(engine)
@@ -194,38 +195,31 @@ def test_random_traffic(
 
 
 def test_failed_load_does_not_block_loaded_requests(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After its load fails, the first request needs blocks that the two requests queued behind it hold."""
-    engine = start(
-        node,
-        MODELS["full+window"],
-        engine={"num_gpu_blocks_override": 24, "max_model_len": 352},
-        load_mode="in_place",
-        max_borrowed_bytes=6 * PAGE_BYTES,
-    )
-    engine.run(prompt(109, 0), prompt(221, 1), prompt(130, 2))
+    """After its load fails, the first request needs blocks that the request queued behind it holds."""
+    engine = start(node, MODELS["full+window"], engine={"num_gpu_blocks_override": 24, "max_model_len": 352})
+    engine.run(prompt(330, 0), prompt(109, 1))
     engine.clear_vllm_cache()
 
-    # Hold back all loads until the three requests have been admitted. Then fail the first.
+    # Hold back all loads until both requests have been admitted. Then fail the first.
     admitted = threading.Event()
-    real = Loader._lease_pages
+    real = Loader._fetch
 
-    def lease(self: Loader, job: Any) -> Any:
+    def lease(self: Loader, load: Any, *args: Any, **kwargs: Any) -> Any:
         assert admitted.wait(120)
-        return (raise_unavailable if job.request == requests[0].request_id else real)(self, job)
+        return (raise_unavailable if load.job.request == requests[0].request_id else real)(self, load, *args, **kwargs)
 
-    monkeypatch.setattr(Loader, "_lease_pages", lease)
+    monkeypatch.setattr(Loader, "_fetch", lease)
 
-    # The first load is mapped, so it takes no blocks. The others are copied and leave only 7 of
-    # the 23 blocks free, whereas recomputing the first prompt needs 8.
+    # A load takes blocks only for the last window, so recomputing the first prompt needs more.
     requests = []
-    for seed, tokens in enumerate((109, 221, 175)):
-        requests.append(engine.add(prompt(tokens, seed)))
-        engine.step_until(lambda: len(engine.connector_scheduler._loads) == len(requests))
-    assert engine.pool.get_num_free_blocks() == 7
-
-    admitted.set()
+    try:
+        for seed, tokens in enumerate((330, 109)):
+            requests.append(engine.add(prompt(tokens, seed)))
+            engine.step_until(lambda: len(engine.connector_scheduler._loads) == len(requests))
+    finally:
+        admitted.set()
     engine.drain()
-    assert [engine.first_computed[request.request_id] for request in requests] == [0, 192, 128]
+    assert [engine.first_computed[request.request_id] for request in requests] == [0, 96]
 
 
 @both_modes
@@ -271,16 +265,33 @@ def test_each_rank_reads_from_its_own_device(start: Start, nodes: Nodes) -> None
     assert engine.metric("copied_bytes") == 0
 
 
-def test_loads_copy_after_hbm_has_failed(
-    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, vllm_log: Any
-) -> None:
-    monkeypatch.setattr("kvtier.vllm.inplace.virtual_blocks._PAUSE_AFTER_FAILURE", 3600)
+def test_loads_copy_without_a_device_pool(start: Start, node: Node, vllm_log: Any) -> None:
     engine = start(node, load_mode="in_place", in_place_tier="hbm")
+    assert [engine.run(prompt(100)) for _ in range(3)] == [[0], [96], [96]]
+    assert "no HBM tier" in vllm_log.text
+    assert (engine.metric("copied_bytes"), engine.metric("failed_loads")) == (6 * PAGE_BYTES, 0)
 
-    # The first run saves, the second fails to load because the node has no HBM, and the third
-    # copies.
-    assert [engine.run(prompt(100)) for _ in range(3)] == [[0], [0], [96]]
-    assert "cannot use the HBM tier" in vllm_log.text
+
+@pytest.mark.parametrize("overlap", [False, True], ids=["sync", "async"])
+def test_all_ranks_copy_if_one_cannot_map(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, vllm_log: Any, overlap: bool
+) -> None:
+    """One rank's pages are out of its block table's reach, while other requests want every free block."""
+    options = {"tensor_parallel_size": 2, "num_gpu_blocks_override": 12, "max_model_len": 352}
+    engine = start(node, load_mode="in_place", overlap=overlap, engine=options)
+    engine.run(prompt(321))
+    engine.clear_vllm_cache()
+    table = engine.workers[1].connector.worker._table
+    monkeypatch.setattr(table, "_base", table._base + (1 << 50))
+
+    request = engine.add(prompt(321))
+    for seed in range(1, 4):
+        engine.add(prompt(200, seed))
+    engine.drain()
+    assert engine.first_computed[request.request_id] == 320
+    assert "more than 8 TiB away" in vllm_log.text
+    assert (engine.metric("copied_bytes"), engine.metric("borrowed_blocks")) == (2 * 10 * PAGE_BYTES, 0)
+    eventually("all leases to end", lambda: lease_count(node) == 0)
 
 
 def test_mapped_prefixes_use_no_engine_blocks(start: Start, node: Node) -> None:
@@ -288,12 +299,12 @@ def test_mapped_prefixes_use_no_engine_blocks(start: Start, node: Node) -> None:
     prompts = [prompt(321, seed) for seed in range(6)]
     engine.run(*prompts)
     engine.clear_vllm_cache()
-    for tokens in prompts:
-        engine.add(tokens)
-    with pause_calls(Loader, "_run"):
-        engine.step_until(lambda: engine.metric("borrowed_blocks") == 60)
-        assert engine.pool.get_num_free_blocks() == 29
+    requests = [engine.add(tokens, new=30) for tokens in prompts]
+    engine.step_until(lambda: engine.metric("loads") == 6)
+    running = sum(not request.is_finished() for request in requests)
+    assert engine.pool.get_num_free_blocks() >= 29 - running
     engine.drain()
+    assert engine.metric("in_place_bytes") == 60 * PAGE_BYTES
 
 
 def test_loads_beyond_max_borrowed_bytes_are_copied(start: Start, node: Node, vllm_log: Any) -> None:
@@ -419,32 +430,164 @@ def test_engine_threads_never_call_the_node(
     assert threading.current_thread() not in callers
 
 
-def test_unanswered_fetch_becomes_a_miss(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unanswered_lookup_becomes_a_miss(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = start(node)
     engine.run(prompt(200))
     engine.clear_vllm_cache()
-    with pause_calls(fetcher.Fetcher, "_run") as fetching:
+    monkeypatch.setattr(kvtier.Client, "peek", lambda *_, **__: None)
+    with pause_calls(matcher.Matcher, "_ask_node") as asking:
         request = engine.add(prompt(200))
-        engine.step_until(fetching.is_set)
-        engine.connector_scheduler._requests[request.request_id].fetch.submitted -= 3600  # make it overdue
+        engine.step_until(asking.is_set)
+        engine.connector_scheduler._requests[request.request_id].match.submitted -= 3600  # make it overdue
         engine.drain()
     assert (engine.first_computed[request.request_id], engine.metric("failed_fetches")) == (0, 1)
-    engine.connector_scheduler._fetcher.close()
-    eventually("the late lease to end", lambda: lease_count(node) == 0)
+    assert engine.run(prompt(200)) == [192], "without the index, the node is asked"
 
 
-def test_queued_requests_pin_a_bounded_number_of_prefixes(start: Start, node: Node) -> None:
-    engine = start(node)
-    prompts = [prompt(40, seed) for seed in range(2 * fetcher.MAX_FETCHES)]
-    engine.run(*prompts)
+@pytest.mark.parametrize("overlap", [False, True], ids=["sync", "async"])
+@pytest.mark.parametrize(("model", "hit"), [("full", 4 * BLOCK), ("full+window", 0), ("full+mamba", 0)])
+def test_block_is_evicted_after_the_hit_was_promised(
+    start: Start, node: Node, model: str, hit: int, overlap: bool
+) -> None:
+    """With one group of full attention, the request keeps the blocks before the missing one."""
+    engine = start(node, MODELS[model], overlap=overlap, engine={"tensor_parallel_size": 2})
+    engine.run(prompt(330))
     engine.clear_vllm_cache()
-    for tokens in prompts:
-        engine.add(tokens)
-    engine.step()
-    tracked_requests = engine.connector_scheduler._requests.values()
-    assert sum(tracked.fetch.future is not None for tracked in tracked_requests) == fetcher.MAX_FETCHES
+    client, ns, hashes = stored_chain(engine)
+    with pause_calls(Loader, "_run") as loading:
+        request = engine.add(prompt(330))
+        engine.step_until(loading.is_set)
+        client.drop(ns, hashes[4:5])
     engine.drain()
-    assert engine.metric("loads") == len(prompts)
+    assert engine.first_computed[request.request_id] == engine.metric("hit_tokens") == hit
+    assert engine.metric("failed_loads") == 1
+    assert engine.run(prompt(330)) == [320], "the recomputed block is saved again"
+
+
+LARGE_MODELS = {
+    "full": [Layer(head_size=256)] * 2,
+    "full+window": [Layer(head_size=256), Layer("window", head_size=256)],
+}
+
+
+def store_on_disk(start: Start, nodes: Nodes, model: str, ranks: int, prompts: list[list[int]]) -> Any:
+    """Return an engine whose node has 8 MiB of RAM and has the prompts on its disk. A block has 256 KiB per rank."""
+    options = {"tensor_parallel_size": ranks, "num_gpu_blocks_override": 400, "max_model_len": 2048 * 3}
+    options["hf_overrides"] = {"max_position_embeddings": options["max_model_len"]}
+    options["max_num_seqs"] = 16
+    node = nodes(ram="8MiB", nvme="256MiB", staging="1MiB", flush_after="1ms", http_listen="127.0.0.1:0")
+    engine = start(node, LARGE_MODELS[model], engine=options, staging_bytes=512 << 10)
+
+    # A write never waits long for the disk, so repeat the prompts until all their blocks are stored.
+    for tokens in prompts:
+        eventually("a full hit", lambda tokens=tokens: engine.run(tokens, new=1) == [len(tokens) - 1])
+    return engine
+
+
+@pytest.mark.parametrize(("model", "ranks"), [("full", 1), ("full", 2), ("full+window", 2)])
+def test_prompt_of_five_times_ram_loads_whole(start: Start, nodes: Nodes, model: str, ranks: int) -> None:
+    tokens = prompt(BLOCK * 160 // ranks * (2 if "window" in model else 1) + 1)
+    engine = store_on_disk(start, nodes, model, ranks, [tokens])
+    failed_before = engine.metric("failed_loads")
+    assert engine.run(tokens, new=1) == [len(tokens) - 1]
+    assert engine.metric("failed_loads") == failed_before
+
+
+def test_burst_of_five_times_ram_hits(start: Start, nodes: Nodes) -> None:
+    prompts = [prompt(BLOCK * 10 + 1, seed) for seed in range(16)]
+    engine = store_on_disk(start, nodes, "full", 1, prompts)
+    assert engine.run(*prompts, new=1) == [BLOCK * 10] * 16
+
+
+def test_waiting_loads_delay_no_ram_hit(start: Start, nodes: Nodes) -> None:
+    engine = start(nodes(nvme="256MiB"), engine={"max_num_seqs": 32})
+    on_disk = [prompt(33, seed) for seed in range(1, 21)]
+    engine.run(*on_disk, prompt(100))
+    engine.clear_vllm_cache()
+    client, ns, _ = stored_chain(engine)
+    hashes = [engine.requests[str(i)].block_hashes[0] for i in range(20)]
+    client.demote(ns, hashes)
+    eventually("pages on disk", lambda: set(client.lookup(ns, hashes, ask_node=True).tiers) == {kvtier.Tier.NVME})
+
+    with pause_calls(Loader, "_copy_rest"):
+        for tokens in on_disk:
+            engine.add(tokens)
+        in_ram = engine.add(prompt(100))
+        engine.step_until(in_ram.is_finished)
+    engine.drain()
+    assert (engine.first_computed[in_ram.request_id], engine.metric("failed_loads")) == (96, 0)
+
+
+def test_load_timeout_follows_the_prefill_rate(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    timeouts = []
+    real = Loader.submit
+    monkeypatch.setattr(
+        Loader, "submit", lambda self, job, *args: (timeouts.append(job.timeout), real(self, job, *args))
+    )
+    start(node).run(prompt(330))
+    for settings in ({"fetch_timeout": 7}, {"prefill_rate": 10}, {"prefill_rate": 1}, {"prefill_rate": 1e6}):
+        start(node, **{"fetch_timeout": None} | settings).run(prompt(330))
+    assert timeouts == [7, 32, 60, 2]
+
+    # With a clock that advances a second per step, 330 tokens take three steps of 128.
+    engine = start(node, fetch_timeout=None)
+    steps = []
+    clock = SimpleNamespace(monotonic=lambda: float(len(steps)))
+    monkeypatch.setattr("kvtier.vllm.scheduler.time", clock)
+    request = engine.add(prompt(330, seed=1))
+    while not request.is_finished():
+        engine.step()
+        steps.append(None)
+    assert engine.metric("prefill_tokens_per_second") == 110
+
+
+@pytest.mark.parametrize("model", ["full", "full+window"])
+def test_queued_request_loads_from_the_device_pool(start: Start, nodes: Nodes, model: str) -> None:
+    node = nodes(hbm="64MiB", device="host:0,host:1")
+    engine = start(node, MODELS[model], engine={"tensor_parallel_size": 2, "max_num_seqs": 1})
+    engine.run(prompt(200))
+    assert engine.run(prompt(200)) == [192]
+    assert engine.metric("device_copied_bytes") == 0, "a load never waits for a promotion"
+
+    engine.clear_vllm_cache()
+    _, ns, hashes = stored_chain(engine)
+    engine.add(prompt(5), new=50)
+    waiting = engine.add(prompt(200))
+    copied_before = engine.metric("copied_bytes")
+    engine.step_until(lambda: engine.connector_scheduler._requests[waiting.request_id].prefetched)
+    for worker in engine.workers:
+        eventually("pages in HBM", lambda worker=worker: blocks_in_pool(worker, ns, hashes) == 6)
+    engine.drain()
+    assert engine.first_computed[waiting.request_id] == 192
+    assert engine.metric("device_copied_bytes") == engine.metric("copied_bytes") - copied_before > 0
+
+
+def blocks_in_pool(worker: Any, ns: kvtier.Namespace, hashes: list[bytes]) -> int:
+    client = worker.connector.worker.link.client
+    with client.fetch(ns, hashes, parts=ns.layout.parts_of_ranks([worker.rank]), target_tier=kvtier.Tier.HBM) as lease:
+        return lease.usable_blocks
+
+
+@pytest.mark.parametrize("pool", ["partial", "failing"])
+def test_ram_serves_what_the_pool_cannot(
+    start: Start, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, pool: str
+) -> None:
+    engine = start(nodes(hbm="64MiB", device="host:0"))
+    engine.run(prompt(200))
+    _, ns, hashes = stored_chain(engine)
+    client = engine.workers[0].connector.worker.link.client
+    client.fetch(ns, hashes[:2], target_tier=kvtier.Tier.HBM, timeout=20).release()
+    if pool == "failing":
+        real = blocks.HostCopier.load
+
+        def load(*args: Any, on_device: bool) -> None:
+            if on_device:
+                raise RuntimeError("injected device error")
+            real(*args)
+
+        monkeypatch.setattr(blocks.HostCopier, "load", load)
+    assert engine.run(prompt(200)) == [192]
+    assert engine.metric("device_copied_bytes") == (2 * PAGE_BYTES if pool == "partial" else 0)
 
 
 def test_waiting_request_prefetches(start: Start, nodes: Nodes) -> None:
@@ -458,7 +601,7 @@ def test_waiting_request_prefetches(start: Start, nodes: Nodes) -> None:
     engine.add(prompt(5), new=50)
     waiting = engine.add(prompt(200))
     engine.step()
-    assert engine.connector_scheduler._requests[waiting.request_id].fetch is None
+    assert engine.connector_scheduler._requests[waiting.request_id].match is None
     eventually("pages in RAM", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.RAM})
 
 
@@ -474,9 +617,7 @@ def test_slow_saves_neither_block_steps_nor_lose_blocks(start: Start, node: Node
 
         # This request needs the blocks that are waiting to be saved.
         other = engine.add(prompt(330, seed=1))
-        engine.step_until(
-            lambda: not engine.connector_scheduler._fetcher._active and not engine.connector_scheduler._queued
-        )
+        engine.step_until(lambda: engine.connector_scheduler._requests[other.request_id].matched_at)
         for _ in range(20):
             engine.step()
         assert not other.is_finished()
@@ -510,6 +651,64 @@ def test_block_completed_by_the_last_step_is_saved(start: Start, node: Node, ove
     engine = start(node, overlap=overlap)
     engine.run(prompt(50), new=15)
     assert engine.run(list(engine.requests["0"].all_token_ids)) == [2 * BLOCK]
+
+
+def stored_blocks(engine: SimulatedEngine, request: Any) -> int:
+    """Return how many leading blocks of a request the node has in group 0, once the workers are done."""
+    for worker in engine.workers:
+        worker.connector.worker.saver.wait_for_jobs()
+    client, ns, _ = stored_chain(engine)
+    tiers = client.lookup(ns, request.block_hashes, parts=1, mode=kvtier.Mode.SET, ask_node=True).tiers
+    return (*tiers, kvtier.Tier.NONE).index(kvtier.Tier.NONE)
+
+
+@pytest.mark.parametrize("overlap", [False, True], ids=["sync", "async"])
+def test_only_generated_blocks_lag(start: Start, node: Node, overlap: bool) -> None:
+    engine = start(node, overlap=overlap)
+    request = engine.add(prompt(100), new=480)
+    engine.step_until(lambda: request.num_output_tokens)
+    assert stored_blocks(engine, request) == 3
+
+    lags = []
+    while not request.is_finished():
+        engine.step()
+        lags.append(request.num_computed_tokens - (stored_blocks(engine, request) + 1) * BLOCK)
+    assert 250 < max(lags) <= 256
+    engine.drain()
+    assert stored_blocks(engine, request) == 579 // BLOCK
+
+
+@pytest.mark.parametrize("overlap", [False, True], ids=["sync", "async"])
+@pytest.mark.parametrize("model", ["full", "window", "full+window", "full+mamba"])
+def test_backlog_is_intact_after_preemptions(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, model: str, overlap: bool
+) -> None:
+    """Three long replies share a small cache, so that vLLM reuses preempted and out-of-window blocks."""
+    monkeypatch.setattr("engine_vllm_sim.WINDOW", 128)
+    blocks_by_model = {"full": 20, "window": 13, "full+window": 30, "full+mamba": 40}
+    options = {"num_gpu_blocks_override": blocks_by_model[model], "max_model_len": 400, "max_num_batched_tokens": 64}
+    engine = start(node, MODELS[model], overlap=overlap, engine=options)
+    requests = [engine.add(prompt(40, seed), new=345) for seed in range(3)]
+    engine.drain()
+    assert sum(request.num_preemptions for request in requests) > 0
+    assert engine.metric("skipped_blocks") == 0
+
+    # A second engine reads the pages back, and its model checks every byte.
+    reader = start(node, MODELS[model])
+    for length in (161, 289, 385) if model != "full+mamba" else (385,):
+        hits = reader.run(*(list(request.all_token_ids)[:length] for request in requests), new=1)
+        assert hits == [length - 1] * 3 or model == "full+mamba"
+
+
+def test_weight_update_drops_the_backlog(start: Start, node: Node) -> None:
+    engine = start(node)
+    request = engine.add(prompt(20), new=100)
+    engine.step_until(lambda: request.num_output_tokens == 80)
+    old_hashes = list(request.block_hashes)
+    assert engine.core.reset_prefix_cache(reset_running_requests=True, reset_connector=True)
+    engine.drain()
+    client, ns, _ = stored_chain(engine)
+    assert set(client.lookup(ns, old_hashes, mode=kvtier.Mode.SET, ask_node=True).tiers) == {kvtier.Tier.NONE}
 
 
 def test_reset_hides_blocks_of_old_weights(start: Start, node: Node) -> None:

@@ -33,6 +33,9 @@ class Options:
         value = self._values.get(self._prefix + key)
         return default if value is None else value
 
+    def is_set(self, key: str) -> bool:
+        return self._values.get(self._prefix + key) is not None
+
     def text(self, key: str, default: str = "") -> str:
         return str(self._get(key, default))
 

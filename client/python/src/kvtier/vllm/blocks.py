@@ -157,8 +157,8 @@ def _view_memory(address: int, rows: int, row_bytes: int) -> ByteArray:
 class Copier(Protocol):
     """Copies blocks on one background thread. A copy has ended when its call returns or raises."""
 
-    def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, staging: ByteArray) -> None:
-        """Copy each block to the page at its address, which lies in staging."""
+    def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
+        """Copy each block to the page at its address."""
 
     def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, on_device: bool = False) -> None:
         """Copy the page at each address to its block. on_device means that the pages are in the device pool."""
@@ -170,7 +170,7 @@ class Copier(Protocol):
 class HostCopier:
     """Copies for a KV cache in host memory. Uses numpy, since torch's threads would slow the model."""
 
-    def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, staging: ByteArray) -> None:
+    def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
         for cache, pages in self._paired_views(blocks, ids, addresses):
             pages[:] = cache
 
@@ -217,7 +217,7 @@ class DeviceCopier:
         self._pinned: list[torch.Tensor] = []  # allocated on first use
         self._threads = start_pool(_CPU_THREADS, "kvtier-copy")
 
-    def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, staging: ByteArray) -> None:
+    def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
         with self._copying(addresses) as direct:
             for index, batch, targets in self._batches(blocks, ids[direct], addresses[direct]):
                 torch.index_select(blocks.pieces, 0, index, out=batch)

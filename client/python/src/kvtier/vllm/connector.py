@@ -67,6 +67,11 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         """False: a dropped save only causes a cache miss. Even a P/D decode instance just recomputes."""
         return False
 
+    @property
+    def supports_transfer_polling(self) -> bool:
+        """True: vLLM may ask for finished loads while a step runs, which saves a hit one step."""
+        return True
+
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:
         return support.block_major_layout(vllm_config) if support.is_requested(vllm_config) else None
@@ -169,6 +174,9 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
         finished, failed = self.worker.take_finished_loads()
         return base.KVConnectorTransferResults(finished_recving=finished, failed_recving=failed)
+
+    def get_block_ids_with_load_errors(self) -> set[int]:
+        return self.worker.take_missing_blocks()
 
     def build_connector_worker_meta(self) -> StepReport | None:
         return self.worker.take_report()

@@ -24,8 +24,8 @@ class NodeLink:
     def __init__(self, settings: Settings, engine_id: str, **options: Any) -> None:
         """Create the client. `options` are passed to Client.
 
-        The scheduler and workers of one engine form a client group, which lets the workers lease
-        the pages that the scheduler fetched. Each derives the group's secret from the random engine ID.
+        The scheduler and workers of one engine form a client group, which tells the node the devices
+        that the scheduler prefetches to. Each derives the group's secret from the random engine ID.
         """
         self.client = settings.common.connect(
             "vllm",
@@ -36,15 +36,15 @@ class NodeLink:
         )
         self.layout: Layout | None = None  # set after the engine's first step
         self._salt = settings.common.salt
-        self._namespace: Namespace | None = None
+        self.registered: Namespace | None = None  # set by the first successful call to `namespace`
 
     def namespace(self) -> Namespace:
         """Return the namespace. It may call the node, so use it only on background threads."""
-        if self._namespace is None:
+        if self.registered is None:
             if self.layout is None:
                 raise UnavailableError("the workers have not described their KV caches yet")
-            self._namespace = self.client.register(self.layout, self._salt)
-        return self._namespace
+            self.registered = self.client.register(self.layout, self._salt)
+        return self.registered
 
     def part(self, name: str) -> int:
         """Return the index of the named part, which is one rank's share of a KV cache group.

@@ -1,127 +1,222 @@
-"""Leases a worker's pages in the background, and copies them unless they are read in place."""
+"""Leases a worker's pages in the background, and copies them unless they are read in place.
+
+A load first copies the pages that are in the device pool or in RAM. If some are missing, it moves to
+other threads and fetches them one window at a time, so that a prompt may be larger than the node's RAM
+and a load that waits for a disk or a peer never delays a hit in memory.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import queue
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
-from kvtier.errors import NotFoundError
+from kvtier.errors import InvalidError, NotFoundError
 from kvtier.lease import Lease
-from kvtier.types import Tier
+from kvtier.types import Tier, pack_hashes
 from kvtier.vllm.blocks import Blocks, Copier, Int64Array
 from kvtier.vllm.layout import Shard
 from kvtier.vllm.link import NodeLink
 from kvtier.vllm.messages import LoadJob
-from kvtier.vllm.settings import Settings
+
+_WAITING_THREADS = 8  # loads that wait for the node at once; the others wait their turn
+_MIN_TIMEOUT = 0.001  # of an overdue load's last fetch; with 0, the node would not report why it missed
 
 
-@dataclass
-class Pages:
-    """The pages of one load on one worker."""
+class Load:
+    """One job on one worker. A row is an index into the job's hashes.
 
-    lease: Lease  # released after a copy; still held if the pages are read in place
-    shards: dict[Shard, tuple[Int64Array, Int64Array]]  # block IDs and the addresses of their pages
+    Attributes:
+        missing: By shard, the block ID of each row whose page has not arrived, and otherwise 0.
+        pages: For a mapping, each shard's virtual block IDs and the addresses of their pages.
+        lease: For a mapping, the lease on those pages.
+        counts: Increments of the connector's counters.
+    """
+
+    def __init__(self, job: LoadJob, shards: Sequence[Shard], writable: Any) -> None:
+        self.job = job
+        self.writable = writable  # device event after which the blocks may be written
+        self.deadline = time.monotonic() + job.timeout
+        ids = job.virtual_blocks if job.mapping_id else job.blocks
+        self.missing = {shard: np.array(ids[shard.group], np.int64) for shard in shards}
+        self.pages: list[tuple[Int64Array, Int64Array]] = []
+        self.lease: Lease | None = None
+        self.counts: list[tuple[str, float]] = []
 
     @property
-    def size(self) -> int:
-        """The total in bytes."""
-        return sum(shard.page_bytes * len(ids) for shard, (ids, _) in self.shards.items())
+    def loaded_rows(self) -> int:
+        """The number of leading rows that lack no page."""
+        first_missing = [int(np.argmax(ids != 0)) for ids in self.missing.values() if ids.any()]
+        return min(first_missing, default=len(self.job.hashes))
+
+    @property
+    def complete(self) -> bool:
+        return self.loaded_rows == len(self.job.hashes)
 
 
 class Loader:
-    """Runs load jobs on one thread per copier. The queue is bounded by vLLM's admission of requests."""
+    """Runs load jobs. The queues are bounded by vLLM's admission of requests."""
 
     def __init__(
-        self, link: NodeLink, settings: Settings, shards: Mapping[Shard, Blocks], copiers: Sequence[Copier]
+        self,
+        link: NodeLink,
+        shards: Mapping[Shard, Blocks],
+        copiers: Sequence[Copier],
+        *,
+        device_kind: str,
+        in_place_tier: Tier,
     ) -> None:
+        """device_kind is the kind of device pool that this worker can read, as in `Pool.device`."""
         self._link = link
-        self._settings = settings
         self._shards = shards
-        self._copiers = list(copiers)  # those not in use; pop and append are atomic
-        self._threads = start_pool(len(copiers), "kvtier-load")
-        self._finished: queue.SimpleQueue[tuple[LoadJob, Pages | None]] = queue.SimpleQueue()
+        self._device_kind = device_kind
+        self._in_place_tier = in_place_tier
+        self._copiers = list(copiers)
+        self._idle_copiers: queue.SimpleQueue[Copier] = queue.SimpleQueue()
+        for copier in copiers:
+            self._idle_copiers.put(copier)
+        self._resident_threads = start_pool(len(copiers), "kvtier-load")
+        self._waiting_threads = start_pool(_WAITING_THREADS, "kvtier-fetch")
+        self._finished: queue.SimpleQueue[Load] = queue.SimpleQueue()
 
     def submit(self, job: LoadJob, writable: Any) -> None:
         """Queue a job without blocking. Copying waits for `writable`, a device event."""
-        self._threads.submit(self._run, job, writable)
+        load = Load(job, list(self._shards), writable)
+        if not job.mapping_id:
+            self._resident_threads.submit(self._run, self._copy_resident, load)
+        elif job.in_memory and self._in_place_tier is Tier.RAM:
+            self._resident_threads.submit(self._run, self._lease_for_mapping, load)
+        else:
+            self._waiting_threads.submit(self._run, self._lease_for_mapping, load)
 
-    def take_finished(self) -> Iterator[tuple[LoadJob, Pages | None]]:
-        """Yield each finished job once, with None if it failed."""
+    def take_finished(self) -> Iterator[Load]:
+        """Yield each finished load once, whether or not it is complete."""
         while not self._finished.empty():
             yield self._finished.get()
 
-    def _run(self, job: LoadJob, writable: Any) -> None:
+    def _run(self, stage: Callable[[Load], bool], load: Load) -> None:
+        """Run a stage, which returns False if it has passed the load on to another."""
         try:
-            pages = self._locate_pages(job, self._lease_pages(job))
-            if not job.mapping_id:
-                writable.synchronize()
-                self._copy_pages(pages)
+            if not load.complete and not stage(load):  # a pipeline stage may have no KV cache
+                return
         except Exception as e:  # vLLM must always learn that the load has finished
-            log_failure("load", e)
-            self._finished.put((job, None))
-        else:
-            self._finished.put((job, pages))
+            log_failure("reading in place" if load.job.mapping_id else "load", e)
+        self._finished.put(load)
 
-    def _lease_pages(self, job: LoadJob) -> Lease:
-        """Lease this worker's parts of the job's blocks."""
-        client = self._link.client
-        ns = self._link.namespace()
-        parts = sum(1 << self._link.part(shard.name) for shard in self._shards)
-        if not parts:  # a pipeline stage without a KV cache
-            return Lease(parts=0)
+    def _copy_resident(self, load: Load) -> bool:
+        """Copy what the node can serve without waiting, and pass the load on if that is not all."""
+        shards, row = list(self._shards), 0
+        if self._has_pool():
+            try:
+                row = self._copy_window(load, shards, row, Tier.HBM, timeout=0)
+            except Exception as e:  # RAM has the pages too
+                log_failure("loading from the HBM tier", e)
+        if not load.complete:
+            row = self._copy_window(load, shards, row, Tier.RAM, timeout=0)
 
-        # The scheduler's fetch covers the RAM of its own node. A worker on another machine, or one
-        # that reads from its device's pool, makes its own fetch.
-        tier = Tier[self._settings.in_place_tier.upper()] if job.mapping_id else Tier.RAM
-        if tier is Tier.RAM:
-            with contextlib.suppress(NotFoundError):
-                return client.adopt(ns, job.token, parts=parts)
-        timeout = self._settings.common.fetch_timeout
-        return client.fetch(
-            ns,
-            job.hashes,
-            first_block=job.first,
-            parts=parts,
+        if load.complete:
+            return True
+        self._waiting_threads.submit(self._run, lambda load: self._copy_rest(load, row), load)
+        return False
+
+    def _has_pool(self) -> bool:
+        try:
+            return self._link.client.pool().device == self._device_kind
+        except InvalidError:
+            return False
+
+    def _copy_rest(self, load: Load, first_row: int) -> bool:
+        """Load the rows from first_row on. Raises NotFoundError if a page does not arrive."""
+        # The node serves a prefix in windows only if it needs every page. Sliding windows and
+        # recurrent states need just the last ones, so they are fetched separately.
+        parts = self._link.namespace().layout.parts
+        trailing = [shard for shard in self._shards if parts[self._link.part(shard.name)].last_blocks]
+        for shards in ([shard for shard in self._shards if shard not in trailing], trailing):
+            row = first_row
+            while any(load.missing[shard].any() for shard in shards):
+                if row == len(load.job.hashes):
+                    raise NotFoundError("the node served a prefix without a page that vLLM needs")
+                timeout = max(load.deadline - time.monotonic(), _MIN_TIMEOUT)
+                row = self._copy_window(load, shards, row, Tier.RAM, timeout)
+        return True
+
+    def _copy_window(self, load: Load, shards: Sequence[Shard], row: int, tier: Tier, timeout: float) -> int:
+        """Copy the prefix that the node serves from `row` on, and return the row after it.
+
+        Raises:
+            NotFoundError: The node could load nothing within a timeout above 0.
+        """
+        if not timeout:
+            load.writable.synchronize()  # before the fetch, so that no lease waits for the model
+        lease = self._fetch(load, shards, row, tier, timeout, windowed=True)
+        if timeout and not lease.usable_blocks:
+            raise _missed(load, row, lease)
+
+        copier = self._idle_copiers.get()
+        try:
+            pages = {shard: self._locate_pages(load, shard, row, lease) for shard in shards}
+            for shard, (rows, addresses) in pages.items():
+                if len(rows):
+                    copier.load(self._shards[shard], load.missing[shard][rows], addresses, on_device=tier is Tier.HBM)
+        finally:
+            self._idle_copiers.put(copier)
+            lease.release(device_idle=True)  # raises LostError if a slot was reused during the copy
+
+        for shard, (rows, _) in pages.items():
+            load.missing[shard][rows] = 0
+            load.counts.append(("copied_bytes", len(rows) * shard.page_bytes))
+            if tier is Tier.HBM:
+                load.counts.append(("device_copied_bytes", len(rows) * shard.page_bytes))
+        return row + lease.usable_blocks
+
+    def _lease_for_mapping(self, load: Load) -> bool:
+        """Lease all pages at once. Raises NotFoundError if one is missing."""
+        lease = self._fetch(load, list(self._shards), 0, self._in_place_tier, load.job.timeout, windowed=False)
+        pages = {shard: self._locate_pages(load, shard, 0, lease) for shard in self._shards}
+        if any(len(rows) < np.count_nonzero(load.missing[shard]) for shard, (rows, _) in pages.items()):
+            lease.release(wait=False, device_idle=True)
+            raise _missed(load, lease.usable_blocks, lease)
+
+        load.lease = lease
+        for shard, (rows, addresses) in pages.items():
+            load.pages.append((load.missing[shard][rows], addresses))
+            load.counts.append(("in_place_bytes", len(rows) * shard.page_bytes))
+            load.missing[shard][rows] = 0
+        return True
+
+    def _fetch(
+        self, load: Load, shards: Sequence[Shard], row: int, tier: Tier, timeout: float, windowed: bool
+    ) -> Lease:
+        job = load.job
+        return self._link.client.fetch(
+            self._link.namespace(),
+            pack_hashes(job.hashes[row:]),
+            first_block=job.first + row,
+            parts=sum(1 << self._link.part(shard.name) for shard in shards),
             target_tier=tier,
-            force_load=True,
-            counted=False,
             timeout=timeout,
+            windowed=windowed,
+            force_load=job.force,
         )
 
-    def _locate_pages(self, job: LoadJob, lease: Lease) -> Pages:
-        """Pair each block ID with its page's address. Raises NotFoundError if a page is missing."""
-        pages = Pages(lease, {})
-        for shard in self._shards:
-            ids = np.array(job.blocks[shard.group], np.int64)
-            rows = np.flatnonzero(ids)
-            if not len(rows):
-                continue
-
-            addresses = lease.addresses(self._link.part(shard.name))
-            if rows[-1] >= len(addresses) or not addresses[rows].all():
-                reasons = ", ".join({miss.reason.name for miss in lease.misses}) or "a page is missing"
-                lease.release(wait=False)
-                raise NotFoundError(f"the node served {lease.usable_blocks} of {len(ids)} blocks: {reasons}")
-            pages.shards[shard] = ids[rows], addresses[rows]
-        return pages
-
-    def _copy_pages(self, pages: Pages) -> None:
-        copier = self._copiers.pop()
-        try:
-            for shard, (ids, addresses) in pages.shards.items():
-                copier.load(self._shards[shard], ids, addresses)
-        finally:
-            self._copiers.append(copier)
-            pages.lease.release()  # raises LostError if a slot was reused during the copy
+    def _locate_pages(self, load: Load, shard: Shard, row: int, lease: Lease) -> tuple[Int64Array, Int64Array]:
+        """Return the missing rows that a lease from `row` on has pages for, and the pages' addresses."""
+        addresses = lease.addresses(self._link.part(shard.name))
+        found = np.flatnonzero((addresses != 0) & (load.missing[shard][row : row + len(addresses)] != 0))
+        return row + found, addresses[found]
 
     def close(self) -> None:
-        self._threads.shutdown()
+        self._resident_threads.shutdown()
+        self._waiting_threads.shutdown()
         for copier in self._copiers:
             copier.close()
+
+
+def _missed(load: Load, row: int, lease: Lease) -> NotFoundError:
+    reason = lease.misses[0].reason.name if lease.misses else "a page is missing"
+    return NotFoundError(f"the node served {row} of {len(load.job.hashes)} blocks: {reason}")

@@ -19,14 +19,18 @@ BlockIDs = dict[int, list[int]]
 
 @dataclass
 class LoadJob:
-    """A fetched prefix that every worker must make available to a request."""
+    """A stored prefix that every worker must make available to a request."""
 
     request: str
-    token: bytes  # for Client.adopt, which leases the pages that the scheduler fetched
     first: int  # index of hashes[0] in the request's block hashes
     hashes: list[bytes]
     blocks: BlockIDs
-    mapping_id: int = 0  # if nonzero, the blocks are virtual: the pages are mapped and nothing is copied
+    timeout: float  # seconds
+    force: bool  # load the pages even if the prefill_rate setting says that computing them is faster
+    in_memory: bool  # no page was on a disk or a peer when the prefix was matched
+    keeps_prefix: bool  # if a page is missing, the request can use the blocks before it
+    mapping_id: int = 0  # if nonzero, the pages are mapped at virtual_blocks and nothing is copied
+    virtual_blocks: BlockIDs = field(default_factory=dict)
 
 
 @dataclass
@@ -65,11 +69,13 @@ class StepReport(base.KVConnectorWorkerMetadata):  # type: ignore[misc]
 
     workers: list[WorkerInfo] = field(default_factory=list)
     saves: list[tuple[int, int]] = field(default_factory=list)  # job ID, and mask of the hashes not stored
+    short_loads: list[tuple[str, int]] = field(default_factory=list)  # request, and blocks before the missing one
+    mapped: list[tuple[str, bool]] = field(default_factory=list)  # request, and whether its pages were mapped
     revoked_mappings: list[int] = field(default_factory=list)  # their leases were revoked or disconnected
     counts: list[tuple[str, float]] = field(default_factory=list)  # increments of metrics.COUNTERS
 
     def __bool__(self) -> bool:
-        return bool(self.workers or self.saves or self.revoked_mappings or self.counts)
+        return any(vars(self).values())
 
     def aggregate(self, other: StepReport) -> StepReport:
         return StepReport(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(self)))

@@ -12,18 +12,20 @@ COUNTERS = {
     "loads": "Prefixes loaded from kvtier.",
     "wait_seconds": "Time that requests waited for kvtier to fetch and load their prefixes.",
     "copied_bytes": "Bytes copied into vLLM's KV cache by loads.",
+    "device_copied_bytes": "The part of copied_bytes that came from the node's HBM tier.",
     "in_place_bytes": "Bytes that loads made readable without copying.",
     "saved_bytes": "Bytes written to kvtier.",
     "buffered_bytes": "Bytes that the CPU copied for a GPU, because their memory was not registered.",
     "skipped_blocks": "Blocks that were not saved at the first attempt.",
     "retried_blocks": "Skipped blocks that a later attempt saved.",
-    "failed_fetches": "Lookups that became misses because the node was unavailable, slow or full.",
+    "failed_fetches": "Lookups that became misses because the node was unavailable or slow.",
     "failed_loads": "Loads that a worker could not complete.",
     "failed_handovers": "Prefill handovers that did not arrive completely.",
 }
 GAUGES = {
     "attached": "1 if the scheduler is connected to a responsive kvtier node.",
     "borrowed_blocks": "Blocks that are read in place from kvtier's memory.",
+    "prefill_tokens_per_second": "Prefill rate of one request, from which load timeouts are derived.",
     "pending_saves": "Saves that the workers have not finished.",
 }
 

@@ -13,9 +13,11 @@ from collections.abc import Iterable
 from typing import Any
 
 import blake3
+import numpy as np
 
 from kvtier._integration import checkpoint
 from kvtier.hashing import block_hash
+from kvtier.types import BLOCK_HASH_BYTES, unpack_hashes
 
 log = logging.getLogger("kvtier")
 
@@ -23,10 +25,18 @@ _MAX_ADAPTERS = 4096  # requests for further adapters bypass the cache
 
 
 def salted_hashes(hashes: Iterable[Any], salt: bytes) -> list[bytes]:
-    """Convert vLLM's hashes to kvtier block hashes."""
+    """Convert vLLM's hashes to kvtier block hashes. For 32-byte hashes, it makes no call per block.
+
+    The salt's digest is XORed in. Equal results under different salts would need two prefixes whose
+    hashes differ by a given value, which is as hard to find as a collision.
+    """
+    converted = list(hashes)
+    if set(map(len, converted)) != {BLOCK_HASH_BYTES} or set(map(type, converted)) != {bytes}:
+        converted = [block_hash(bytes(h)) for h in converted]
     if not salt:
-        return [block_hash(bytes(h)) for h in hashes]
-    return [blake3.blake3(salt + bytes(h)).digest() for h in hashes]
+        return converted
+    rows = np.frombuffer(b"".join(converted), np.uint8).reshape(-1, BLOCK_HASH_BYTES)
+    return unpack_hashes((rows ^ np.frombuffer(blake3.blake3(salt).digest(), np.uint8)).tobytes())
 
 
 def media_is_unhashed(vllm_config: Any) -> bool:

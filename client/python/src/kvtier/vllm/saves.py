@@ -3,6 +3,10 @@
 A save holds a reference to its blocks in vLLM's block pool. Workers can therefore copy at the
 node's pace through a small staging area, and the model thread never waits for them.
 
+Generated blocks are collected in a backlog and sent as one job, because every job costs each worker
+two calls to the node. The backlog takes its reference when a block completes: vLLM reuses the blocks
+of a preempted request, of a sliding window and of recurrent states without notice.
+
 Block indexes refer to request.block_hashes. Sets of blocks are bit masks. A session is the node's
 record of one conversation's block hashes, which it uses to prefetch and migrate them.
 """
@@ -20,10 +24,11 @@ from kvtier._integration.sessions import SessionRequest
 from kvtier.types import Retention
 from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.layout import Group
-from kvtier.vllm.messages import BlockIDs, SaveJob
+from kvtier.vllm.messages import SaveJob
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.salts import salted_hashes
 
+MAX_LAG_TOKENS = 256  # computed after a generated block is complete, before it is sent to the workers
 _MIN_RETRY_DELAY = 0.1  # seconds; doubles with each retry
 _MAX_RETRY_DELAY = 5.0
 
@@ -36,7 +41,8 @@ class RequestSaveState:
     salt: bytes | None  # for its block hashes; None bypasses the cache
     retention: Retention | None = None
     session: SessionRequest | None = None
-    next_block_to_save: int = 0  # all earlier blocks were loaded or sent to the workers
+    next_block_to_save: int = 0  # all earlier blocks were loaded, are in the backlog or were sent to the workers
+    backlog: _Save | None = None
     failed_mask: int = 0  # bit i is set if the save of block i failed and must be retried
     retry_at: float = 0.0
     retry_delay: float = _MIN_RETRY_DELAY
@@ -50,15 +56,18 @@ class RequestSaveState:
 
 @dataclass
 class _Save:
-    """A job that some workers have not finished."""
+    """A job that is a backlog, or that some workers have not finished."""
 
     job: SaveJob
     save_state: RequestSaveState
-    blocks: list[Any]  # vLLM's KVCacheBlocks
+    blocks: list[Any]  # vLLM's KVCacheBlocks, tail first
     pending_reports: int  # workers that have not reported yet
     retried: int  # mask of the job's hashes that an earlier job failed to store
     publish: bool  # append the blocks to the session and publish KV events
     failed: int = 0  # mask of the job's hashes that some worker did not store
+
+    def holds_last_reference(self) -> bool:
+        return any(block.ref_cnt == 1 for block in self.blocks)
 
 
 class SavePlanner:
@@ -68,6 +77,7 @@ class SavePlanner:
         self,
         manager: Any,
         groups: Sequence[Group],
+        block_tokens: int,
         num_workers: int,
         metrics: Metrics,
         event_publisher: EventPublisher | None,
@@ -75,67 +85,105 @@ class SavePlanner:
         self._manager = manager
         self._pool = manager.block_pool
         self._groups = {group.index: group for group in groups}
+        self._block_tokens = block_tokens
         self._num_workers = num_workers
         self._metrics = metrics
         self._event_publisher = event_publisher
         self._ids = itertools.count(1)
         self._unsent: list[SaveJob] = []
         self._saves: dict[int, _Save] = {}
+        self._backlogs: set[RequestSaveState] = set()  # the requests that have one
         self._idle = False  # if set, pending saves hold no block references; see set_idle
 
     def __len__(self) -> int:
         return len(self._saves)
 
-    def save_blocks(self, state: RequestSaveState, end: int, retry_now: bool = False) -> None:
-        """Save the request's attention blocks before index `end` that have not been saved yet.
+    def save_blocks(self, state: RequestSaveState, tokens: int, retry_now: bool = False) -> None:
+        """Collect the attention blocks within the request's first `tokens` that have not been saved yet.
 
         Failed blocks are retried once their backoff has expired, or immediately if retry_now is set.
         """
-        end = min(end, len(state.request.block_hashes))  # unverified speculative tokens have no hash
+        end = min(tokens // self._block_tokens, len(state.request.block_hashes))  # unverified tokens have no hash
         retry_due = state.failed_mask and (retry_now or time.monotonic() >= state.retry_at)
         if retry_due and (retry_mask := state.failed_mask & ((1 << end) - 1)):
             state.failed_mask ^= retry_mask
             state.retry_delay = min(2 * state.retry_delay, _MAX_RETRY_DELAY)
             # The lowest and highest set bits delimit the range to retry.
             first = (retry_mask & -retry_mask).bit_length() - 1
-            self._save_range(state, first, retry_mask.bit_length(), retry_mask >> first)
+            retry = self._new_save(state, first, retried=retry_mask >> first)
+            self._extend(retry, retry_mask.bit_length())
+            self._queue(retry)
 
         if end > state.next_block_to_save:
-            self._save_range(state, state.next_block_to_save, end, retried=0)
+            if state.backlog is None:
+                state.backlog = self._new_save(state, state.next_block_to_save)
+                self._backlogs.add(state)
+            self._extend(state.backlog, end)
             state.next_block_to_save = end
-
-    def _save_range(self, state: RequestSaveState, first: int, end: int, retried: int) -> None:
-        """Create a job for the attention blocks [first, end). retried masks those that failed before."""
-        tables = self._manager.get_blocks(state.request.request_id).blocks
-        num_gpu_blocks = self._pool.num_gpu_blocks  # higher IDs are virtual blocks, which are not in vLLM's tensors
-        blocks = {
-            index: [block if block < num_gpu_blocks else 0 for block in group.block_ids(tables[index], first, end)]
-            for index, group in self._groups.items()
-            if not group.recurrent
-        }
-        self._queue_job(state, first, end, blocks, retried=retried, publish=True)
 
     def save_mamba_state(self, state: RequestSaveState, group: int, block: int, end: int) -> None:
         """Save the Mamba state in `block`, which covers the request's first `end` blocks.
 
         vLLM frees the state soon afterwards, so a failed save is not retried.
         """
-        if group in self._groups and end % self._groups[group].span == 0 and end <= len(state.request.block_hashes):
-            self._queue_job(state, end - 1, end, {group: [block]}, retried=0, publish=False)
+        if group not in self._groups or end % self._groups[group].span or end > len(state.request.block_hashes):
+            return
 
-    def _queue_job(
-        self, state: RequestSaveState, first: int, end: int, ids: BlockIDs, *, retried: int, publish: bool
-    ) -> None:
-        """Queue a job and take a reference to its blocks."""
-        job = SaveJob(next(self._ids), first, state.hashes(first, end), ids, state.retention)
+        # The state joins its attention blocks if they are still in the backlog.
+        save = state.backlog
+        if save is None or not save.job.first < end <= state.next_block_to_save:
+            save = self._new_save(state, end - 1, publish=False)
+            save.job.hashes = state.hashes(end - 1, end)
+        save.job.blocks.setdefault(group, [0] * len(save.job.hashes))[end - 1 - save.job.first] = block
+        self._hold(save, [block])
+        if save is not state.backlog:
+            self._queue(save)
 
+    def flush_if_due(self, state: RequestSaveState, tokens: int) -> None:
+        """Flush the backlog if it has a block of the prompt, or its first block is MAX_LAG_TOKENS behind `tokens`."""
+        if state.backlog is not None:
+            tokens = min(tokens, state.request.num_tokens)  # asynchronous scheduling counts tokens not yet sampled
+            completed_at = (state.backlog.job.first + 1) * self._block_tokens
+            if completed_at <= state.request.num_prompt_tokens or tokens - completed_at >= MAX_LAG_TOKENS:
+                self.flush(state)
+
+    def flush(self, state: RequestSaveState) -> None:
+        """Send the request's backlog, if it has one, with the next step."""
+        if state.backlog is not None:
+            self._queue(state.backlog)
+            self._backlogs.remove(state)
+            state.backlog = None
+
+    def _new_save(self, state: RequestSaveState, first: int, *, retried: int = 0, publish: bool = True) -> _Save:
+        """Return a save that has no blocks yet. retried masks those that failed before."""
+        return _Save(SaveJob(0, first, [], {}, state.retention), state, [], self._num_workers, retried, publish)
+
+    def _extend(self, save: _Save, end: int) -> None:
+        """Add the request's attention blocks up to index `end`."""
+        job, state = save.job, save.save_state
+        first = job.first + len(job.hashes)
+        tables = self._manager.get_blocks(state.request.request_id).blocks
+        num_gpu_blocks = self._pool.num_gpu_blocks  # higher IDs are virtual blocks, which are not in vLLM's tensors
+        for index, group in self._groups.items():
+            ids = [0] * (end - first) if group.recurrent else group.block_ids(tables[index], first, end)
+            ids = [block if block < num_gpu_blocks else 0 for block in ids]
+            job.blocks.setdefault(index, []).extend(ids)
+            self._hold(save, ids)
+        job.hashes += state.hashes(first, end)
+
+    def _hold(self, save: _Save, ids: list[int]) -> None:
+        """Take a reference to blocks."""
         # List the blocks in reverse, as vLLM does when it frees a request. They later enter the free
         # queue in this order, so the tail of the sequence is evicted before its prefix.
-        blocks = [self._pool.blocks[block] for group in ids.values() for block in reversed(group) if block]
+        blocks = [self._pool.blocks[block] for block in reversed(ids) if block]
         self._pool.touch(blocks)
-        self._saves[job.id] = _Save(job, state, blocks, self._num_workers, retried, publish)
-        self._unsent.append(job)
-        state.pending_saves += 1
+        save.blocks[:0] = blocks
+
+    def _queue(self, save: _Save) -> None:
+        save.job.id = next(self._ids)
+        self._saves[save.job.id] = save
+        self._unsent.append(save.job)
+        save.save_state.pending_saves += 1
 
     def take_jobs(self) -> list[SaveJob]:
         """Return the jobs to send with this step."""
@@ -169,6 +217,7 @@ class SavePlanner:
 
     def on_loaded(self, state: RequestSaveState, hashes: list[bytes], first: int) -> None:
         """Record that hashes[first:] were loaded from the node, and start saving after that prefix."""
+        self.flush(state)  # a backlog must end at next_block_to_save
         state.next_block_to_save = max(state.next_block_to_save, len(hashes))
         loaded_mask = -1 << first  # every bit from first upward
         self._publish(state, 0, hashes, loaded_mask)
@@ -186,6 +235,7 @@ class SavePlanner:
 
     def finish(self, state: RequestSaveState) -> None:
         """Mark the request as finished. Its session handle is closed once no save is pending."""
+        self.flush(state)
         state.finished = True
         if not state.pending_saves and state.session is not None:
             state.session.end()
@@ -202,11 +252,24 @@ class SavePlanner:
                 (self._pool.free_blocks if idle else self._pool.touch)(save.blocks)
 
     def will_free_blocks(self) -> bool:
-        """Return whether a save holds the only reference to some block."""
-        return any(block.ref_cnt == 1 for save in self._saves.values() for block in save.blocks)
+        """Flush the backlogs that keep blocks from being freed, and return whether any save does."""
+        for state in list(self._backlogs):
+            if state.backlog is not None and state.backlog.holds_last_reference():
+                self.flush(state)
+        return any(save.holds_last_reference() for save in self._saves.values())
+
+    def drop_backlogs(self) -> None:
+        """Release the backlogs' blocks unsaved. Those that a request still has are collected again."""
+        while self._backlogs:
+            state = self._backlogs.pop()
+            assert state.backlog is not None
+            self._pool.free_blocks(state.backlog.blocks)
+            state.next_block_to_save = min(state.next_block_to_save, state.backlog.job.first)
+            state.backlog = None
 
     def reset(self) -> None:
         """Stop saving and publishing blocks of the old weights. Sleep mode may unmap them next."""
+        self.drop_backlogs()
         for job in self._unsent:
             job.blocks = {}
         for save in self._saves.values():

@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kvtier._integration.logs import log_failure
@@ -16,12 +16,13 @@ from kvtier.errors import InvalidError
 from kvtier.types import EngineInstance, Tier
 from kvtier.vllm import handover, identity
 from kvtier.vllm.events import EventPublisher
-from kvtier.vllm.fetcher import Fetch, Fetcher
 from kvtier.vllm.inplace.virtual_blocks import VirtualBlockPool
 from kvtier.vllm.layout import layout_builder, stored_groups
 from kvtier.vllm.link import NodeLink
+from kvtier.vllm.matcher import Match, Matcher
 from kvtier.vllm.messages import LoadJob, StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.metrics import Metrics, Stats
+from kvtier.vllm.prefill import PrefillRate
 from kvtier.vllm.salts import HashSalts
 from kvtier.vllm.saves import RequestSaveState, SavePlanner
 from kvtier.vllm.settings import Settings
@@ -29,7 +30,8 @@ from kvtier.vllm.settings import Settings
 log = logging.getLogger("kvtier")
 
 _MAX_LOADS = 3  # per request; after repeated preemptions it is recomputed
-_MAX_REFETCHES = 3  # per request, when vLLM evicts its own part of the prefix during a fetch
+_MAX_REMATCHES = 3  # per request, when vLLM evicts its own part of the prefix while the node is asked
+_MATCH_LIFETIME = 1.0  # seconds; a request that vLLM has not admitted by then is matched again
 _PREFETCH_WINDOW = 32  # queued requests to prefetch for; later ones would evict the earlier ones
 
 
@@ -40,8 +42,9 @@ class _Request:
     save_state: RequestSaveState
     handover: handover.Handover | None = None
     prefetched: bool = False
-    fetch: Fetch | None = None  # until vLLM allocates blocks
-    refetches: int = 0
+    match: Match | None = None  # until vLLM allocates blocks
+    matched_at: float = 0.0  # monotonic time at which the latest match got its result
+    rematches: int = 0
     num_cached_blocks: int = 0  # in vLLM's own cache, as of the last match_tokens call
     loads: int = 0
     has_unused_load: bool = False  # a load has started and no step has used it yet
@@ -49,6 +52,7 @@ class _Request:
     yields_to: list[_Request] | None = None  # requests that must run before it is recomputed; see _must_yield
     computed_tokens: int = 0  # tokens that are valid after its last scheduled step
     has_stale_blocks: bool = False  # its blocks predate a weight update
+    prefill_start: tuple[float, int] | None = None  # until its first token: time and cached tokens at its first step
 
 
 @dataclass
@@ -56,16 +60,18 @@ class _Load:
     """A load that the workers are running. It can outlive an aborted request."""
 
     owner: _Request
-    fetch: Fetch
-    blocks: int
-    in_place: bool  # the pages are mapped instead of copied
+    job: LoadJob
+    hashes: list[bytes]  # from the request's first block
+    tiers: tuple[Tier, ...]  # where the job's blocks were when they were matched
+    blocks: int  # of the job, before the first one that some worker could not load
     started: float
+    mapped: list[bool] = field(default_factory=list)  # the workers' results so far, if the job is a mapping
 
 
 class Scheduler:
     """Decides what each request loads and saves.
 
-    A request passes through `on_new_request`, `match_tokens` (which polls a background fetch),
+    A request passes through `on_new_request`, `match_tokens` (which finds its stored prefix),
     `on_allocated` (which starts the load) and `on_finished`. In every step, `plan_step` sends jobs
     to the workers and `on_step_output` applies their reports. Block indexes and counts refer
     to request.block_hashes.
@@ -81,7 +87,13 @@ class Scheduler:
         self._alignment = math.lcm(*(group.span for group in self._groups))
         self._manager = manager
         self._role = settings.role
-        self._maps_hbm = settings.in_place_tier == "hbm"
+        self._settings = settings
+        self._prefill = PrefillRate(settings.common.prefill_rate)
+
+        # vLLM can shorten a load only with one group, and a shorter prefix needs no other pages
+        # only with full attention.
+        self._keeps_prefix = len(kv_cache_config.kv_cache_groups) == 1 and not self._groups[0].last_blocks
+        self._frees_early = any(group.last_blocks for group in self._groups)  # before the request ends
         self._salts = HashSalts.from_config(vllm_config)
         parallel = vllm_config.parallel_config
         self._worker_count = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
@@ -110,14 +122,31 @@ class Scheduler:
                 self.link.client, self.link.namespace, attention_groups, self._block_tokens
             )
         self._sessions = SessionTracker(self.link.client, self.link.namespace)
-        self._fetcher = Fetcher(self.link, settings, self.metrics)
-        self._saves = SavePlanner(manager, self._groups, self._worker_count, self.metrics, self.event_publisher)
+        self._matcher = Matcher(self.link, settings, self.metrics)
+        self._saves = SavePlanner(
+            manager, self._groups, self._block_tokens, self._worker_count, self.metrics, self.event_publisher
+        )
         self._virtual_blocks = VirtualBlockPool(manager)
+        self._drop_backlogs_on_reset()
 
         self._requests: dict[str, _Request] = {}
-        self._queued: dict[str, _Request] = {}  # not yet looked up, in order of arrival
+        self._queued: dict[str, _Request] = {}  # not yet admitted, in order of arrival
         self._loads: dict[str, _Load] = {}
         self._plan = StepPlan(describe=True)
+
+    def _drop_backlogs_on_reset(self) -> None:
+        """Release the backlogs' blocks when vLLM resets its prefix cache.
+
+        A weight update preempts the running requests and fails if any block is still referenced.
+        vLLM tells the connector only afterwards, so the manager's method is wrapped.
+        """
+        reset_prefix_cache = self._manager.reset_prefix_cache
+
+        def reset(*args: Any, **kwargs: Any) -> Any:
+            self._saves.drop_backlogs()
+            return reset_prefix_cache(*args, **kwargs)
+
+        self._manager.reset_prefix_cache = reset
 
     # Request lifecycle.
 
@@ -173,33 +202,41 @@ class Scheduler:
         if self.link.layout is None:
             return None
         tracked = self._requests[request.request_id]
-        self._queued.pop(request.request_id, None)
         if tracked.load_failed and self._must_yield(tracked):
             return None
         first = tracked.num_cached_blocks = computed // self._block_tokens
 
-        # vLLM has evicted blocks that the fetch assumed to be cached, so start over.
-        if tracked.fetch is not None and first < tracked.fetch.first:
-            tracked.refetches += 1
-            self._drop_fetch(tracked)
+        # Start over if vLLM has evicted blocks that the match assumed to be cached. The node
+        # evicts too, so a request that waits long for admission is matched again.
+        now = time.monotonic()
+        match = tracked.match
+        if match is not None and first < match.first:
+            tracked.rematches += match.submitted > 0
+            tracked.match = None
+        elif match is not None and match.prefix is not None and now > tracked.matched_at + _MATCH_LIFETIME:
+            self._matcher.refresh(match)
+            tracked.matched_at = now
 
         end = min(self._max_loadable_blocks(request.num_tokens), len(request.block_hashes))
-        out_of_attempts = tracked.loads >= _MAX_LOADS or tracked.refetches > _MAX_REFETCHES
+        out_of_attempts = tracked.loads >= _MAX_LOADS or tracked.rematches > _MAX_REMATCHES
         if end <= first or out_of_attempts or tracked.save_state.salt is None:
             return 0
 
-        if tracked.fetch is None:
-            tracked.fetch = Fetch(tracked.save_state.hashes(0, end), first, tracked.handover, time.monotonic())
-        if not self._fetcher.poll(tracked.fetch):
-            return None
-        tracked.handover = None
-        return max(tracked.fetch.end - first, 0) * self._block_tokens
+        if tracked.match is None:
+            counted = not tracked.matched_at
+            tracked.match = Match(tracked.save_state.hashes(0, end), first, tracked.handover, counted, now)
+        if tracked.match.prefix is None:
+            if not self._matcher.poll(tracked.match):
+                return None
+            tracked.matched_at = now
+            tracked.handover = None
+        return max(tracked.match.end - first, 0) * self._block_tokens
 
     def _must_yield(self, tracked: _Request) -> bool:
         """Return whether a request whose load has failed must let other loaded requests run first.
 
-        Recomputing can take more blocks than vLLM reserved for the load, because mapped pages and
-        pages outside a sliding window take none. vLLM stops at the first queued request that does not
+        Recomputing can take more blocks than vLLM reserved for the load, because pages outside a
+        sliding window take none. vLLM stops at the first queued request that does not
         fit, so it would never reach the loaded requests behind it, which hold the missing blocks.
 
         The request yields only to the loads that existed when vLLM first retried it, so it cannot
@@ -212,89 +249,103 @@ class Scheduler:
         tracked.yields_to = [other for other in candidates if other.has_unused_load]
         return bool(tracked.yields_to)
 
-    def _drop_fetch(self, tracked: _Request) -> None:
-        if tracked.fetch is not None:
-            self._fetcher.release(tracked.fetch)
-            tracked.fetch = None
-
     def on_allocated(self, request: Any, external_tokens: int) -> None:
         """Start the request's load, if vLLM has accepted one from this connector."""
         tracked = self._requests[request.request_id]
+        self._queued.pop(request.request_id, None)
         tracked.computed_tokens = 0
         tracked.has_stale_blocks = False
-        fetch = tracked.fetch
+        match, tracked.match = tracked.match, None
         if not external_tokens:
-            self._drop_fetch(tracked)
             return
 
-        assert fetch is not None
-        assert fetch.lease is not None
+        assert match is not None
+        assert match.prefix is not None
 
         # vLLM may accept fewer tokens than were matched. It then writes to the rest of the last
         # block, so the pages cannot be read in place.
         first = tracked.num_cached_blocks
         surplus_tokens = -external_tokens % (self._block_tokens * self._alignment)
         end = first + (external_tokens + surplus_tokens) // self._block_tokens
-        job = LoadJob(
-            request.request_id, fetch.lease.adopt_token, fetch.first, fetch.block_hashes[fetch.first : end], {}
-        )
-        already_cached = [0] * (first - fetch.first)  # vLLM has cached these since the fetch started
-        if not surplus_tokens:
-            job.mapping_id = self._virtual_blocks.map_blocks(request.request_id, first, end, len(already_cached))
         tables = self._manager.get_blocks(request.request_id).blocks
-        job.blocks = {
-            group.index: already_cached + group.block_ids(tables[group.index], first, end) for group in self._groups
-        }
+        tiers = match.prefix.tiers[first - match.first : end - match.first]
+        derived_timeout = self._prefill.load_timeout(external_tokens)
+        job = LoadJob(
+            request.request_id,
+            first,
+            match.block_hashes[first:end],
+            {group.index: group.block_ids(tables[group.index], first, end) for group in self._groups},
+            timeout=derived_timeout if self._settings.derives_timeout else self._settings.common.fetch_timeout,
+            force=match.handover is not None or not self._keeps_prefix,
+            in_memory=not {Tier.NVME, Tier.REMOTE}.intersection(tiers),
+            keeps_prefix=self._keeps_prefix,
+        )
+        if not surplus_tokens:
+            job.mapping_id, job.virtual_blocks = self._virtual_blocks.reserve(request.request_id, first, end)
 
         self._plan.loads.append(job)
-        self._loads[request.request_id] = _Load(tracked, fetch, end - first, bool(job.mapping_id), time.monotonic())
-        self._fetcher.admit(fetch)
-        tracked.fetch = None
+        self._loads[request.request_id] = _Load(tracked, job, match.block_hashes, tiers, end - first, time.monotonic())
         tracked.loads += 1
         tracked.has_unused_load = True
 
     def hit_tiers(self, request: Any) -> dict[Tier, int]:
         """Return the tokens of the request's load by the tier in which they were found."""
-        load = self._loads[request.request_id]
-        assert load.fetch.lease is not None
-        tiers = load.fetch.lease.tiers[load.owner.num_cached_blocks - load.fetch.first :][: load.blocks]
+        tiers = self._loads[request.request_id].tiers
         return {tier: blocks * self._block_tokens for tier, blocks in Counter(tiers).items()}
 
+    def _on_mapped(self, load: _Load, mapped: bool) -> bool:
+        """Record a worker's attempt to map a load's pages, and return whether the load has finished.
+
+        The request keeps the blocks that vLLM allocated until every worker has succeeded. If one
+        fails, all of them copy the pages into those blocks instead.
+        """
+        load.mapped.append(mapped)
+        if len(load.mapped) < self._worker_count:
+            return False
+
+        self._virtual_blocks.settle(load.job.mapping_id, all(load.mapped))
+        if not all(load.mapped):
+            self._plan.loads.append(replace(load.job, mapping_id=0, virtual_blocks={}))
+        return all(load.mapped)
+
     def _on_load_finished(self, load: _Load, failed: bool) -> None:
-        self._fetcher.release(load.fetch)
         self.metrics.add("wait_seconds", time.monotonic() - load.started)
         tracked = load.owner
-        if failed:
+        loaded_blocks = 0 if failed else load.blocks
+        if loaded_blocks < len(load.job.hashes):
             self.metrics.add("failed_loads")
-            tracked.has_unused_load = False
             tracked.load_failed = True
-            if load.in_place and self._maps_hbm:
-                self._virtual_blocks.pause()
 
             # vLLM keeps blocks reserved for the failed load, so a second one might never be admitted.
             tracked.loads = _MAX_LOADS
+        if not loaded_blocks:
+            tracked.has_unused_load = False
             return
 
         self.metrics.add("loads")
-        self.metrics.add("hit_tokens", load.blocks * self._block_tokens)
+        self.metrics.add("hit_tokens", loaded_blocks * self._block_tokens)
         if tracked.save_state.salt is not None:
-            self._saves.on_loaded(
-                tracked.save_state,
-                load.fetch.block_hashes[: tracked.num_cached_blocks + load.blocks],
-                tracked.num_cached_blocks,
-            )
+            self._saves.on_loaded(tracked.save_state, load.hashes[: load.job.first + loaded_blocks], load.job.first)
+
+    def _record_prefill(self, tracked: _Request) -> None:
+        """Sample the prefill rate if the request has just produced its first token."""
+        request = tracked.save_state.request
+        if tracked.prefill_start is not None and request.num_output_tokens:
+            started, cached_tokens = tracked.prefill_start
+            self._prefill.record(request.num_prompt_tokens - cached_tokens, time.monotonic() - started)
+            tracked.prefill_start = None
 
     def on_finished(self, request: Any) -> dict[str, Any] | None:
         """Save the remaining blocks before vLLM frees them. Returns the response's kv_transfer_params."""
         tracked = self._requests.pop(request.request_id)
         self._queued.pop(request.request_id, None)
         tracked.has_unused_load = False  # no request may keep yielding to it
-        self._drop_fetch(tracked)
+        self._record_prefill(tracked)
         if self._may_save(tracked):
             # vLLM's count includes unfinished loads, and computed_tokens includes rejected
             # speculative tokens, so take the minimum.
             computed = min(tracked.computed_tokens, request.num_computed_tokens - request.num_in_flight_tokens)
-            self._saves.save_blocks(tracked.save_state, max(computed, 0) // self._block_tokens, retry_now=True)
+            self._saves.save_blocks(tracked.save_state, max(computed, 0), retry_now=True)
         self._saves.finish(tracked.save_state)
         self._saves.set_idle(not self._requests)
 
@@ -317,7 +368,7 @@ class Scheduler:
         try:
             self._plan_saves(output)
             if self._queued and self.link.layout is not None:
-                self._fetcher.prefetch(self._take_prefetches)
+                self._matcher.prefetch(self._take_prefetches)
         except Exception as e:  # loads must still be sent, because requests wait for them
             log_failure("planning saves", e)
 
@@ -328,13 +379,21 @@ class Scheduler:
         return plan
 
     def _plan_saves(self, output: Any) -> None:
-        """Record each scheduled request's progress, and queue saves of the blocks that the step completes."""
+        """Record each scheduled request's progress, and collect the blocks that the step completes."""
+        saving = []
         for request_id, tokens in output.num_scheduled_tokens.items():
             tracked = self._requests[request_id]
+            request = tracked.save_state.request
+            if tracked.prefill_start is not None:
+                self._record_prefill(tracked)
+            elif not tracked.computed_tokens and not request.num_output_tokens:
+                tracked.prefill_start = time.monotonic(), request.num_computed_tokens
+
             tracked.has_unused_load = False
-            tracked.computed_tokens = tracked.save_state.request.num_computed_tokens + tokens
+            tracked.computed_tokens = request.num_computed_tokens + tokens
             if self._may_save(tracked):
-                self._saves.save_blocks(tracked.save_state, tracked.computed_tokens // self._block_tokens)
+                self._saves.save_blocks(tracked.save_state, tracked.computed_tokens)
+                saving.append(tracked)
 
         # Recurrent states are updated in place. vLLM reports the blocks that hold a final one.
         for request_id, states in output.kv_connector_block_state.boundary_state_offloads.items():
@@ -342,6 +401,17 @@ class Scheduler:
                 for group, block, tokens in states:
                     if tokens % self._block_tokens == 0:
                         self._saves.save_mamba_state(owner.save_state, group, block, tokens // self._block_tokens)
+
+        for tracked in saving:
+            self._saves.flush_if_due(tracked.save_state, tracked.computed_tokens)
+        for request_id in output.preempted_req_ids or ():
+            if (preempted := self._requests.get(request_id)) is not None:
+                self._saves.flush(preempted.save_state)
+                preempted.prefill_start = None
+
+        # vLLM asks for blocks only on behalf of running requests, so also free them for queued ones.
+        if self._frees_early and self._queued and not output.scheduled_new_reqs:
+            self._saves.will_free_blocks()
 
     def _take_prefetches(self) -> list[list[bytes]]:
         """Mark the first queued requests as prefetched, and return the hashes of those that were not yet."""
@@ -361,6 +431,12 @@ class Scheduler:
                 self._add_worker(worker)
             for job_id, failed in report.saves:
                 self._saves.on_report(job_id, failed)
+            for request_id, blocks in report.short_loads:
+                if (load := self._loads.get(request_id)) is not None:
+                    load.blocks = min(load.blocks, blocks)
+            for request_id, mapped in report.mapped:
+                if self._on_mapped(self._loads[request_id], mapped):
+                    output.finished_recving = {request_id, *(output.finished_recving or ())}  # vLLM reads it next
             for mapping_id in report.revoked_mappings:
                 self._virtual_blocks.evict_from_prefix_cache(mapping_id)
             for counter, amount in report.counts:
@@ -378,6 +454,7 @@ class Scheduler:
 
         layout = self._build_layout([shard for info in self._workers for shard in info.shards])
         self.link.layout = self._plan.layout = layout
+        self._matcher.register()
         self._virtual_blocks.capacity = min(info.max_virtual_blocks for info in self._workers)
         log.info("caching %s in blocks of %d tokens and %d parts", layout.model, self._block_tokens, len(layout.parts))
         for tracked in self._queued.values():
@@ -398,6 +475,7 @@ class Scheduler:
             attached=int(self.link.client.attached),
             borrowed_blocks=self._virtual_blocks.size,
             pending_saves=len(self._saves),
+            prefill_tokens_per_second=self._prefill.tokens_per_second,
         )
         return self.metrics.take_changes()
 
@@ -408,10 +486,10 @@ class Scheduler:
         for tracked in self._requests.values():
             state = tracked.save_state
 
-            # vLLM can allocate blocks for a fetch some steps before it calls on_allocated.
-            tracked.has_unused_load |= tracked.fetch is not None and state.request.num_computed_tokens > 0
+            # vLLM can allocate blocks for a match some steps before it calls on_allocated.
+            tracked.has_unused_load |= tracked.match is not None and state.request.num_computed_tokens > 0
             if not tracked.has_unused_load:
-                self._drop_fetch(tracked)
+                tracked.match = None
             state.salt = None if tracked.has_unused_load else self._salts.for_request(state.request)
             state.next_block_to_save = state.failed_mask = 0
             tracked.has_stale_blocks = True
@@ -425,4 +503,4 @@ class Scheduler:
             self.event_publisher.close()
         self._sessions.close()
         self.link.client.close()
-        self._fetcher.close()
+        self._matcher.close()

@@ -18,6 +18,7 @@ class Settings:
 
     role: str
     common: CommonSettings
+    derives_timeout: bool  # fetch_timeout is unset, so the prefill rate decides how long a load may take
     handover_timeout: float
     load_mode: str
     in_place_tier: str
@@ -36,6 +37,7 @@ class Settings:
         settings = cls(
             role=transfer.kv_role,
             common=CommonSettings.parse(options),
+            derives_timeout=not options.is_set("fetch_timeout"),
             handover_timeout=options.number("handover_timeout", 5.0),
             load_mode=options.choice("load_mode", ("auto", "in_place", "copy")),
             in_place_tier=options.choice("in_place_tier", ("ram", "hbm") if on_cpu else ("hbm",)),

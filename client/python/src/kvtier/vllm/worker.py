@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import queue
@@ -12,20 +13,22 @@ import torch
 from vllm.distributed import parallel_state
 
 from kvtier._integration.logs import log_failure
-from kvtier.errors import IncompatibleError, InvalidError
+from kvtier.errors import IncompatibleError, InvalidError, KvtierError
+from kvtier.lease import Lease
+from kvtier.types import Tier
 from kvtier.vllm import blocks
 from kvtier.vllm.inplace import support
 from kvtier.vllm.inplace.table import PageTable
 from kvtier.vllm.layout import Group, describe_shard
 from kvtier.vllm.link import NodeLink
-from kvtier.vllm.loader import Loader
+from kvtier.vllm.loader import Load, Loader
 from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.saver import Saver
 from kvtier.vllm.settings import Settings
 
 log = logging.getLogger("kvtier")
 
-_LOAD_THREADS = 2  # concurrent loads
+_LOAD_THREADS = 2  # concurrent copies
 
 
 def current_rank(vllm_config: Any) -> int:
@@ -74,7 +77,7 @@ class Worker:
             settings,
             vllm_config.kv_transfer_config.engine_id,
             ranks=(rank,),
-            device_pool=self._table is not None and settings.in_place_tier == "hbm",
+            device_pool=True,
             device=_device_uuid(self._device),
             pool_near=next((cache.data_ptr() for cache in caches.values()), 0),
             max_lease_duration=math.inf,  # mapped pages are read for as long as requests share them
@@ -88,7 +91,16 @@ class Worker:
         self._reports: queue.SimpleQueue[StepReport] = queue.SimpleQueue()
         self._plan: StepPlan | None = None  # of the running step
         self.saver = Saver(self.link, rank, self._shards, save_copier, self._reports.put)
-        self._loader = Loader(self.link, settings, self._shards, load_copiers)
+        self._in_place_tier = Tier[settings.in_place_tier.upper()]
+        self._loader = Loader(
+            self.link,
+            self._shards,
+            load_copiers,
+            device_kind="host" if self._device.type == "cpu" else self._device.type,
+            in_place_tier=self._in_place_tier,
+        )
+        self._short_loads: dict[str, int] = {}  # by request, the ID of the first missing block
+        self._short_loads_reported: set[str] = set()  # vLLM knows their missing blocks
 
     def _enable_in_place(
         self,
@@ -123,8 +135,7 @@ class Worker:
         self.finish_step()  # with speculative decoding, vLLM skips wait_for_save on early pipeline stages
         self._plan = plan
         if plan.describe:
-            capacity = self._table.capacity if self._table is not None else 0
-            self._reports.put(StepReport(workers=[WorkerInfo(list(self._shards), capacity)]))
+            self._reports.put(StepReport(workers=[WorkerInfo(list(self._shards), self._max_virtual_blocks())]))
         if plan.layout is not None:
             self.link.layout = plan.layout
 
@@ -132,6 +143,17 @@ class Worker:
             writable = blocks.record_event(self._device)  # earlier steps may still use the blocks
             for job in plan.loads:
                 self._loader.submit(job, writable)
+
+    def _max_virtual_blocks(self) -> int:
+        """Return how many pages this worker can map, which the device pool limits too."""
+        if self._table is None:
+            return 0
+        if self._in_place_tier is Tier.HBM:
+            with contextlib.suppress(KvtierError):  # without a pool, mappings fail and are copied instead
+                pool = self.link.client.pool()
+                slot_bytes = max(shard.slot_bytes for shard in self._shards.values())
+                return min(self._table.capacity, pool.max_extents * (pool.extent_bytes // slot_bytes))
+        return self._table.capacity
 
     def finish_step(self) -> None:
         """Queue the step's saves and remove the mappings that the scheduler has freed. Idempotent.
@@ -156,28 +178,54 @@ class Worker:
                 self._table.unmap(mapping_id)
 
     def take_finished_loads(self) -> tuple[set[str], set[str]]:
-        """Return the requests whose loads have finished since the last call, and those of them that failed.
+        """Return the requests whose copies have finished since the last call, and those that must start over.
 
-        Failures are never reported by block, because vLLM would then recompute into virtual blocks.
+        Mappings are reported to the scheduler instead, which decides for all workers together.
         """
-        loaded = set()
+        finished = self._short_loads_reported
+        self._short_loads_reported = set()
         failed = set()
-        for job, pages in self._loader.take_finished():
-            if pages is not None and job.mapping_id:
-                assert self._table is not None
-                try:
-                    self._table.map(job.mapping_id, pages.lease, pages.shards.values())
-                except InvalidError as e:
-                    log_failure("reading in place", e)
-                    pages = None
+        for load in self._loader.take_finished():
+            job = load.job
+            if job.mapping_id:
+                self._reports.put(StepReport(mapped=[(job.request, self._map(load))]))
+                continue
 
-            if pages is None:
-                failed.add(job.request)
+            self._reports.put(StepReport(counts=load.counts))
+            if load.complete:
+                finished.add(job.request)
+            elif job.keeps_prefix:
+                (ids,) = job.blocks.values()
+                self._short_loads[job.request] = ids[load.loaded_rows]
+                self._reports.put(StepReport(short_loads=[(job.request, load.loaded_rows)]))
             else:
-                loaded.add(job.request)
-                counter = "in_place_bytes" if job.mapping_id else "copied_bytes"
-                self._reports.put(StepReport(counts=[(counter, pages.size)]))
-        return loaded | failed, failed
+                failed.add(job.request)
+        return finished | failed, failed
+
+    def take_missing_blocks(self) -> set[int]:
+        """Return the first missing block of each load that ended early. vLLM recomputes from there on.
+
+        Such a load is reported as finished only afterwards, in whichever order vLLM asks.
+        """
+        missing = set(self._short_loads.values())
+        self._short_loads_reported |= self._short_loads.keys()
+        self._short_loads.clear()
+        return missing
+
+    def _map(self, load: Load) -> bool:
+        """Point a load's virtual blocks at its pages, and return whether that succeeded."""
+        assert self._table is not None
+        if not load.complete:
+            return False
+        lease = load.lease if load.lease is not None else Lease(parts=0)  # a stage without a KV cache has none
+        try:
+            self._table.map(load.job.mapping_id, lease, load.pages)
+        except InvalidError as e:
+            lease.release(wait=False, device_idle=True)
+            log_failure("reading in place", e)
+            return False
+        self._reports.put(StepReport(counts=load.counts))
+        return True
 
     def _count_buffered(self, size: int) -> None:
         self._reports.put(StepReport(counts=[("buffered_bytes", size)]))

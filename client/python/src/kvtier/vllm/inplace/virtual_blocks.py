@@ -15,6 +15,7 @@ from typing import Any
 from vllm.v1.core.kv_cache_utils import KVCacheBlock
 
 from kvtier._integration.logs import log_failure
+from kvtier.vllm.messages import BlockIDs
 
 _PAUSE_AFTER_FAILURE = 10.0  # seconds for which loads are copied after a mapping has failed
 
@@ -24,7 +25,7 @@ class _Mapping:
     """The virtual blocks of one load. They share a lease, so they are freed together."""
 
     blocks: list[Any]
-    size: int  # pages that the lease pins
+    entries: list[tuple[list[Any], int]]  # until it is settled, the block table and index that each block is for
     last_used: Any  # the block last seen in use, which saves a scan in most steps
 
     def in_use(self) -> bool:
@@ -56,39 +57,56 @@ class VirtualBlockPool:
         self._free_blocks: list[Any] = []
         self._paused_until = 0.0
 
-    def map_blocks(self, request_id: str, first: int, end: int, already_cached: int) -> int:
-        """Replace the blocks that vLLM allocated for a load with virtual blocks, and free the originals.
+    def reserve(self, request_id: str, first: int, end: int) -> tuple[int, BlockIDs]:
+        """Choose a virtual block for each block that vLLM allocated for a load. `settle` must follow.
 
         Args:
             request_id: The loading request.
             first: Index of the first loaded block.
             end: Index after the last loaded block.
-            already_cached: Number of earlier blocks that the lease also pins, although vLLM has them.
 
         Returns:
-            The mapping's ID, or 0 if the load must be copied.
+            The mapping's ID and its block IDs, or 0 if the load must be copied.
         """
         if not self.capacity or time.monotonic() < self._paused_until:
-            return 0
+            return 0, {}
 
         tables = [manager.req_to_blocks[request_id] for manager in self._managers]
-        entries = [(table, i) for table in tables for i in range(first, end) if not table[i].is_null]
-        size = len(entries) + already_cached * len(tables)
+        entries = [(group, i) for group, table in enumerate(tables) for i in range(first, end) if not table[i].is_null]
         if not entries:
-            return 0
-        if self.size + size > self.capacity:
+            return 0, {}
+        if self.size + len(entries) > self.capacity:
             log_failure("mapping pages", "kvtier.max_borrowed_bytes is reached, so further loads are copied")
-            return 0
+            return 0, {}
 
-        self._pool.free_blocks([table[i] for table, i in entries])
-        for table, i in entries:
-            table[i] = self._take_block()
-        blocks = [table[i] for table, i in entries]
+        blocks = [self._take_block() for _ in entries]
+        ids = {group: [0] * (end - first) for group in range(len(tables))}
+        for (group, i), block in zip(entries, blocks, strict=True):
+            ids[group][i - first] = block.block_id
 
         mapping_id = next(self._ids)
-        self._mappings[mapping_id] = _Mapping(blocks, size, blocks[0])
-        self.size += size
-        return mapping_id
+        self._mappings[mapping_id] = _Mapping(blocks, [(tables[group], i) for group, i in entries], blocks[0])
+        self.size += len(blocks)
+        return mapping_id, ids
+
+    def settle(self, mapping_id: int, mapped: bool) -> None:
+        """Give the request its virtual blocks and free vLLM's, if every worker has mapped the pages.
+
+        Otherwise the request keeps vLLM's blocks, and mapping is disabled for a while, because it
+        would probably fail again.
+        """
+        mapping = self._mappings[mapping_id]
+        replaced = []
+        for (table, i), block in zip(mapping.entries, mapping.blocks, strict=True):
+            if mapped and not table[i].is_null:  # vLLM frees the old window of an aborted request
+                replaced.append(table[i])
+                table[i] = block
+            else:
+                block.ref_cnt -= 1
+        self._pool.free_blocks(replaced)
+        mapping.entries = []
+        if not mapped:
+            self._paused_until = time.monotonic() + _PAUSE_AFTER_FAILURE
 
     def _take_block(self) -> Any:
         """Return a virtual block, reusing a freed one if possible."""
@@ -99,10 +117,6 @@ class VirtualBlockPool:
             self._pool.blocks.append(block)
         block.ref_cnt = 2  # one reference for the request and one for this pool
         return block
-
-    def pause(self) -> None:
-        """Disable mapping for a while. A copy can succeed where mapping fails, such as when HBM is full."""
-        self._paused_until = time.monotonic() + _PAUSE_AFTER_FAILURE
 
     def evict_from_prefix_cache(self, mapping_id: int) -> None:
         """Evict a mapping's blocks from vLLM's prefix cache, so that no new request uses them."""
@@ -123,5 +137,5 @@ class VirtualBlockPool:
             self.evict_from_prefix_cache(mapping_id)
             mapping = self._mappings.pop(mapping_id)
             self._free_blocks += mapping.blocks
-            self.size -= mapping.size
+            self.size -= len(mapping.blocks)
         return unused
