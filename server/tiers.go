@@ -95,7 +95,7 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged fun
 }
 
 // openDevices opens the HBM tier on every device. It leaves out devices that fail, even if all do,
-// because the other tiers are still useful.
+// because the other tiers are still useful. Invalid settings are an error.
 func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant string)) (opened []tier.Device, _ error) {
 	if t.cfg.HBMBytes == 0 {
 		return nil, nil
@@ -107,6 +107,9 @@ func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant st
 	for _, d := range t.devices {
 		log := t.opts.Logger.With("device", d.String())
 		hbm, err := t.opts.Drivers.HBM(ctx, t.cfg, d.Device, log, extentsChanged)
+		if errors.Is(err, paging.ErrInvalid) {
+			return nil, fmt.Errorf("hbm tier on %v: %w", d, err)
+		}
 		if err != nil {
 			log.Error("failed to open the HBM tier on a device", "error", err)
 			d.Failure = err.Error()

@@ -52,6 +52,9 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 
 	a := &Arena{cfg: cfg, lanes: make(chan *lane, numLanes)}
 	defer func() {
+		if errors.Is(err, gpu.ErrArgument) || errors.Is(err, gpu.ErrFault) {
+			err = fmt.Errorf("%v: %w", err, paging.ErrUnavailable) //nolint:errorlint // the Config is not at fault
+		}
 		if err != nil {
 			err = errors.Join(err, a.closeLanes())
 		}
