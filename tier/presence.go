@@ -70,9 +70,8 @@ func (c *catalog) reportPresence(b *block) {
 }
 
 // RecordLookup has the effects of a Lookup that an engine has answered from a watcher's copy. seen
-// is that answer, and has a valid tier for each block. If countHits is set, the usable prefix counts
-// as delivered, because the engine will fetch it with SkipHitStats. It returns the errors of Lookup.
-func (h *Hierarchy) RecordLookup(req FetchRequest, seen Prefix, countHits bool) error {
+// is that answer, and has a valid tier for each block. It returns the errors of Lookup.
+func (h *Hierarchy) RecordLookup(req FetchRequest, seen Prefix) error {
 	f := h.newFetch(FetchRequest{
 		Namespace: req.Namespace, Hashes: req.Hashes, FirstBlock: req.FirstBlock, Parts: req.Parts,
 	})
@@ -100,8 +99,5 @@ func (h *Hierarchy) RecordLookup(req FetchRequest, seen Prefix, countHits bool) 
 	}
 
 	f.recordLookupLocked(&req, seen)
-	if countHits && countsTokens(&req, f.ns) {
-		h.countHitsLocked(f.ns, &req, seen.Tiers[:seen.UsableBlocks])
-	}
 	return nil
 }

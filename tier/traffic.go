@@ -17,7 +17,7 @@ import (
 // Every token of a prompt counts once, as a hit or as a miss, however many calls it takes:
 //
 //   - A hit counts when a fetch delivers it, because a block that a lookup finds may be evicted
-//     before the fetch. An engine whose fetches do not count has RecordLookup count its hits.
+//     before the fetch.
 //   - A miss counts in a lookup too, because an engine then fetches only the hits. Further lookups
 //     and one fetch that run into the same miss do not count it again.
 //   - Ranks that read different parts of the same blocks count only in the call with part 0.

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import pytest
 import transformers as hf
-from conftest import Node, Nodes, eventually, lease_count
+from conftest import Node, Nodes, eventually, lease_count, token_counts
 from engine_vllm_child import BLOCK, transfer_config
 from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError
 from test_session_tracker import find_session, start_two_nodes
@@ -263,6 +263,15 @@ def test_each_rank_reads_from_its_own_device(start: Start, nodes: Nodes) -> None
         assert all(0 < address - pool.address < pool.size for address in lease.addresses(worker.rank))
     engine.drain()
     assert engine.metric("copied_bytes") == 0
+
+
+@pytest.mark.parametrize(("model", "mode"), [("full", "in_place"), ("mla", "copy"), ("full+window", "copy")])
+def test_node_counts_each_token_once(start: Start, node: Node, model: str, mode: str) -> None:
+    engine = start(node, MODELS[model], load_mode=mode, engine={"tensor_parallel_size": 2})
+    assert [engine.run(prompt(100)), engine.run(prompt(200))] == [[0], [96]]
+    name = engine.connector_scheduler.link.layout.model
+    eventually("the counts", lambda: token_counts(node, name)[1] >= 96 + 192)
+    assert token_counts(node, name) == (96, 96 + 192)
 
 
 def test_loads_copy_without_a_device_pool(start: Start, node: Node, vllm_log: Any) -> None:

@@ -189,7 +189,7 @@ def test_peeks_are_counted_in_batches(shared_node: Node, monkeypatch: pytest.Mon
                 Mux, "send", lambda mux, m, want_response: (sent.append(m), send(mux, m, want_response))
             )
 
-        eventually("the counts", lambda: token_counts(shared_node, "peeked") == (3 * 16, (9 + 64 * 2) * 16))
+        eventually("the counts", lambda: token_counts(shared_node, "peeked") == (0, (6 + 64 * 2) * 16))
         assert len(sent) == 1
 
 

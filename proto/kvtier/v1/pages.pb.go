@@ -1660,13 +1660,9 @@ type LookupReport struct {
 	// As in LookupResponse.
 	UsableBlocks uint32 `protobuf:"varint,2,opt,name=usable_blocks,json=usableBlocks,proto3" json:"usable_blocks,omitempty"`
 	// As in LookupResponse.
-	Tiers []byte `protobuf:"bytes,3,opt,name=tiers,proto3" json:"tiers,omitempty"`
-	// Count the usable prefix as hits, because the fetches that follow are uncounted.
-	CountHits bool `protobuf:"varint,4,opt,name=count_hits,json=countHits,proto3" json:"count_hits,omitempty"`
-	// The engine's prefill rate, to estimate the time that the hits save. 0: unknown.
-	PrefillTokensPerSecond float64 `protobuf:"fixed64,5,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	Tiers         []byte `protobuf:"bytes,3,opt,name=tiers,proto3" json:"tiers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LookupReport) Reset() {
@@ -1718,20 +1714,6 @@ func (x *LookupReport) GetTiers() []byte {
 		return x.Tiers
 	}
 	return nil
-}
-
-func (x *LookupReport) GetCountHits() bool {
-	if x != nil {
-		return x.CountHits
-	}
-	return false
-}
-
-func (x *LookupReport) GetPrefillTokensPerSecond() float64 {
-	if x != nil {
-		return x.PrefillTokensPerSecond
-	}
-	return 0
 }
 
 // FetchRequest is the request for Fetch.
@@ -4699,14 +4681,11 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
 	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"B\n" +
 	"\rLookupReports\x121\n" +
-	"\areports\x18\x01 \x03(\v2\x17.kvtier.v1.LookupReportR\areports\"\xd7\x01\n" +
+	"\areports\x18\x01 \x03(\v2\x17.kvtier.v1.LookupReportR\areports\"}\n" +
 	"\fLookupReport\x122\n" +
 	"\arequest\x18\x01 \x01(\v2\x18.kvtier.v1.LookupRequestR\arequest\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12\x1d\n" +
-	"\n" +
-	"count_hits\x18\x04 \x01(\bR\tcountHits\x129\n" +
-	"\x19prefill_tokens_per_second\x18\x05 \x01(\x01R\x16prefillTokensPerSecond\"\xea\x03\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xea\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +

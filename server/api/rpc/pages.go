@@ -158,9 +158,6 @@ func (p *pagesService) recordLookup(caller auth.Caller, m *kvtierv1.LookupReport
 	if err != nil {
 		return err
 	}
-	if req.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
-		return err
-	}
 
 	seen := tier.Prefix{UsableBlocks: int(m.GetUsableBlocks()), Tiers: make([]paging.Tier, len(req.Hashes))}
 	if len(m.GetTiers()) != len(req.Hashes) || seen.UsableBlocks > len(req.Hashes) {
@@ -172,7 +169,7 @@ func (p *pagesService) recordLookup(caller auth.Caller, m *kvtierv1.LookupReport
 			return invalid("unknown tier %d", value)
 		}
 	}
-	return p.Hierarchy.RecordLookup(req, seen, m.GetCountHits())
+	return p.Hierarchy.RecordLookup(req, seen)
 }
 
 // ListSlots returns the page locations of a lease, starting at a given row (block).

@@ -391,8 +391,7 @@ class Client:
             ns: A registered namespace.
             hashes: Block hashes from the start of the chain.
             first_block: The caller has the blocks before this one, so they need not be stored.
-            counted: Count the hits and the misses in the node's hit rate, in the background. Fetch
-                the hits with counted=False then.
+            counted: Count the misses in the node's hit rate, in the background.
 
         Returns:
             What `lookup` would return, or None if only the node can tell. Blocks beyond the usable
@@ -406,10 +405,10 @@ class Client:
             return Prefix(0, 0, ())
 
         request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
-        return self._lookup_in_index(ns, request, 0, report=counted, is_peek=True)
+        return self._lookup_in_index(ns, request, 0, report=counted, prefix_only=True)
 
     def _lookup_in_index(
-        self, ns: Namespace, request: Fields, parts: int, report: bool, is_peek: bool
+        self, ns: Namespace, request: Fields, parts: int, report: bool, prefix_only: bool
     ) -> Prefix | None:
         """Answer a LookupRequest from the presence table if possible, and then report it if asked to."""
         conn = self._reconnector.conn
@@ -423,20 +422,13 @@ class Client:
                 return None  # the node decides whether that is an error
             query = self._queries[ns.id, parts] = Query(ns, parts or ns.layout.all_parts)
 
-        found = table.lookup(query, request["block_hashes"], request["first_block"], prefix_only=is_peek)
+        found = table.lookup(query, request["block_hashes"], request["first_block"], prefix_only=prefix_only)
         if found is None:
             return None
 
         usable, tiers = found
         if report:
-            fields = {
-                "request": request,
-                "usable_blocks": usable,
-                "tiers": tiers,
-                "count_hits": is_peek,
-                "prefill_tokens_per_second": self._prefill_rate,
-            }
-            conn.reports.add(fields, len(tiers))
+            conn.reports.add({"request": request, "usable_blocks": usable, "tiers": tiers}, len(tiers))
         return Prefix(usable, usable * ns.layout.block_tokens, decode_tiers(tiers))
 
     def lookup(
@@ -487,7 +479,7 @@ class Client:
         }
         if not ask_node:
             report = counted or mode is not Mode.SET  # the node records nothing for a mere existence check
-            if (found := self._lookup_in_index(ns, request, parts, report, is_peek=False)) is not None:
+            if (found := self._lookup_in_index(ns, request, parts, report, prefix_only=False)) is not None:
                 return found
 
         conn = self._connection()

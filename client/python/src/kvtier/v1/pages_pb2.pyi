@@ -269,18 +269,14 @@ class LookupReports(_message.Message):
     def __init__(self, reports: _Optional[_Iterable[_Union[LookupReport, _Mapping]]] = ...) -> None: ...
 
 class LookupReport(_message.Message):
-    __slots__ = ("request", "usable_blocks", "tiers", "count_hits", "prefill_tokens_per_second")
+    __slots__ = ("request", "usable_blocks", "tiers")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     TIERS_FIELD_NUMBER: _ClassVar[int]
-    COUNT_HITS_FIELD_NUMBER: _ClassVar[int]
-    PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     request: LookupRequest
     usable_blocks: int
     tiers: bytes
-    count_hits: bool
-    prefill_tokens_per_second: float
-    def __init__(self, request: _Optional[_Union[LookupRequest, _Mapping]] = ..., usable_blocks: _Optional[int] = ..., tiers: _Optional[bytes] = ..., count_hits: bool = ..., prefill_tokens_per_second: _Optional[float] = ...) -> None: ...
+    def __init__(self, request: _Optional[_Union[LookupRequest, _Mapping]] = ..., usable_blocks: _Optional[int] = ..., tiers: _Optional[bytes] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "prefill_tokens_per_second", "uncounted", "windowed")
