@@ -49,7 +49,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     factory = Nodes()
     previous_token = os.environ.get("KVTIER_TOKEN")
     os.environ["KVTIER_TOKEN"] = SECRETS["ours"]
-    yield factory(nvme="512MiB", ram="512MiB", flush_after="50ms", config=str(config))
+    yield factory(nvme="512MiB", ram="512MiB", hbm="64MiB", device="host:0", flush_after="50ms", config=str(config))
     factory.close()
     os.environ.pop("KVTIER_TOKEN")
     if previous_token is not None:
@@ -159,6 +159,36 @@ def test_same_tokens_cold_and_warm(llm: Any, node: Node, model: Any, tokens: int
     wait_until_stored(llm, node, ids)
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, (tokens - 1) // BLOCK * BLOCK)]
+
+
+def test_queued_request_loads_from_the_hbm_tier(llm: Any, node: Node, model: Any) -> None:
+    from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+    ids = prompt(200, seed=4000)
+    generate(llm, [ids])
+    wait_until_stored(llm, node, ids)
+    clear_vllm_cache(llm)
+
+    # Four requests take all of the engine's slots, so the fifth is queued.
+    engine, metrics = llm.llm_engine, connector_scheduler(llm).metrics.values
+    before = metrics["copied_bytes"], metrics["device_copied_bytes"]
+    for i, tokens in enumerate([*(prompt(5, seed) for seed in range(4)), ids]):
+        engine.add_request(f"queued{i}", {"prompt_token_ids": tokens}, sampling(NEW_TOKENS, None))
+    engine.step()
+
+    client = get_kv_transfer_group().worker.link.client
+    ns, hashes = namespace(llm, client), vllm_hashes(llm, ids)
+
+    def is_in_pool() -> bool:
+        with client.fetch(ns, hashes, target_tier=kvtier.Tier.HBM, counted=False) as lease:
+            return lease.usable_blocks == len(hashes)
+
+    eventually("the prefetch", is_in_pool)
+    outputs = {}
+    while engine.has_unfinished_requests():
+        outputs |= {output.request_id: output for output in engine.step()}
+    assert list(outputs["queued4"].outputs[0].token_ids) == reference_tokens(model, ids)
+    assert metrics["device_copied_bytes"] - before[1] == metrics["copied_bytes"] - before[0] > 0
 
 
 def test_concurrent_requests_with_shared_prefixes(llm: Any, node: Node, model: Any) -> None:
