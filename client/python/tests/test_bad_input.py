@@ -196,3 +196,13 @@ def test_node_draining(nodes: Nodes) -> None:
 def test_tls_argument_of_wrong_type(invalid: object) -> None:
     with pytest.raises(kvtier.InvalidError, match="ssl_channel_credentials"):
         kvtier.Client(address="127.0.0.1:1", tls=invalid)
+
+
+def test_token_is_trimmed_and_checked(tenant_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVTIER_TOKEN", "chat" * 10 + "\n")
+    with local_client(tenant_node) as c:
+        assert c.tenant == "chat"
+
+    for token in ("two\nlines", "caf\u00e9"):
+        with pytest.raises(kvtier.InvalidError, match="printable ASCII"):
+            kvtier.Client(tenant_node.socket, token=token)

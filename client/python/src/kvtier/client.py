@@ -162,7 +162,8 @@ class Client:
         """
         if not socket and not address:
             socket = default_socket()
-        self._target = Target(socket, address, tls, token or os.environ.get("KVTIER_TOKEN", ""))
+        # A token that came from a file, such as a Kubernetes secret, often ends in a newline.
+        self._target = Target(socket, address, tls, (token or os.environ.get("KVTIER_TOKEN", "")).strip())
         self._target.validate()
         self._cluster_tls = cluster_tls or tls
         if bool(group) != bool(group_secret) or (group_secret and not 16 <= len(group_secret) <= 64):

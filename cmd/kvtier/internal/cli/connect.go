@@ -142,10 +142,11 @@ func (c connection) configs() ([]client.Config, error) {
 }
 
 // readSecret returns text, or the contents of the file if text has the form @file.
+// Surrounding whitespace, which no token has, is removed.
 func readSecret(text string) (string, error) {
 	name, isFile := strings.CutPrefix(text, "@")
 	if !isFile {
-		return text, nil
+		return strings.TrimSpace(text), nil
 	}
 	data, err := os.ReadFile(name)
 	return strings.TrimSpace(string(data)), err

@@ -37,3 +37,10 @@ func TestCredentialsStayWithTheirEndpoint(t *testing.T) {
 		}
 	}
 }
+
+func TestTokenLosesTrailingNewline(t *testing.T) {
+	configs, err := connection{Addresses: []string{"127.0.0.1:1"}, Token: "secret\n"}.configs()
+	if err != nil || configs[0].Token != "secret" {
+		t.Errorf("got %+v, %v; want the token without its newline", configs, err)
+	}
+}

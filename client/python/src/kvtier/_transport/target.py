@@ -112,6 +112,8 @@ class Target:
             )
         if self.tls is not None and not self.address:
             raise InvalidError("tls requires address")
+        if not (self.token.isascii() and self.token.isprintable()):
+            raise InvalidError("the token must consist of printable ASCII characters; check token or KVTIER_TOKEN")
         if self.token and self.address and self.tls is None and not _is_loopback(self.address):
             raise InvalidError(f"a token for {self.address} needs tls: it would be sent in the clear")
 
