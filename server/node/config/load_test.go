@@ -214,6 +214,7 @@ func TestForeignEnvironmentIsIgnored(t *testing.T) {
 	_, err := Loader{Env: []string{
 		"KVTIER_PORT=tcp://10.0.0.1:7440", "KVTIER_SERVICE_HOST=10.0.0.1", "KVTIER_SERVICE_PORT_GRPC=7440",
 		"KVTIER_PORT_7440_TCP_ADDR=10.0.0.1", "KVTIER_FAILPOINTS=skip-disk-checksum", "KVTIER_TOKEN=x",
+		"KVTIER_TRACES=/traces",
 	}}.Load()
 	if err != nil {
 		t.Error(err)
