@@ -278,7 +278,6 @@ func TestClosedClient(t *testing.T) {
 		},
 		"drop":     func() error { _, err := c.Drop(t.Context(), ns, chain(1, 1)); return err },
 		"register": func() error { _, err := c.RegisterNamespace(t.Context(), testNamespace()); return err },
-		"adopt":    func() error { _, err := c.Adopt(t.Context(), make([]byte, 16), paging.PartSet{}); return err },
 		"renew":    func() error { return c.Renew(t.Context(), 0) },
 		"ready":    func() error { return c.Ready(t.Context()) },
 	} {

@@ -34,8 +34,8 @@ type Config struct {
 
 	// Engine and EngineVersion appear in the node's status. Each may have up to 64 bytes.
 	Engine, EngineVersion string
-	// Group and GroupSecret (16 to 64 bytes) identify the processes of one engine, which can share
-	// the result of a fetch. See Client.Adopt.
+	// Group and GroupSecret (16 to 64 bytes) identify the processes of one engine. The node uses
+	// their ranks to tell when a block is complete, and to prefetch parts to the right devices.
 	Group       string
 	GroupSecret []byte
 	// Ranks lists the ranks that this process reads and writes. Empty means all.

@@ -75,7 +75,6 @@ type fakeNode struct {
 	// What clients have sent, recorded for tests to inspect.
 	previousAttachments [][]byte // the previous_attachment field of each Hello
 	releasedLeases      []uint64
-	releasedTokens      [][]byte // adopt tokens of released group fetches
 	revokedLeases       []uint64 // leases whose revocation the client acknowledged
 	renewedLeases       []uint64
 	fdConnsClosed       int // fd sockets closed by clients
@@ -475,8 +474,6 @@ func (a *fakeAttachment) handleRequest(req *kvtierv1.AttachRequest) error {
 		var resp *kvtierv1.FetchResponse
 		resp, err = a.node.fetch(a, msg.Fetch)
 		reply.Message = &kvtierv1.AttachResponse_Fetch{Fetch: resp}
-	case *kvtierv1.AttachRequest_Adopt:
-		err = paging.ErrNotFound
 	case *kvtierv1.AttachRequest_Release:
 		reply.Message = &kvtierv1.AttachResponse_Release{Release: a.release(msg.Release)}
 	case *kvtierv1.AttachRequest_Renew:
@@ -528,7 +525,6 @@ func (a *fakeAttachment) release(r *kvtierv1.ReleaseRequest) *kvtierv1.ReleaseRe
 	defer a.node.mu.Unlock()
 
 	resp := &kvtierv1.ReleaseResponse{}
-	a.node.releasedTokens = append(a.node.releasedTokens, r.GetAdoptTokens()...)
 	for _, id := range r.GetLeaseIds() {
 		if a.lostLeases[id] {
 			resp.Lost = append(resp.Lost, id)

@@ -1,12 +1,10 @@
 package client_test
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -17,7 +15,6 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // countMappings counts this process's mappings of test extents, both the client's and the node's.
@@ -254,9 +251,9 @@ func TestBreaker(t *testing.T) {
 		func() bool { return node.leaseCount() == 0 })
 }
 
-// Aborts and releases are delivered once the node recovers. Otherwise staging space and the pages
-// of group fetches would stay pinned for minutes.
-func TestReleasesReachNodeAfterRecovery(t *testing.T) {
+// Aborts are delivered once the node recovers. Otherwise staging space would stay reserved for
+// minutes.
+func TestAbortsReachNodeAfterRecovery(t *testing.T) {
 	node := startFakeNode(t)
 	cfg := localConfig(node)
 	cfg.StallTimeout = 20 * time.Millisecond
@@ -285,21 +282,15 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 		t.Errorf("abort while the breaker is open: %v", err)
 	}
 
-	token := bytes.Repeat([]byte{7}, wire.AttachmentBytes)
-	if err := c.DropGroupFetch(token); err != nil {
-		t.Errorf("drop a group fetch while the breaker is open: %v", err)
-	}
-
 	node.unfreeze()
-	testutil.Eventually(t, "both reservations and the group fetch to end", func() bool {
+	testutil.Eventually(t, "both reservations to end", func() bool {
 		node.mu.Lock()
 		defer node.mu.Unlock()
 		open := 0
 		for _, a := range node.attachments {
 			open += len(a.reservations)
 		}
-		isOurToken := func(released []byte) bool { return bytes.Equal(released, token) }
-		return open == 0 && slices.ContainsFunc(node.releasedTokens, isOurToken)
+		return open == 0
 	})
 }
 

@@ -9,7 +9,6 @@ import (
 	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // responseMargin is the part of the caller's deadline reserved for the response.
@@ -41,7 +40,6 @@ type FetchRequest struct {
 	TargetTier Tier          // tier to load into: TierRAM (the default) or TierHBM
 	Timeout    time.Duration // time allowed for loading; 0 returns only resident pages
 	TTL        time.Duration // lease duration; 0 uses the node's default
-	ForGroup   bool          // let the group's other members Adopt the result
 	ForceLoad  bool          // load even if recomputing at Config.PrefillRate would be faster
 }
 
@@ -138,61 +136,6 @@ func (m Mode) encode() kvtierv1.FetchMode {
 		return kvtierv1.FetchMode_FETCH_MODE_SET
 	}
 	return kvtierv1.FetchMode_FETCH_MODE_PREFIX
-}
-
-// Adopt leases this process's parts of a fetch that another member of its group made with ForGroup,
-// so that all ranks see the same prefix. token is that fetch's Lease.AdoptToken. An empty parts set
-// means the parts of Config.Ranks. Adopt causes no I/O. The caller must release the lease.
-func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) (*Lease, error) {
-	transport, err := c.localTransport("adopt")
-	if err != nil {
-		return nil, err
-	}
-
-	// A revocation can overtake the response. Read the revocation count before sending, so that
-	// leaseTable.register can tell whether one for this lease may have been lost.
-	req := &kvtierv1.AdoptRequest{AdoptToken: token, Parts: parts.Words()}
-	revocationCount := transport.leases.earlyRevocationCount.Load()
-	msg, err := transport.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: req}},
-		c.cfg.CallTimeout)
-	resp := msg.GetAdopt()
-	if err == nil && resp == nil {
-		err = errUnexpectedResponse
-	}
-	if err != nil {
-		return nil, fmt.Errorf("adopt: %w", err)
-	}
-
-	// An adopted lease has no request of its own to validate the rows against, so only the general
-	// limits apply.
-	lease := &Lease{
-		ID: resp.GetLeaseId(), UsableBlocks: int(resp.GetUsableBlocks()),
-		transport: transport, counts: &c.counts, slots: resp.GetSlots(), earlyRevocationCount: revocationCount,
-	}
-
-	if err := transport.acceptLease(ctx, lease, resp, nil, ModeSet, paging.MaxCallBlocks); err != nil {
-		return nil, fmt.Errorf("adopt: %w", err)
-	}
-	return lease, nil
-}
-
-// DropGroupFetch releases a fetch made with ForGroup, after which it can no longer be adopted. It
-// does not wait for the node.
-func (c *Client) DropGroupFetch(token []byte) error {
-	l := c.link.Load()
-	if l == nil {
-		return nil
-	}
-	if l.shm == nil {
-		return fmt.Errorf("drop group fetch: requires Config.Socket: %w", paging.ErrInvalid)
-	}
-
-	// A malformed token would make the node silently reject the releases batched with it.
-	if len(token) != wire.AttachmentBytes {
-		return fmt.Errorf("drop group fetch: invalid token of %d bytes: %w", len(token), paging.ErrInvalid)
-	}
-	l.shm.abandonLease(0, token)
-	return nil
 }
 
 // Renew extends leases to ttl from now, or to the node's default if ttl is 0. It returns ErrExpired

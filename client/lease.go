@@ -32,7 +32,6 @@ type Lease struct {
 	Parts        paging.PartSet // the leased parts
 	Tiers        []Tier         // the tier in which each row was found
 	Misses       []MissRange    // the blocks that missed, with reasons
-	AdoptToken   []byte         // for Adopt; nil unless the request set ForGroup
 	TTL          time.Duration
 
 	transport            pageTransport

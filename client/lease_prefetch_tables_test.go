@@ -85,16 +85,6 @@ func TestEarlyRevocationRingWraps(t *testing.T) {
 	}
 }
 
-// The client must not send a malformed adopt token, because the node would reject the whole message,
-// including the lease releases in it.
-func TestMalformedAdoptTokenIsNotSent(t *testing.T) {
-	p := newIdleTransport(t)
-	p.client.link.Store(&link{Conn: p.Conn, transport: p, shm: p})
-	if err := p.client.DropGroupFetch([]byte{1}); !errors.Is(err, paging.ErrInvalid) || !takeOutbox(p.Mux).Empty() {
-		t.Errorf("got %v, want ErrInvalid and an empty outbox", err)
-	}
-}
-
 // A lease is renewed at half of its TTL until it has been held for MaxLeaseDuration.
 func TestRenewalIsBounded(t *testing.T) {
 	leases := newIdleTransport(t).leases

@@ -255,9 +255,7 @@ func (t *shmTransport) handleEvent(msg *kvtierv1.AttachResponse) {
 	case *kvtierv1.AttachResponse_Stopping:
 		t.client.log.Info("node is stopping", "within", m.Stopping.GetTimeout().AsDuration())
 	case *kvtierv1.AttachResponse_Fetch:
-		t.abandonLease(m.Fetch.GetLeaseId(), m.Fetch.GetAdoptToken())
-	case *kvtierv1.AttachResponse_Adopt:
-		t.abandonLease(m.Adopt.GetLeaseId(), nil)
+		t.abandonLease(m.Fetch.GetLeaseId())
 	}
 }
 

@@ -15,9 +15,6 @@ import (
 // grant: a lease ID and a table of slots, which are the locations of the pages in shared memory.
 // The table has one row per block and one column per part. The client validates it before reading
 // any page.
-//
-// In a group fetch, one process fetches for all ranks of an engine, and each rank then leases its
-// own parts with Client.Adopt.
 
 // fetch requests a lease and validates the node's grant.
 func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes []byte) (*Lease, error) {
@@ -36,7 +33,6 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes 
 		WantedTier:  kvtierv1.Tier(r.TargetTier),
 		Timeout:     conn.EncodeDuration(timeout),
 		LeaseTtl:    conn.EncodeDuration(r.TTL),
-		ForGroup:    r.ForGroup,
 	}
 	req.PrefillTokensPerSecond = t.client.cfg.fetchPrefillRate(r.ForceLoad)
 
@@ -59,7 +55,6 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes 
 		UsableTokens:         int64(resp.GetUsableTokens()),
 		Tiers:                decodeEnums[Tier](resp.GetTiers()),
 		Misses:               decodeMisses(resp.GetMisses()),
-		AdoptToken:           resp.GetAdoptToken(),
 		TTL:                  resp.GetLeaseTtl().AsDuration(),
 		Parts:                r.Parts,
 		transport:            t,
@@ -71,18 +66,12 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes 
 	return lease, t.acceptLease(ctx, lease, resp, t.client.namespace(r.Namespace), r.Mode, len(r.Hashes))
 }
 
-// grant is a FetchResponse or an AdoptResponse, both of which grant a lease.
-type grant interface {
-	GetParts() []uint64
-	GetRemainingRows() uint32
-}
-
 // acceptLease validates a grant, takes a reference on each memory mapping that it uses, and
 // registers the lease. On failure it releases the grant.
 func (t *shmTransport) acceptLease(
 	ctx context.Context,
 	lease *Lease,
-	resp grant,
+	resp *kvtierv1.FetchResponse,
 	ns *namespace,
 	mode Mode,
 	maxRows int,
@@ -119,7 +108,7 @@ func (t *shmTransport) acceptLease(
 		}
 	}
 	if err != nil {
-		t.abandonLease(lease.ID, lease.AdoptToken)
+		t.abandonLease(lease.ID)
 		return fmt.Errorf("lease %d: %w", lease.ID, err)
 	}
 	t.client.counts.pages.Add(int64(lease.Rows * lease.cols))
@@ -252,17 +241,9 @@ func (t *shmTransport) freeLease(lease *Lease, state uint64) {
 	})
 }
 
-// abandonLease releases a lease, a group fetch or both, without waiting for the node.
-func (t *shmTransport) abandonLease(id uint64, token []byte) {
-	if id == 0 && len(token) == 0 {
-		return
+// abandonLease releases a lease without waiting for the node. ID 0 stands for a complete miss.
+func (t *shmTransport) abandonLease(id uint64) {
+	if id != 0 {
+		t.Mux.Post(func(o *conn.Outbox) { o.Releases = append(o.Releases, id) })
 	}
-	t.Mux.Post(func(o *conn.Outbox) {
-		if id != 0 {
-			o.Releases = append(o.Releases, id)
-		}
-		if len(token) > 0 {
-			o.AdoptTokens = append(o.AdoptTokens, token)
-		}
-	})
 }

@@ -66,15 +66,12 @@ func TestStreamedPages(t *testing.T) {
 			got.ReadBufferBytes, got.StreamedBytes)
 	}
 
-	// A remote client has no attachment, which prefetching and adopting require.
+	// A remote client has no attachment, which prefetching requires.
 	_, err := remote.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: hashes})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("prefetch without attachment: got %v, want ErrInvalid", err)
 	}
 
-	if _, err := remote.Adopt(t.Context(), make([]byte, 16), paging.PartSet{}); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("adopt without attachment: got %v, want ErrInvalid", err)
-	}
 	if err := remote.Renew(t.Context(), 0); err != nil {
 		t.Errorf("empty renew: %v", err)
 	}

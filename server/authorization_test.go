@@ -70,7 +70,6 @@ var allowedCallers = map[string]roles{
 	"PagesService.Attach":            engines,
 	"PagesService.Attach.hello":      engines,
 	"PagesService.Attach.fetch":      engines,
-	"PagesService.Attach.adopt":      engines,
 	"PagesService.Attach.release":    engines,
 	"PagesService.Attach.renew":      engines,
 	"PagesService.Attach.revoked":    engines | noReply,
@@ -416,7 +415,7 @@ type tenantResources struct {
 }
 
 // idField matches the request fields that identify something. Each needs a value in newTenantResources.
-var idField = regexp.MustCompile(`_ids?$|(adopt_tokens?|ticket|lease|attachment|reservation|sessions?|tenant)$`)
+var idField = regexp.MustCompile(`_ids?$|(ticket|lease|attachment|reservation|sessions?|tenant)$`)
 
 // tenantBlocks are the blocks that each tenant stores, leases and appends to its session.
 var tenantBlocks = blockHashes(0, 4)
@@ -440,9 +439,6 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 	e.put(ns, tenantBlocks)
 
 	lease := e.fetch(ns, tenantBlocks, time.Hour).GetLeaseId()
-	adoptToken := must(e.callFetch(&kvtierv1.FetchRequest{
-		NamespaceId: ns, BlockHashes: hashes, ForGroup: true, LeaseTtl: durationpb.New(time.Hour),
-	})).GetAdoptToken()
 	ticket := must(e.pages.Prefetch(e.ctx,
 		&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: hashes})).GetTicket()
 
@@ -473,8 +469,6 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 			"group_id":            session,
 			"lease_id":            lease,
 			"lease_ids":           lease,
-			"adopt_token":         adoptToken,
-			"adopt_tokens":        adoptToken,
 			"ticket":              ticket,
 			"region_id":           region,
 			"reservation":         e.reserve(ns, blockHashes(4, 1), 10*time.Minute).GetReservation(),
@@ -717,14 +711,13 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 	}
 
 	// Tenant a's resources are unchanged and still usable.
-	if after := victim.describeState(node); after != before || probes < 50 {
-		t.Errorf("after %d probes (want at least 50), tenant a has\n%s\nwant\n%s", probes, after, before)
+	if after := victim.describeState(node); after != before || probes < 45 {
+		t.Errorf("after %d probes (want at least 45), tenant a has\n%s\nwant\n%s", probes, after, before)
 	}
 	if outcomes := victim.commit(victim.fields["reservation"].([]byte)); len(outcomes) != 1 ||
 		outcomes[0] != byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED) {
 		t.Errorf("commit of tenant a's reservation: got outcomes %v, want one committed block", outcomes)
 	}
-	must(victim.callAdopt(&kvtierv1.AdoptRequest{AdoptToken: victim.fields["adopt_token"].([]byte)}))
 }
 
 // describeState describes the engine's session, lease and blocks.

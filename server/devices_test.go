@@ -139,26 +139,6 @@ func TestPrefetchSendsEachRankToItsDevice(t *testing.T) {
 			ticket.AdmittedBlocks, reason, err)
 	}
 	e.checkResident(t, hashes)
-
-	// Another rank cannot adopt (share) a lease on HBM pages, because their slots are valid only on
-	// the device that holds them.
-	lease, err := e.ranks[0].Fetch(
-		t.Context(),
-		client.FetchRequest{
-			Namespace:  e.ns,
-			Hashes:     hashes,
-			TargetTier: client.TierHBM,
-			ForGroup:   true,
-			Timeout:    time.Minute,
-		},
-	)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer lease.Release(t.Context())
-	if _, err := e.ranks[1].Adopt(t.Context(), lease.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("adopting pages on another device: got %v, want ErrInvalid", err)
-	}
 }
 
 func TestMigrationSendsEachRankToItsDevice(t *testing.T) {

@@ -13,9 +13,7 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// A group is the processes of one engine: a scheduler and one worker per tensor-parallel rank. The
-// scheduler fetches blocks for the whole group and gets an adopt token. With that token, each
-// worker adopts (takes its own lease on) the parts of the blocks that its rank needs.
+// A group is the processes of one engine: a scheduler and one worker per tensor-parallel rank.
 
 // groupSecret authenticates the members of the test groups.
 var groupSecret = bytes.Repeat([]byte("s"), 16)
@@ -32,9 +30,8 @@ func tensorParallelNamespace(ranks int) paging.Namespace {
 	return ns
 }
 
-// The scheduler fetches for all ranks, each worker adopts its parts, and the pages are unpinned
-// after the last release.
-func TestAdopt(t *testing.T) {
+// Each worker writes and fetches its own parts, and the pages are unpinned after the last release.
+func TestEachRankFetchesItsParts(t *testing.T) {
 	t.Parallel()
 	node := startNode(t, servertest.Config(t))
 	joinGroup := func(ranks ...uint32) *client.Client {
@@ -57,30 +54,17 @@ func TestAdopt(t *testing.T) {
 		write(t, worker, ns, hashes)
 	}
 
-	// The adopt token keeps the pages pinned after the scheduler releases its lease.
-	req := client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true}
-	schedulerLease, err := scheduler.Fetch(t.Context(), req)
-	if err != nil || schedulerLease.UsableBlocks != 4 || len(schedulerLease.AdoptToken) != 16 {
-		t.Fatalf("fetch for the group: %+v, %v", schedulerLease, err)
-	}
-	if err := schedulerLease.Release(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-
-	const wantPinnedBytes = 4 * 3 * 4096 // 4 blocks, each with 3 parts of 4 KiB
-	pinnedBytes := node.Metrics().Hierarchy.LeasedBytes
-	if pinnedBytes != wantPinnedBytes {
-		t.Errorf("the token pins %d bytes, want %d", pinnedBytes, wantPinnedBytes)
-	}
-
 	// Each rank gets its own part and the replicated part, which all ranks share.
 	const replicatedPart = 2
-	var adopted []*client.Lease
+	var leases []*client.Lease
 	for rank, worker := range []*client.Client{worker0, worker1} {
 		wantParts := paging.PartMask(1<<replicatedPart | 1<<rank)
-		workerLease, err := worker.Adopt(t.Context(), schedulerLease.AdoptToken, paging.PartSet{})
+		workerLease, err := worker.Fetch(
+			t.Context(),
+			client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: wantParts},
+		)
 		if err != nil || workerLease.UsableBlocks != 4 || workerLease.Parts != wantParts {
-			t.Fatalf("rank %d: Adopt = %+v, %v; want 4 blocks with its own part and the replicated one",
+			t.Fatalf("rank %d: Fetch = %+v, %v; want 4 blocks with its own part and the replicated one",
 				rank, workerLease, err)
 		}
 
@@ -96,20 +80,15 @@ func TestAdopt(t *testing.T) {
 				t.Errorf("rank %d received another rank's part", rank)
 			}
 		}
-		adopted = append(adopted, workerLease)
+		leases = append(leases, workerLease)
 	}
 
-	if stats := node.Metrics(); stats.AdoptTokens != 0 || stats.Hierarchy.LeasedBytes != pinnedBytes {
-		t.Errorf("after all ranks adopted: %d tokens, %d bytes pinned, want 0 and %d",
-			stats.AdoptTokens, stats.Hierarchy.LeasedBytes, pinnedBytes)
+	const wantPinnedBytes = 4 * 3 * 4096 // 4 blocks, each with 3 parts of 4 KiB
+	if got := node.Metrics().Hierarchy.LeasedBytes; got != wantPinnedBytes {
+		t.Errorf("the ranks pin %d bytes, want %d", got, wantPinnedBytes)
 	}
 
-	_, err = worker0.Adopt(t.Context(), schedulerLease.AdoptToken, paging.PartSet{})
-	if !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("adopt after every rank has adopted: got %v, want ErrNotFound", err)
-	}
-
-	for _, workerLease := range adopted {
+	for _, workerLease := range leases {
 		if err := workerLease.Release(t.Context()); err != nil {
 			t.Error(err)
 		}
@@ -121,145 +100,31 @@ func TestAdopt(t *testing.T) {
 	}
 }
 
-// A rank that attached after the fetch gets an error, never another rank's parts.
-func TestAdoptByLateRank(t *testing.T) {
-	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	joinGroup := func(ranks ...uint32) *client.Client {
-		return n.client(t, client.Config{Group: "g", GroupSecret: groupSecret, Ranks: ranks})
-	}
-
-	writer := n.client(t, client.Config{})
-	ns, err := writer.RegisterNamespace(t.Context(), tensorParallelNamespace(2))
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	hashes := blockHashes(0, 4)
-	write(t, writer, ns, hashes[:2])
-	scheduler := joinGroup()
-	for _, c := range []*client.Client{scheduler, joinGroup(0)} {
-		if _, err := c.RegisterNamespace(t.Context(), tensorParallelNamespace(2)); err != nil {
-			t.Fatal(err)
-		}
-	}
-
-	l, err := scheduler.Fetch(t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true, Mode: client.ModeSet})
-	if err != nil || l.UsableBlocks != 2 {
-		t.Fatalf("Fetch = %+v, %v; want 2 usable blocks", l, err)
-	}
-	defer l.ReleaseAsync()
-
-	lateRank := joinGroup(1)
-	if _, err := lateRank.RegisterNamespace(t.Context(), tensorParallelNamespace(2)); err != nil {
-		t.Fatal(err)
-	}
-	if got, err := lateRank.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("Adopt = %+v, %v; want ErrNotFound", got, err)
-	}
-}
-
-// The first rank to adopt a replicated part does not invalidate the token for the others.
-func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
-	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	layout := testNamespace(4096, onePart)
-	layout.Layout.TP = 2
-	worker0 := n.client(t, client.Config{Group: "g", GroupSecret: groupSecret, Ranks: []uint32{0}})
-	worker1 := n.client(t, client.Config{Group: "g", GroupSecret: groupSecret, Ranks: []uint32{1}})
-	ns, err := worker0.RegisterNamespace(t.Context(), layout)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	if _, err := worker1.RegisterNamespace(t.Context(), layout); err != nil {
-		t.Fatal(err)
-	}
-
-	write(t, worker0, ns, blockHashes(0, 2))
-	l, err := worker0.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: blockHashes(0, 2), ForGroup: true})
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	for rank, w := range []*client.Client{worker0, worker1} {
-		workerLease, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
-		if err != nil {
-			t.Fatalf("rank %d: %v", rank, err)
-		}
-		checkLease(t, workerLease, blockHashes(0, 2), onePart)
-	}
-	l.ReleaseAsync()
-	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.LeasedBytes == 0 })
-}
-
-// An adopt token ends when its scheduler releases it, or when the last member leaves the group.
-func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
+// Joining a group takes its secret, until the last member has left.
+func TestGroupSecretLastsAsLongAsItsGroup(t *testing.T) {
 	t.Parallel()
 	node := startNode(t, servertest.Config(t))
-	hello := func() *kvtierv1.Hello { return &kvtierv1.Hello{GroupId: "g", GroupSecret: groupSecret} }
-	engine := node.attachRaw(t, noToken, hello())
-	ns := engine.register(4096, onePart)
-	hashes := blockHashes(0, 2)
-	engine.put(ns, hashes)
-	fetchForGroup := func() *kvtierv1.FetchResponse {
-		res, err := engine.callFetch(&kvtierv1.FetchRequest{
-			NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true,
-		})
+	member := node.attachRaw(t, noToken, &kvtierv1.Hello{GroupId: "g", GroupSecret: groupSecret})
+	joinWithOtherSecret := func() error {
+		stream, err := member.pages.Attach(t.Context())
+		if err == nil {
+			err = stream.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{
+				Hello: &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: bytes.Repeat([]byte("x"), 16)},
+			}})
+		}
 		if err != nil {
 			t.Fatal(err)
 		}
-		engine.release(res.GetLeaseId())
-		return res
+		_, err = stream.Recv()
+		return kvstatus.Err(err)
 	}
 
-	// Releasing a token unpins its pages.
-	released := fetchForGroup()
-	_, err := engine.callRelease(&kvtierv1.ReleaseRequest{AdoptTokens: [][]byte{released.GetAdoptToken()}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if stats := node.Metrics(); stats.AdoptTokens != 0 || stats.Hierarchy.LeasedBytes != 0 {
-		t.Errorf("after releasing the token: %d tokens and %d bytes pinned, want none",
-			stats.AdoptTokens, stats.Hierarchy.LeasedBytes)
-	}
-
-	kept := fetchForGroup()
-
-	// The token is useless to another group, or without the secret.
-	other := node.attachRaw(t, noToken, &kvtierv1.Hello{GroupId: "h", GroupSecret: groupSecret})
-	_, err = other.callAdopt(&kvtierv1.AdoptRequest{AdoptToken: kept.GetAdoptToken()})
-	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
-		t.Errorf("adopt by another group: got %v, want ErrNotFound", err)
-	}
-
-	wrongSecretStream, err := other.pages.Attach(t.Context())
-	if err == nil {
-		err = wrongSecretStream.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{
-			Hello: &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: bytes.Repeat([]byte("x"), 16)},
-		}})
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	if _, err := wrongSecretStream.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
+	if err := joinWithOtherSecret(); !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("join with a wrong secret: got %v, want ErrDenied", err)
 	}
-	if stats := node.Metrics(); stats.AdoptTokens != 1 || stats.Hierarchy.LeasedBytes == 0 {
-		t.Errorf("%d tokens and %d bytes pinned, want the token to remain",
-			stats.AdoptTokens, stats.Hierarchy.LeasedBytes)
-	}
 
-	// The token ends when the group's only member detaches.
-	if err := engine.stream.CloseSend(); err != nil {
+	if err := member.stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}
-
-	testutil.Eventually(t, "the group ends",
-		func() bool {
-			stats := node.Metrics()
-			return stats.AdoptTokens == 0 && stats.Hierarchy.LeasedBytes == 0
-		})
+	testutil.Eventually(t, "the name is free again", func() bool { return joinWithOtherSecret() == nil })
 }

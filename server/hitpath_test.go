@@ -46,7 +46,7 @@ func TestHitPathAllocations(t *testing.T) {
 			if done, err := att.TryFetch(&r, &res); !done || err != nil || int(res.UsableBlocks) != blocks {
 				t.Fatalf("TryFetch = %v, %v with %d usable blocks, want %d", done, err, res.UsableBlocks, blocks)
 			}
-			att.Release([]uint64{res.LeaseId}, nil)
+			att.Release([]uint64{res.LeaseId})
 		})
 	}
 

@@ -113,8 +113,8 @@ func checkLongPrompt(t testing.TB, blocks int) {
 		checkStep("write", err)
 	}
 
-	// Look up, prefetch and fetch the prompt. The worker then adopts the scheduler's fetch in two
-	// steps: first part 70 alone, and then all other parts.
+	// Look up, prefetch and fetch the prompt. The worker then fetches it again in two steps:
+	// first part 70 alone, and then all other parts.
 	if p, err := scheduler.Lookup(ctx, ns, hashes, paging.PartSet{}); err != nil || p.UsableBlocks != blocks {
 		t.Fatalf("lookup: %d usable blocks, %v", p.UsableBlocks, err)
 	}
@@ -122,13 +122,13 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	checkStep("prefetch", err)
 	checkStep("cancel prefetch", ticket.Cancel(ctx))
 
-	lease, err := scheduler.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true})
+	lease, err := scheduler.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes})
 	checkStep("fetch", err)
 	checkNeededPages(t, lease, layout, hashes)
 	for _, parts := range []paging.PartSet{paging.PartsOf(70), layout.AllParts().Without(70)} {
-		adopted, err := worker.Adopt(ctx, lease.AdoptToken, parts)
-		checkStep("adopt", err)
-		checkNeededPages(t, adopted, layout, hashes)
+		subset, err := worker.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: parts})
+		checkStep("fetch some parts", err)
+		checkNeededPages(t, subset, layout, hashes)
 	}
 
 	outcomes, err := scheduler.Retain(ctx, ns, hashes, client.Retention{Priority: 10})

@@ -153,11 +153,6 @@ func (e *rawEngine) callFetch(req *kvtierv1.FetchRequest) (*kvtierv1.FetchRespon
 	return resp.GetFetch(), err
 }
 
-func (e *rawEngine) callAdopt(req *kvtierv1.AdoptRequest) (*kvtierv1.AdoptResponse, error) {
-	resp, err := e.call(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: req}})
-	return resp.GetAdopt(), err
-}
-
 func (e *rawEngine) callRelease(req *kvtierv1.ReleaseRequest) (*kvtierv1.ReleaseResponse, error) {
 	resp, err := e.call(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: req}})
 	return resp.GetRelease(), err

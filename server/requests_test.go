@@ -72,12 +72,6 @@ func TestInvalidRequests(t *testing.T) {
 		{"duplicate block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: withDuplicate}),
 			paging.ErrInvalid,
 			"block 3 repeats block 0"},
-		{
-			"no group",
-			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, ForGroup: true}),
-			paging.ErrInvalid,
-			"group",
-		},
 		{"wanted tier is NVMe",
 			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, WantedTier: kvtierv1.Tier_TIER_NVME}),
 			paging.ErrInvalid, "wanted_tier"},

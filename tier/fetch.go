@@ -628,19 +628,7 @@ func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
 		return
 	}
 
-	// A fetch for a group of ranks pins RAM, but the ranks read a block from HBM if it is there too.
-	c, hits := f.h.catalog, pinned.Tiers
-	if f.req.ForGroup && len(c.devices) > 0 {
-		hits = slices.Clone(hits)
-		for i, tier := range hits {
-			f.maybeYieldLocked()
-			servedFromRAM := tier == paging.TierRAM && f.rows[i].ready
-			if servedFromRAM && c.partsOnDevices(f.blockLocked(i)).Contains(f.wantedPartsLocked(i)) {
-				hits[i] = paging.TierHBM
-			}
-		}
-	}
-	f.h.countHitsLocked(f.ns, &f.req, hits)
+	f.h.countHitsLocked(f.ns, &f.req, pinned.Tiers)
 	f.h.countMissesLocked(f.ns, &f.req, pinned.Misses, false /* isLookup */)
 }
 

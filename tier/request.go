@@ -46,9 +46,6 @@ type FetchRequest struct {
 
 	// SkipHitStats leaves the request out of the token counts; see Traffic.
 	SkipHitStats bool
-	// ForGroup is set when an engine's scheduler pins the pages for its ranks to read later. Blocks
-	// that are also in HBM then count as HBM hits.
-	ForGroup bool
 	// PrefillRate is how fast the caller can compute the blocks instead, in tokens per second. Blocks
 	// that would load more slowly miss with paging.ReasonTooSlow. 0 disables this.
 	PrefillRate float64

@@ -223,18 +223,3 @@ func TestModelName(t *testing.T) {
 		}
 	}
 }
-
-// A fetch for a group of ranks pins RAM, but counts the blocks that are also in HBM as HBM hits.
-func TestGroupFetchCreditsBlocksInHBM(t *testing.T) {
-	cfg := tier.Config{Devices: []tier.Device{openDevice(t, 8*mib)}}
-	cache := openCache(t, singlePartNamespace(pageBytes), mib, cfg)
-	e := engineCalls{cache, promptHashes(1, 3)}
-	e.store(0, 3)
-	e.read(1, tier.FetchRequest{Target: paging.TierHBM, SkipHitStats: true})
-	e.read(3, tier.FetchRequest{ForGroup: true})
-
-	got, tokens := cache.Traffic()[0].HitTokens, int64(cache.ns.Layout.BlockTokens)
-	if got[paging.TierHBM] != tokens || got[paging.TierRAM] != 2*tokens {
-		t.Errorf("hit tokens by tier: %v, want one block from HBM and two from RAM", got)
-	}
-}

@@ -24,8 +24,7 @@ const (
 	MaxSecretBytes = 64
 	// MaxSaltBytes bounds the cache salt of a namespace.
 	MaxSaltBytes = 256
-	// AttachmentBytes is the length of an attachment id, a reservation token and an
-	// adopt token.
+	// AttachmentBytes is the length of an attachment id and of a reservation token.
 	AttachmentBytes = 16
 	// MaxReleases bounds the leases of one Release.
 	MaxReleases = 65536

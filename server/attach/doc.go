@@ -15,9 +15,6 @@
 // A reservation holds staging slots and space in a tier. Its deadline returns the tier space. The
 // staging slots are reused only after a commit or abort.
 //
-// A group fetch shares a scheduler's pins with the other ranks of its engine through an adopt
-// token. Tokens can expire, because a token alone grants no access to memory.
-//
 // A prefetch ends at its deadline, when cancelled, or with its attachment.
 //
 // # Tenant isolation

@@ -3,7 +3,6 @@ package attach
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
 	"time"
 
@@ -14,8 +13,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// FetchRequest asks for a lease on pages. With ForGroup, the response also has an adopt token, with
-// which the other ranks of the engine can lease the same pages; see groupFetch.
+// FetchRequest asks for a lease on pages.
 type FetchRequest struct {
 	tier.FetchRequest
 	Timeout time.Duration // how long to wait for loads; 0 fetches only resident pages
@@ -25,7 +23,7 @@ type FetchRequest struct {
 // TryFetch serves a fetch that needs no I/O. Otherwise it returns false without pinning or counting
 // anything, and the caller should use Fetch.
 func (a *Attachment) TryFetch(r *FetchRequest, resp *kvtierv1.FetchResponse) (bool, error) {
-	req, layout, err := a.resolveFetch(r)
+	req, _, err := a.resolveFetch(r)
 	if err != nil {
 		return false, err
 	}
@@ -34,7 +32,7 @@ func (a *Attachment) TryFetch(r *FetchRequest, resp *kvtierv1.FetchResponse) (bo
 	if err != nil || pages == nil {
 		return false, err
 	}
-	return true, a.grantLease(r, &req, layout, pages, resp)
+	return true, a.grantLease(pages, r.TTL, resp)
 }
 
 // Fetch loads as many of the pages as it can before ctx ends, and leases them.
@@ -48,7 +46,7 @@ func (a *Attachment) Fetch(ctx context.Context, r *FetchRequest, resp *kvtierv1.
 	if err != nil {
 		return err
 	}
-	return a.grantLease(r, &req, layout, pages, resp)
+	return a.grantLease(pages, r.TTL, resp)
 }
 
 // pinPages runs a fetch in the hierarchy, within the tenant's limit on large fetches.
@@ -72,7 +70,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		return req, nil, a.noHBMError()
 	}
 	req.Device = a.deviceIndex()
-	req.SkipHitStats = r.SkipHitStats || (a.readsSameBlocksAsRankZero() && !r.ForGroup)
+	req.SkipHitStats = r.SkipHitStats || a.readsSameBlocksAsRankZero()
 
 	if layout, err = a.resolveLayout(r.Namespace); err != nil {
 		return req, nil, err
@@ -80,15 +78,6 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	if req.Parts, err = ResolveParts(layout, r.Parts); err != nil {
 		return req, nil, err
 	}
-
-	// All ranks must agree on the prefix length, so a group fetch pins the parts of every rank.
-	if r.ForGroup {
-		if a.group == nil {
-			return req, nil, fmt.Errorf("for_group requires an attachment with a group: %w", paging.ErrInvalid)
-		}
-		req.Parts = r.Parts.Union(a.group.parts(layout))
-	}
-
 	return req, layout, nil
 }
 
@@ -99,17 +88,9 @@ func (a *Attachment) readsSameBlocksAsRankZero() bool {
 }
 
 // grantLease takes ownership of pages, leases them and fills in resp, which is empty.
-func (a *Attachment) grantLease(
-	r *FetchRequest,
-	resolved *tier.FetchRequest,
-	layout *paging.Layout,
-	pages *tier.PinnedPages,
-	resp *kvtierv1.FetchResponse,
-) (err error) {
-	// The lease covers the parts that the caller named. A group fetch may have pinned more.
-	parts := cmp.Or(r.Parts, resolved.Parts)
-	table := slotTable{slots: pages.Slots, pinned: pages.Parts, parts: parts}
-	resp.Parts = parts.Words()
+func (a *Attachment) grantLease(pages *tier.PinnedPages, ttl time.Duration, resp *kvtierv1.FetchResponse) (err error) {
+	table := slotTable{slots: pages.Slots, parts: pages.Parts}
+	resp.Parts = pages.Parts.Words()
 	resp.UsableBlocks = uint32(pages.UsableBlocks)
 	resp.UsableTokens = pages.UsableTokens
 	resp.Slots, resp.RemainingRows = table.encodeRows(0)
@@ -122,29 +103,7 @@ func (a *Attachment) grantLease(
 		return nil
 	}
 
-	// For a group, the lease and the adopt token each hold a reference to the pins.
-	var pins pinSet = pages
-	if r.ForGroup {
-		shared := &sharedPins{PinnedPages: pages}
-		if r.Target == paging.TierHBM {
-			shared.pool = a.hbm
-		}
-		pins = shared.ref()
-		token, err := a.group.registerFetch(&groupFetch{
-			pins:         shared.ref(),
-			layout:       layout,
-			usableBlocks: pages.UsableBlocks,
-			deadline:     time.Now().Add(max(minTokenTTL, r.TTL, a.mgr.cfg.LeaseTTL)),
-		}, resolved.Parts)
-		if err != nil {
-			pins.Release()
-			shared.Release()
-			return err
-		}
-		resp.AdoptToken = token[:]
-	}
-
-	ttl := cmp.Or(r.TTL, a.mgr.cfg.LeaseTTL)
+	ttl = cmp.Or(ttl, a.mgr.cfg.LeaseTTL)
 	resp.LeaseTtl = durationpb.New(ttl)
 
 	var bytes int64
@@ -152,16 +111,12 @@ func (a *Attachment) grantLease(
 		bytes += int64(pages.Slots[i].Bytes)
 	}
 
-	// If the lease is refused, the caller never sees the token, so release that too.
 	resp.LeaseId, err = a.addLease(&lease{
-		pins:      pins,
+		pins:      pages,
 		table:     table,
 		costPages: entryCostPages + len(pages.Slots),
 		bytes:     bytes,
 	}, ttl)
-	if err != nil && resp.AdoptToken != nil {
-		a.group.releaseToken(ID(resp.AdoptToken))
-	}
 	return err
 }
 
@@ -182,63 +137,9 @@ func (a *Attachment) addLease(l *lease, ttl time.Duration) (uint64, error) {
 	return id, nil
 }
 
-// Adopt exchanges an adopt token for a lease on parts of the engine scheduler's fetch; see
-// groupFetch. Empty parts selects the parts of the attachment's ranks.
-func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptResponse, error) {
-	if a.group == nil {
-		return nil, fmt.Errorf("adopt requires an attachment with a group: %w", paging.ErrInvalid)
-	}
-
-	// This reference to the pins passes to the new lease. Every earlier return must release it.
-	fetch, pins, err := a.group.acquireFetch(token)
-	if err != nil {
-		return nil, err
-	}
-	if parts, err = resolvePartsOr(fetch.layout, parts, fetch.layout.PartsOfRanks(a.ranks)); err != nil {
-		pins.Release()
-		return nil, err
-	}
-
-	// Extent ids are per device, so these slots would refer to other pages on another device.
-	if pins.pool != nil && pins.pool != a.hbm {
-		pins.Release()
-		return nil, fmt.Errorf("the group fetch is in the HBM of a device that this rank does not map; "+
-			"fetch to RAM for the group, and then to HBM on each rank: %w", paging.ErrInvalid)
-	}
-	if !pins.Parts.Contains(parts) {
-		pins.Release()
-		return nil, fmt.Errorf(
-			"the group fetch lacks this rank's parts because the rank attached later; fetch again: %w",
-			paging.ErrNotFound)
-	}
-
-	table := slotTable{slots: pins.Slots, pinned: pins.Parts, parts: parts}
-	slots, remaining := table.encodeRows(0)
-	id, err := a.addLease(&lease{
-		pins:      pins,
-		table:     table,
-		costPages: entryCostPages + table.rows()*parts.Len(),
-		bytes:     table.pageBytes(),
-	}, a.mgr.cfg.LeaseTTL)
-	if err != nil {
-		// The token stays valid, so the rank can retry.
-		return nil, err
-	}
-
-	// Only now can the token give up its own reference, if this was the last rank.
-	a.group.markAdopted(token, parts, a.ranks)
-	return &kvtierv1.AdoptResponse{
-		LeaseId:       id,
-		UsableBlocks:  uint32(fetch.usableBlocks),
-		Slots:         slots,
-		RemainingRows: remaining,
-		Parts:         parts.Words(),
-	}, nil
-}
-
-// Release ends leases and adopt tokens, ignoring unknown ones. It returns the leases whose slots
-// were reused while they were held.
-func (a *Attachment) Release(ids []uint64, tokens []ID) (lost []uint64) {
+// Release ends leases, ignoring unknown ones. It returns the leases whose slots were reused while
+// they were held.
+func (a *Attachment) Release(ids []uint64) (lost []uint64) {
 	type released struct {
 		id   uint64
 		pins pinSet
@@ -263,11 +164,6 @@ func (a *Attachment) Release(ids []uint64, tokens []ID) (lost []uint64) {
 		}
 	}
 
-	if a.group != nil {
-		for _, token := range tokens {
-			a.group.releaseToken(token)
-		}
-	}
 	a.mgr.counters.leasesLost.Add(uint64(len(lost)))
 	return lost
 }
@@ -307,9 +203,7 @@ func (a *Attachment) ConfirmRevoked(ids []uint64) {
 	a.mu.Unlock()
 
 	for _, pins := range ended {
-		if exclusive, ok := pins.(*tier.PinnedPages); ok {
-			exclusive.MarkRevoked()
-		}
+		pins.MarkRevoked()
 		if !pins.Release() {
 			a.mgr.counters.leasesLost.Add(1)
 		}

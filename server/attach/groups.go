@@ -9,35 +9,26 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/wire"
-	"github.com/kvtier/kvtier/server/auth"
 )
-
-// maxAdoptTokens limits a group's outstanding tokens. An engine needs one per request that is
-// scheduled but not yet read.
-const maxAdoptTokens = 16384
 
 // groupKey identifies a group. Names are scoped to a tenant.
 type groupKey struct{ tenant, name string }
 
 // group is the set of attachments that make up one engine: its scheduler and its ranks (worker
-// processes). The members share fetches through adopt tokens; see groupFetch. A group ends when its
-// last member detaches, after which the name can be reused with a different secret.
+// processes). Its ranks decide which parts make a block complete, and to which devices the
+// scheduler's prefetches go. A group ends when its last member detaches, after which the name can
+// be reused with a different secret.
 type group struct {
 	key    groupKey
 	secret []byte
 
-	mu        sync.Mutex
-	members   int                // attachments with an open stream
-	ranks     map[uint32]int     // number of members that declared each rank
-	fetches   map[ID]*groupFetch // by adopt token; nil once the group has ended
-	costPages int                // total bookkeeping cost of the adopt tokens
-	quota     pageQuota
+	mu      sync.Mutex
+	members int            // attachments with an open stream
+	ranks   map[uint32]int // number of members that declared each rank
 }
 
 // groupTable holds the groups of a node.
 type groupTable struct {
-	pageLimiter *auth.FairLimiter // node-wide limit on pages in leases and adopt tokens
-
 	mu    sync.Mutex
 	byKey map[groupKey]*group
 }
@@ -51,11 +42,9 @@ func (gs *groupTable) join(key groupKey, secret []byte, ranks []uint32) (*group,
 	g := gs.byKey[key]
 	if g == nil {
 		g = &group{
-			key:     key,
-			secret:  append([]byte(nil), secret...),
-			ranks:   map[uint32]int{},
-			fetches: map[ID]*groupFetch{},
-			quota:   pageQuota{gs.pageLimiter, key.tenant},
+			key:    key,
+			secret: append([]byte(nil), secret...),
+			ranks:  map[uint32]int{},
 		}
 		if gs.byKey == nil {
 			gs.byKey = map[groupKey]*group{}
@@ -84,10 +73,13 @@ func (gs *groupTable) join(key groupKey, secret []byte, ranks []uint32) (*group,
 	return g, nil
 }
 
-// leave removes a member. When the last one leaves, the group's adopt tokens are released.
+// leave removes a member. The group ends when the last one leaves.
 func (gs *groupTable) leave(g *group, ranks []uint32) {
 	gs.mu.Lock()
+	defer gs.mu.Unlock()
 	g.mu.Lock()
+	defer g.mu.Unlock()
+
 	g.members--
 	for _, r := range ranks {
 		g.ranks[r]--
@@ -95,22 +87,8 @@ func (gs *groupTable) leave(g *group, ranks []uint32) {
 			delete(g.ranks, r)
 		}
 	}
-
-	// Take the tokens under the locks, and unpin their pages afterwards.
-	var endedFetches []*groupFetch
 	if g.members == 0 {
 		delete(gs.byKey, g.key)
-		for _, fetch := range g.fetches {
-			endedFetches = append(endedFetches, fetch)
-		}
-		g.fetches = nil
-		g.quota.release(g.costPages)
-	}
-	g.mu.Unlock()
-	gs.mu.Unlock()
-
-	for _, fetch := range endedFetches {
-		fetch.pins.Release()
 	}
 }
 
@@ -120,22 +98,4 @@ func (g *group) parts(l *paging.Layout) paging.PartSet {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return l.PartsOfRanks(slices.Sorted(maps.Keys(g.ranks)))
-}
-
-// tokenCount returns the number of outstanding adopt tokens.
-func (g *group) tokenCount() int {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return len(g.fetches)
-}
-
-// all returns the groups in unspecified order.
-func (gs *groupTable) all() []*group {
-	gs.mu.Lock()
-	defer gs.mu.Unlock()
-	out := make([]*group, 0, len(gs.byKey))
-	for _, g := range gs.byKey {
-		out = append(out, g)
-	}
-	return out
 }

@@ -11,13 +11,13 @@ import (
 // maxLeases limits the leases of one attachment. An engine holds one per running request.
 const maxLeases = 65536
 
-// maxLeasedPages limits the pages in one attachment's leases, and in one group's adopt tokens. Each
-// costs about 50 bytes of bookkeeping even when the page itself is shared.
+// maxLeasedPages limits the pages in one attachment's leases. Each costs about 50 bytes of
+// bookkeeping even when the page itself is shared.
 const maxLeasedPages = 2 * paging.MaxCallPages
 
-// Leases, adopt tokens, reservations and prefetches all take heap memory for bookkeeping, which one
-// node-wide quota limits. Its unit is the bookkeeping for one leased page, so every cost is given
-// in pages. The quota is about a fifth of the RAM tier's size, clamped to between 100 MB and 3 GB.
+// Leases, reservations and prefetches all take heap memory for bookkeeping, which one node-wide
+// quota limits. Its unit is the bookkeeping for one leased page, so every cost is given in pages.
+// The quota is about a fifth of the RAM tier's size, clamped to between 100 MB and 3 GB.
 const (
 	// One page of quota is granted for this many bytes of RAM.
 	ramBytesPerQuotaPage = 256
@@ -51,7 +51,7 @@ func (q pageQuota) acquire(pages int) error {
 		return nil
 	}
 	if err := q.limiter.TryAcquire(q.tenant, int64(pages)); err != nil {
-		return fmt.Errorf("too many pages in leases, adopt tokens and reservations; release some: %w", err)
+		return fmt.Errorf("too many pages in leases and reservations; release some: %w", err)
 	}
 	return nil
 }
@@ -65,7 +65,7 @@ func (q pageQuota) release(pages int) {
 
 // bookkeepingQuota returns the tenant's share of the node-wide bookkeeping quota.
 func (a *Attachment) bookkeepingQuota() pageQuota {
-	return pageQuota{a.mgr.groups.pageLimiter, a.caller.Tenant}
+	return pageQuota{a.mgr.pageLimiter, a.caller.Tenant}
 }
 
 // AdmitFetch checks the size of a fetch. A large fetch is charged to the tenant until done is
@@ -88,11 +88,13 @@ func (m *Manager) AdmitFetch(tenant string, blocks int, parts paging.PartSet) (d
 	return func() { quota.release(pages) }, nil
 }
 
-// pinSet is a set of pinned pages, owned exclusively or through sharedPins.
+// pinSet is a set of pinned pages; see tier.PinnedPages.
 type pinSet interface {
 	// Release unpins the pages and reports whether all slots stayed valid while pinned. It must be
 	// called exactly once.
 	Release() (intact bool)
+	// MarkRevoked records that the node took the lease back.
+	MarkRevoked()
 }
 
 // lease is an attachment's right to read pinned pages. After its deadline, the node asks the engine

@@ -10,7 +10,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // fakePins is a pinSet that counts its releases. With lost, it reports that its slots were reused.
@@ -24,12 +23,14 @@ func (pins *fakePins) Release() bool {
 	return !pins.lost
 }
 
+func (*fakePins) MarkRevoked() {}
+
 // Release reports the leases whose slots were reused, and ignores unknown IDs.
 func TestReleaseReportsLostLeases(t *testing.T) {
 	a := &Attachment{mgr: &Manager{}}
 	a.leases.add(1, &lease{pins: &fakePins{}})
 	a.leases.add(2, &lease{pins: &fakePins{lost: true}})
-	if lost := a.Release([]uint64{1, 2, 3}, nil); !slices.Equal(lost, []uint64{2}) {
+	if lost := a.Release([]uint64{1, 2, 3}); !slices.Equal(lost, []uint64{2}) {
 		t.Errorf("lost = %v, want [2]", lost)
 	}
 }
@@ -186,17 +187,11 @@ func TestLeasedPagesAreBounded(t *testing.T) {
 	}
 }
 
-// Leases and adopt tokens share one node-wide page limit.
+// The leases of all attachments share one node-wide page limit.
 func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
-	mgr := &Manager{}
-	mgr.groups.pageLimiter = auth.NewAccounts(nil, 0).NewLimiter(10)
-	group, err := mgr.groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-
+	mgr := &Manager{pageLimiter: auth.NewAccounts(nil, 0).NewLimiter(10)}
 	newAttachment := func() *Attachment {
-		return &Attachment{mgr: mgr, leases: leaseTable{quota: pageQuota{mgr.groups.pageLimiter, "t"}}}
+		return &Attachment{mgr: mgr, leases: leaseTable{quota: pageQuota{mgr.pageLimiter, "t"}}}
 	}
 
 	first, second := newAttachment(), newAttachment()
@@ -217,107 +212,31 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 		t.Errorf("11 pages with a limit of 10: got %v, want ErrUnavailable", err)
 	}
 
-	// A group fetch costs 3 costPages: 2 slots and 1 pending rank.
-	registerGroupFetch := func() error {
-		_, err := group.registerFetch(
-			&groupFetch{
-				pins:   &sharedPins{PinnedPages: &tier.PinnedPages{Slots: make([]paging.Slot, 2)}},
-				layout: &paging.Layout{Parts: make([]paging.Part, 1)},
-			},
-			paging.PartsOf(0),
-		)
-		return err
-	}
-
-	if err := registerGroupFetch(); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("group fetch over the limit: got %v, want ErrUnavailable", err)
-	}
-
 	second.leases.remove(id)
-	if err := registerGroupFetch(); err != nil {
-		t.Errorf("group fetch after a lease ended: %v", err)
+	if _, err := addLease(second, 2); err != nil {
+		t.Errorf("new lease after another ended: %v", err)
 	}
 
 	first.leases.removeAll()
-	mgr.groups.leave(group, nil)
-	if used := mgr.groups.pageLimiter.Used(); used != 0 {
+	second.leases.removeAll()
+	if used := mgr.pageLimiter.Used(); used != 0 {
 		t.Errorf("%d pages are still charged", used)
 	}
 }
 
-// A group fetch is a fetch that an engine's scheduler shares with its ranks (worker processes). It
-// keeps one entry per rank, and each rank adopts, or leases, only the parts that it reads.
-func TestGroupFetchWithManyRanks(t *testing.T) {
+func TestRanksOfAGroupAreBounded(t *testing.T) {
 	var groups groupTable
 	ranks := make([]uint32, wire.MaxRanks)
 	for i := range ranks {
 		ranks[i] = uint32(i)
 	}
 
-	g, err := groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), ranks)
+	_, err := groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), ranks)
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, err = groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), []uint32{5000})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("join over the rank limit: got %v, want ErrInvalid", err)
-	}
-
-	layout := &paging.Layout{Parts: make([]paging.Part, paging.MaxParts)}
-	layout.Parts[1].Ranks = []uint32{3, 7}
-	pending := g.partsByRankLocked(layout, layout.AllParts())
-	if len(pending) != len(ranks) || pending[3] != layout.AllParts() || pending[4] != layout.AllParts().Without(1) {
-		t.Errorf("got %d ranks; rank 3 reads %v and rank 4 reads %v; want all ranks, and no part 1 for rank 4",
-			len(pending), pending[3], pending[4])
-	}
-
-	// The first 1000 ranks adopt everything, and the rest all but part 0.
-	fetch := &groupFetch{unadoptedParts: pending}
-	fetch.markAdopted(layout.AllParts(), ranks[:1000])
-	fetch.markAdopted(layout.AllParts().Without(0), ranks[1000:])
-	if len(fetch.unadoptedParts) != len(ranks)-1000 || fetch.unadoptedParts[1001] != paging.PartsOf(0) {
-		t.Errorf("%d ranks have unadopted parts, want %d with only part 0", len(fetch.unadoptedParts), len(ranks)-1000)
-	}
-
-	fetch.markAdopted(layout.AllParts(), nil)
-	if len(fetch.unadoptedParts) != 0 {
-		t.Errorf("%d ranks are left after all adopted", len(fetch.unadoptedParts))
-	}
-}
-
-// A rank at its lease limit can retry the adoption later.
-func TestRefusedAdoptionKeepsToken(t *testing.T) {
-	var gs groupTable
-	g, err := gs.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	pins := &sharedPins{
-		PinnedPages: &tier.PinnedPages{Parts: paging.PartsOf(0), Columns: 1, Slots: make([]paging.Slot, 1)},
-	}
-	pins.ref() // the token's reference
-	token, err := g.registerFetch(
-		&groupFetch{
-			pins:     pins,
-			layout:   &paging.Layout{Parts: make([]paging.Part, 1)},
-			deadline: time.Now().Add(time.Minute),
-		},
-		paging.PartsOf(0),
-	)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	a := &Attachment{mgr: &Manager{}, group: g}
-	a.leases.costPages = maxLeasedPages
-	if _, err := a.Adopt(token, paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) || pins.refs.Load() != 1 {
-		t.Fatalf("adopt over the limit: got %v with %d references, want ErrUnavailable and 1", err, pins.refs.Load())
-	}
-
-	a.leases.costPages = 0
-	if _, err := a.Adopt(token, paging.PartSet{}); err != nil || g.tokenCount() != 0 || pins.refs.Load() != 1 {
-		t.Errorf("second adopt: got %v with %d tokens and %d references, want nil, 0 and 1",
-			err, g.tokenCount(), pins.refs.Load())
 	}
 }

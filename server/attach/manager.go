@@ -57,6 +57,7 @@ type Manager struct {
 	attachments     registry
 	groups          groupTable
 	memory          memoryPool
+	pageLimiter     *auth.FairLimiter // bookkeeping of leases, reservations and prefetches, in pages
 	fetchLimiter    *auth.FairLimiter // pages in the slot tables of large running fetches
 	prefetchLimiter *auth.FairLimiter // bytes that prefetches have in flight
 	mapLimiter      *auth.FairLimiter // bytes of mapped regions
@@ -76,7 +77,7 @@ func NewManager(o Options) *Manager {
 		hier:            o.Hierarchy,
 		devices:         o.Devices,
 		attachments:     registry{limiter: o.Accounts.NewLimiter(maxAttachments), byID: map[ID]*Attachment{}},
-		groups:          groupTable{pageLimiter: o.Accounts.NewLimiter(pageLimit)},
+		pageLimiter:     o.Accounts.NewLimiter(pageLimit),
 		fetchLimiter:    o.Accounts.NewLimiter(max(pageLimit, paging.MaxCallPages)),
 		prefetchLimiter: o.Accounts.NewLimiter(int64(o.Config.PrefetchBytes)),
 		mapLimiter:      o.Accounts.NewLimiter(mappedRegionsPerRAM * int64(o.Config.RAMBytes)),
@@ -140,7 +141,7 @@ func (m *Manager) Attach(
 	}
 
 	ranks := slices.Compact(slices.Sorted(slices.Values(hello.GetRanks())))
-	quota := pageQuota{m.groups.pageLimiter, caller.Tenant}
+	quota := pageQuota{m.pageLimiter, caller.Tenant}
 	a := &Attachment{
 		engineDevice:  m.devices.chooseForEngine(hello.GetDevice(), ranks, hello.GetDevicePool()),
 		mgr:           m,
@@ -288,13 +289,10 @@ func (m *Manager) ExtentsChanged(tenant string) {
 	}
 }
 
-// Sweep enforces the deadlines of leases, reservations, prefetches and adopt tokens.
+// Sweep enforces the deadlines of leases, reservations and prefetches.
 func (m *Manager) Sweep(now time.Time) {
 	for _, a := range m.attachments.all() {
 		a.sweep(now)
-	}
-	for _, g := range m.groups.all() {
-		g.expireTokens(now)
 	}
 }
 

@@ -30,7 +30,6 @@ type Stats struct {
 	LeasedBytes     int64 // shared pages count once per lease
 	Reservations    int
 	StagingBytes    int64
-	AdoptTokens     int
 	Prefetches      int
 
 	// Totals since startup.
@@ -49,10 +48,6 @@ func (m *Manager) Stats() Stats {
 
 	for _, a := range m.attachments.all() {
 		a.addStats(&s)
-	}
-
-	for _, g := range m.groups.all() {
-		s.AdoptTokens += g.tokenCount()
 	}
 	return s
 }

@@ -11,7 +11,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// ID is a random attachment ID, reservation token or adopt token.
+// ID is a random attachment ID or reservation token.
 type ID [16]byte
 
 func randomID() ID {

@@ -51,11 +51,10 @@ const MaxPendingAborts = 1024
 // Outbox holds one-way messages waiting to be sent. Its size is bounded by the number of leases and
 // by MaxPendingAborts.
 type Outbox struct {
-	Releases    []uint64 // lease IDs
-	AdoptTokens [][]byte // adopt tokens of group fetches to release
-	Aborts      [][]byte // tokens of reservations to abort
-	Revoked     []uint64 // lease IDs whose revocation is acknowledged
-	Renewals    []Renewal
+	Releases []uint64 // lease IDs
+	Aborts   [][]byte // tokens of reservations to abort
+	Revoked  []uint64 // lease IDs whose revocation is acknowledged
+	Renewals []Renewal
 }
 
 // Renewal extends a set of leases by the same TTL.
@@ -66,8 +65,7 @@ type Renewal struct {
 
 // Empty reports whether there is nothing to send.
 func (o *Outbox) Empty() bool {
-	return len(o.Releases) == 0 && len(o.AdoptTokens) == 0 && len(o.Aborts) == 0 && len(o.Revoked) == 0 &&
-		len(o.Renewals) == 0
+	return len(o.Releases) == 0 && len(o.Aborts) == 0 && len(o.Revoked) == 0 && len(o.Renewals) == 0
 }
 
 // call is a request that is waiting for its response.
@@ -244,8 +242,8 @@ func (m *Mux) flush() error {
 
 // sendBatch sends the contents of b as requests without an ID, to which the node does not respond.
 func (m *Mux) sendBatch(b *Outbox) error {
-	if len(b.Releases) > 0 || len(b.AdoptTokens) > 0 {
-		rel := &kvtierv1.ReleaseRequest{LeaseIds: b.Releases, AdoptTokens: b.AdoptTokens}
+	if len(b.Releases) > 0 {
+		rel := &kvtierv1.ReleaseRequest{LeaseIds: b.Releases}
 		req := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}}
 		if err := m.stream.Send(req); err != nil {
 			return err

@@ -17,7 +17,6 @@ func TestOutboxIsSentInBatches(t *testing.T) {
 			o.Releases = append(o.Releases, id+1)
 			o.Revoked = append(o.Revoked, id+1)
 		}
-		o.AdoptTokens = [][]byte{{1}}
 		o.Renewals = []Renewal{{time.Second, []uint64{4}}}
 	})
 

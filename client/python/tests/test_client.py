@@ -170,7 +170,7 @@ def test_release(shared_node: Node) -> None:
         eventually("the deferred drop to finish", lambda: client.lookup(ns, hashes).usable_blocks == 0)
 
 
-def test_group_fetches_once_and_adopts(shared_node: Node) -> None:
+def test_each_rank_of_a_group_fetches_its_part(shared_node: Node) -> None:
     secret = b"0123456789abcdef"
     layout = layout_with(
         tensor_parallel=2,
@@ -188,14 +188,12 @@ def test_group_fetches_once_and_adopts(shared_node: Node) -> None:
             worker.register(layout)
             write(worker, ns, hashes)
 
-        with scheduler.fetch(ns, hashes, for_group=True) as group_lease:
-            assert group_lease.usable_blocks == 6
-            for rank, worker in enumerate((rank0, rank1)):
-                with worker.adopt(ns, group_lease.adopt_token) as lease:
-                    assert lease.parts == 1 << rank
-                    for row in range(6):
-                        assert np.array_equal(lease.page(row, rank), page_content(hashes[row], rank, 8192))
-            scheduler.drop_decision(group_lease.adopt_token)
+        assert scheduler.lookup(ns, hashes).usable_blocks == 6
+        for rank, worker in enumerate((rank0, rank1)):
+            with worker.fetch(ns, hashes, parts=1 << rank) as lease:
+                assert lease.parts == 1 << rank
+                for row in range(6):
+                    assert np.array_equal(lease.page(row, rank), page_content(hashes[row], rank, 8192))
         with pytest.raises(kvtier.KvtierError, match="secret"):
             local_client(shared_node, group="g", group_secret=b"another secret..", staging_bytes=1 << 20).wait_ready(0)
 

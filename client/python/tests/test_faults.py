@@ -342,13 +342,12 @@ def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest
 def test_releases_reach_node_after_it_recovers(freezable_node: Node) -> None:
     """Aborts and releases sent during a hang must arrive, or their memory would stay pinned for minutes."""
     node = freezable_node
-    group = {"group": "g", "group_secret": b"x" * 32}
-    with local_client(node, stall_timeout=0.2, staging_bytes=256 << 10, **group) as client:
+    with local_client(node, stall_timeout=0.2, staging_bytes=256 << 10) as client:
         client.wait_ready(30)
         ns = client.register(LAYOUT)
         hashes = chain(1, 2)
         write(client, ns, hashes)
-        lease = client.fetch(ns, hashes, for_group=True)
+        lease = client.fetch(ns, hashes)
         reservations = [client.reserve(ns, chain(2 + i, 4)) for i in range(2)]
         attachment = client.attachment
         node.freeze()
@@ -357,7 +356,6 @@ def test_releases_reach_node_after_it_recovers(freezable_node: Node) -> None:
             reservations[0].abort()  # trips the breaker
             assert not client.attached
             reservations[1].abort()
-            client.drop_decision(lease.adopt_token)
             lease.release(wait=False)
         finally:
             node.thaw()
@@ -370,7 +368,7 @@ def test_releases_reach_node_after_it_recovers(freezable_node: Node) -> None:
 
         eventually("the whole staging area to be free", staging_is_free)
         client.drop(ns, hashes)
-        eventually("the group fetch to be released", lambda: client.lookup(ns, hashes).tiers[0] is kvtier.Tier.NONE)
+        eventually("the lease to be released", lambda: client.lookup(ns, hashes).tiers[0] is kvtier.Tier.NONE)
         assert client.attachment == attachment, "the client must not have reconnected"
 
 

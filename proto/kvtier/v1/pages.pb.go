@@ -261,7 +261,6 @@ type AttachRequest struct {
 	//
 	//	*AttachRequest_Hello
 	//	*AttachRequest_Fetch
-	//	*AttachRequest_Adopt
 	//	*AttachRequest_Release
 	//	*AttachRequest_Renew
 	//	*AttachRequest_Revoked
@@ -334,15 +333,6 @@ func (x *AttachRequest) GetFetch() *FetchRequest {
 	return nil
 }
 
-func (x *AttachRequest) GetAdopt() *AdoptRequest {
-	if x != nil {
-		if x, ok := x.Message.(*AttachRequest_Adopt); ok {
-			return x.Adopt
-		}
-	}
-	return nil
-}
-
 func (x *AttachRequest) GetRelease() *ReleaseRequest {
 	if x != nil {
 		if x, ok := x.Message.(*AttachRequest_Release); ok {
@@ -403,11 +393,6 @@ type AttachRequest_Fetch struct {
 	Fetch *FetchRequest `protobuf:"bytes,3,opt,name=fetch,proto3,oneof"`
 }
 
-type AttachRequest_Adopt struct {
-	// Leases a worker's parts of a group fetch (see for_group). It does no lookup or I/O.
-	Adopt *AdoptRequest `protobuf:"bytes,4,opt,name=adopt,proto3,oneof"`
-}
-
 type AttachRequest_Release struct {
 	// Ends leases. Idempotent. It needs no response.
 	Release *ReleaseRequest `protobuf:"bytes,5,opt,name=release,proto3,oneof"`
@@ -438,8 +423,6 @@ func (*AttachRequest_Hello) isAttachRequest_Message() {}
 
 func (*AttachRequest_Fetch) isAttachRequest_Message() {}
 
-func (*AttachRequest_Adopt) isAttachRequest_Message() {}
-
 func (*AttachRequest_Release) isAttachRequest_Message() {}
 
 func (*AttachRequest_Renew) isAttachRequest_Message() {}
@@ -459,7 +442,7 @@ type Hello struct {
 	Engine string `protobuf:"bytes,2,opt,name=engine,proto3" json:"engine,omitempty"`
 	// Version of the engine, at most 64 bytes. Empty: unknown.
 	EngineVersion string `protobuf:"bytes,3,opt,name=engine_version,json=engineVersion,proto3" json:"engine_version,omitempty"`
-	// Group of attachments that share fetch results, at most 64 bytes. Empty: none.
+	// Group of the attachments of one engine, at most 64 bytes. Empty: none.
 	GroupId string `protobuf:"bytes,4,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// Secret of the group, 16 to 64 bytes; the first member sets it. Empty: no group.
 	GroupSecret []byte `protobuf:"bytes,5,opt,name=group_secret,json=groupSecret,proto3" json:"group_secret,omitempty"`
@@ -675,7 +658,6 @@ type AttachResponse struct {
 	//
 	//	*AttachResponse_Welcome
 	//	*AttachResponse_Fetch
-	//	*AttachResponse_Adopt
 	//	*AttachResponse_Release
 	//	*AttachResponse_Renew
 	//	*AttachResponse_Error
@@ -745,15 +727,6 @@ func (x *AttachResponse) GetFetch() *FetchResponse {
 	if x != nil {
 		if x, ok := x.Message.(*AttachResponse_Fetch); ok {
 			return x.Fetch
-		}
-	}
-	return nil
-}
-
-func (x *AttachResponse) GetAdopt() *AdoptResponse {
-	if x != nil {
-		if x, ok := x.Message.(*AttachResponse_Adopt); ok {
-			return x.Adopt
 		}
 	}
 	return nil
@@ -836,11 +809,6 @@ type AttachResponse_Fetch struct {
 	Fetch *FetchResponse `protobuf:"bytes,3,opt,name=fetch,proto3,oneof"`
 }
 
-type AttachResponse_Adopt struct {
-	// Response to adopt.
-	Adopt *AdoptResponse `protobuf:"bytes,4,opt,name=adopt,proto3,oneof"`
-}
-
 type AttachResponse_Release struct {
 	// Response to release.
 	Release *ReleaseResponse `protobuf:"bytes,5,opt,name=release,proto3,oneof"`
@@ -879,8 +847,6 @@ type AttachResponse_Abort struct {
 func (*AttachResponse_Welcome) isAttachResponse_Message() {}
 
 func (*AttachResponse_Fetch) isAttachResponse_Message() {}
-
-func (*AttachResponse_Adopt) isAttachResponse_Message() {}
 
 func (*AttachResponse_Release) isAttachResponse_Message() {}
 
@@ -1733,8 +1699,6 @@ type FetchRequest struct {
 	Timeout *durationpb.Duration `protobuf:"bytes,8,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// Time to live of the lease. 0: the node's default.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,9,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
-	// Pin the pages of all parts for the group and return an adopt token.
-	ForGroup bool `protobuf:"varint,10,opt,name=for_group,json=forGroup,proto3" json:"for_group,omitempty"`
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,11,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
 	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
@@ -1829,13 +1793,6 @@ func (x *FetchRequest) GetLeaseTtl() *durationpb.Duration {
 	return nil
 }
 
-func (x *FetchRequest) GetForGroup() bool {
-	if x != nil {
-		return x.ForGroup
-	}
-	return false
-}
-
 func (x *FetchRequest) GetFirstBlock() uint32 {
 	if x != nil {
 		return x.FirstBlock
@@ -1880,8 +1837,6 @@ type FetchResponse struct {
 	Tiers []byte `protobuf:"bytes,5,opt,name=tiers,proto3" json:"tiers,omitempty"`
 	// Missed blocks and their reasons, in ascending, non-overlapping ranges.
 	Misses []*MissRange `protobuf:"bytes,6,rep,name=misses,proto3" json:"misses,omitempty"`
-	// Token for Adopt, 16 bytes. Empty unless for_group.
-	AdoptToken []byte `protobuf:"bytes,7,opt,name=adopt_token,json=adoptToken,proto3" json:"adopt_token,omitempty"`
 	// Time to live of the lease.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,8,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
 	// Part set of the slot columns. Empty: as requested.
@@ -1960,13 +1915,6 @@ func (x *FetchResponse) GetTiers() []byte {
 func (x *FetchResponse) GetMisses() []*MissRange {
 	if x != nil {
 		return x.Misses
-	}
-	return nil
-}
-
-func (x *FetchResponse) GetAdoptToken() []byte {
-	if x != nil {
-		return x.AdoptToken
 	}
 	return nil
 }
@@ -2056,143 +2004,6 @@ func (x *MissRange) GetReason() Reason {
 	return Reason_REASON_UNSPECIFIED
 }
 
-// AdoptRequest is the request for Adopt.
-type AdoptRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Token of the fetch.
-	AdoptToken []byte `protobuf:"bytes,2,opt,name=adopt_token,json=adoptToken,proto3" json:"adopt_token,omitempty"`
-	// Requested part set. Empty: the parts of the attachment's ranks.
-	Parts         []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AdoptRequest) Reset() {
-	*x = AdoptRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AdoptRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AdoptRequest) ProtoMessage() {}
-
-func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
-func (*AdoptRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
-}
-
-func (x *AdoptRequest) GetAdoptToken() []byte {
-	if x != nil {
-		return x.AdoptToken
-	}
-	return nil
-}
-
-func (x *AdoptRequest) GetParts() []uint64 {
-	if x != nil {
-		return x.Parts
-	}
-	return nil
-}
-
-// AdoptResponse is the response of Adopt.
-type AdoptResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Lease id of this adoption.
-	LeaseId uint64 `protobuf:"varint,1,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
-	// Blocks granted by the fetch.
-	UsableBlocks uint32 `protobuf:"varint,2,opt,name=usable_blocks,json=usableBlocks,proto3" json:"usable_blocks,omitempty"`
-	// Slot references as in FetchResponse, for the requested parts.
-	Slots []byte `protobuf:"bytes,3,opt,name=slots,proto3" json:"slots,omitempty"`
-	// Part set of the slot columns.
-	Parts []uint64 `protobuf:"varint,4,rep,name=parts,proto3" json:"parts,omitempty"`
-	// Rows that did not fit in slots, which holds at most 65,536. ListSlots returns them.
-	RemainingRows uint32 `protobuf:"varint,5,opt,name=remaining_rows,json=remainingRows,proto3" json:"remaining_rows,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AdoptResponse) Reset() {
-	*x = AdoptResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AdoptResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AdoptResponse) ProtoMessage() {}
-
-func (x *AdoptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use AdoptResponse.ProtoReflect.Descriptor instead.
-func (*AdoptResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
-}
-
-func (x *AdoptResponse) GetLeaseId() uint64 {
-	if x != nil {
-		return x.LeaseId
-	}
-	return 0
-}
-
-func (x *AdoptResponse) GetUsableBlocks() uint32 {
-	if x != nil {
-		return x.UsableBlocks
-	}
-	return 0
-}
-
-func (x *AdoptResponse) GetSlots() []byte {
-	if x != nil {
-		return x.Slots
-	}
-	return nil
-}
-
-func (x *AdoptResponse) GetParts() []uint64 {
-	if x != nil {
-		return x.Parts
-	}
-	return nil
-}
-
-func (x *AdoptResponse) GetRemainingRows() uint32 {
-	if x != nil {
-		return x.RemainingRows
-	}
-	return 0
-}
-
 // ListSlotsRequest is the request for ListSlots.
 type ListSlotsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2208,7 +2019,7 @@ type ListSlotsRequest struct {
 
 func (x *ListSlotsRequest) Reset() {
 	*x = ListSlotsRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2220,7 +2031,7 @@ func (x *ListSlotsRequest) String() string {
 func (*ListSlotsRequest) ProtoMessage() {}
 
 func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2233,7 +2044,7 @@ func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsRequest.ProtoReflect.Descriptor instead.
 func (*ListSlotsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListSlotsRequest) GetAttachment() []byte {
@@ -2268,7 +2079,7 @@ type ListSlotsResponse struct {
 
 func (x *ListSlotsResponse) Reset() {
 	*x = ListSlotsResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2280,7 +2091,7 @@ func (x *ListSlotsResponse) String() string {
 func (*ListSlotsResponse) ProtoMessage() {}
 
 func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2293,7 +2104,7 @@ func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsResponse.ProtoReflect.Descriptor instead.
 func (*ListSlotsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListSlotsResponse) GetSlots() []byte {
@@ -2307,16 +2118,14 @@ func (x *ListSlotsResponse) GetSlots() []byte {
 type ReleaseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Leases to end, at most 65,536. Unknown leases are ignored.
-	LeaseIds []uint64 `protobuf:"varint,2,rep,packed,name=lease_ids,json=leaseIds,proto3" json:"lease_ids,omitempty"`
-	// Group fetches to release.
-	AdoptTokens   [][]byte `protobuf:"bytes,3,rep,name=adopt_tokens,json=adoptTokens,proto3" json:"adopt_tokens,omitempty"`
+	LeaseIds      []uint64 `protobuf:"varint,2,rep,packed,name=lease_ids,json=leaseIds,proto3" json:"lease_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2328,7 +2137,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2341,19 +2150,12 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ReleaseRequest) GetLeaseIds() []uint64 {
 	if x != nil {
 		return x.LeaseIds
-	}
-	return nil
-}
-
-func (x *ReleaseRequest) GetAdoptTokens() [][]byte {
-	if x != nil {
-		return x.AdoptTokens
 	}
 	return nil
 }
@@ -2370,7 +2172,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2382,7 +2184,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2395,7 +2197,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReleaseResponse) GetLost() []uint64 {
@@ -2418,7 +2220,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2232,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2245,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RenewRequest) GetLeaseIds() []uint64 {
@@ -2471,7 +2273,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2483,7 +2285,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2496,7 +2298,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RenewResponse) GetUnknown() []uint64 {
@@ -2540,7 +2342,7 @@ type ReserveRequest struct {
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2552,7 +2354,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2565,7 +2367,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReserveRequest) GetAttachment() []byte {
@@ -2665,7 +2467,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2677,7 +2479,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2690,7 +2492,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReserveResponse) GetReservation() []byte {
@@ -2752,7 +2554,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2764,7 +2566,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2777,7 +2579,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CommitRequest) GetAttachment() []byte {
@@ -2833,7 +2635,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2845,7 +2647,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2858,7 +2660,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CommitResponse) GetOutcomes() []byte {
@@ -2881,7 +2683,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2893,7 +2695,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2906,7 +2708,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AbortRequest) GetAttachment() []byte {
@@ -2932,7 +2734,7 @@ type AbortResponse struct {
 
 func (x *AbortResponse) Reset() {
 	*x = AbortResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2944,7 +2746,7 @@ func (x *AbortResponse) String() string {
 func (*AbortResponse) ProtoMessage() {}
 
 func (x *AbortResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2957,7 +2759,7 @@ func (x *AbortResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortResponse.ProtoReflect.Descriptor instead.
 func (*AbortResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
 }
 
 // PrefetchRequest is the request for Prefetch.
@@ -2986,7 +2788,7 @@ type PrefetchRequest struct {
 
 func (x *PrefetchRequest) Reset() {
 	*x = PrefetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2998,7 +2800,7 @@ func (x *PrefetchRequest) String() string {
 func (*PrefetchRequest) ProtoMessage() {}
 
 func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3011,7 +2813,7 @@ func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchRequest.ProtoReflect.Descriptor instead.
 func (*PrefetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *PrefetchRequest) GetAttachment() []byte {
@@ -3085,7 +2887,7 @@ type PrefetchResponse struct {
 
 func (x *PrefetchResponse) Reset() {
 	*x = PrefetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3097,7 +2899,7 @@ func (x *PrefetchResponse) String() string {
 func (*PrefetchResponse) ProtoMessage() {}
 
 func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3110,7 +2912,7 @@ func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchResponse.ProtoReflect.Descriptor instead.
 func (*PrefetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PrefetchResponse) GetTicket() uint64 {
@@ -3152,7 +2954,7 @@ type PrefetchProgress struct {
 
 func (x *PrefetchProgress) Reset() {
 	*x = PrefetchProgress{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3164,7 +2966,7 @@ func (x *PrefetchProgress) String() string {
 func (*PrefetchProgress) ProtoMessage() {}
 
 func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3177,7 +2979,7 @@ func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchProgress.ProtoReflect.Descriptor instead.
 func (*PrefetchProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PrefetchProgress) GetTicket() uint64 {
@@ -3221,7 +3023,7 @@ type CancelRequest struct {
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3233,7 +3035,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3246,7 +3048,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CancelRequest) GetAttachment() []byte {
@@ -3272,7 +3074,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3284,7 +3086,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3297,7 +3099,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
 }
 
 // Retention is an eviction priority with an optional expiry.
@@ -3315,7 +3117,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3327,7 +3129,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3340,7 +3142,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Retention) GetPriority() uint32 {
@@ -3379,7 +3181,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3391,7 +3193,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3404,7 +3206,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RetainRequest) GetNamespaceId() []byte {
@@ -3439,7 +3241,7 @@ type RetainResponse struct {
 
 func (x *RetainResponse) Reset() {
 	*x = RetainResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3451,7 +3253,7 @@ func (x *RetainResponse) String() string {
 func (*RetainResponse) ProtoMessage() {}
 
 func (x *RetainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3464,7 +3266,7 @@ func (x *RetainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainResponse.ProtoReflect.Descriptor instead.
 func (*RetainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RetainResponse) GetOutcomes() []byte {
@@ -3489,7 +3291,7 @@ type DemoteRequest struct {
 
 func (x *DemoteRequest) Reset() {
 	*x = DemoteRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3501,7 +3303,7 @@ func (x *DemoteRequest) String() string {
 func (*DemoteRequest) ProtoMessage() {}
 
 func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3514,7 +3316,7 @@ func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteRequest.ProtoReflect.Descriptor instead.
 func (*DemoteRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DemoteRequest) GetNamespaceId() []byte {
@@ -3549,7 +3351,7 @@ type DemoteResponse struct {
 
 func (x *DemoteResponse) Reset() {
 	*x = DemoteResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3561,7 +3363,7 @@ func (x *DemoteResponse) String() string {
 func (*DemoteResponse) ProtoMessage() {}
 
 func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3574,7 +3376,7 @@ func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteResponse.ProtoReflect.Descriptor instead.
 func (*DemoteResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DemoteResponse) GetOutcomes() []byte {
@@ -3597,7 +3399,7 @@ type DropRequest struct {
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3609,7 +3411,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3622,7 +3424,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DropRequest) GetNamespaceId() []byte {
@@ -3650,7 +3452,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3662,7 +3464,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3675,7 +3477,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DropResponse) GetOutcomes() []byte {
@@ -3700,7 +3502,7 @@ type PinRequest struct {
 
 func (x *PinRequest) Reset() {
 	*x = PinRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3712,7 +3514,7 @@ func (x *PinRequest) String() string {
 func (*PinRequest) ProtoMessage() {}
 
 func (x *PinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3725,7 +3527,7 @@ func (x *PinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinRequest.ProtoReflect.Descriptor instead.
 func (*PinRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *PinRequest) GetNamespaceId() []byte {
@@ -3760,7 +3562,7 @@ type PinResponse struct {
 
 func (x *PinResponse) Reset() {
 	*x = PinResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3772,7 +3574,7 @@ func (x *PinResponse) String() string {
 func (*PinResponse) ProtoMessage() {}
 
 func (x *PinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3785,7 +3587,7 @@ func (x *PinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinResponse.ProtoReflect.Descriptor instead.
 func (*PinResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PinResponse) GetOutcomes() []byte {
@@ -3819,7 +3621,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3831,7 +3633,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3844,7 +3646,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -3912,7 +3714,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3924,7 +3726,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3937,7 +3739,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -4002,7 +3804,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4014,7 +3816,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4027,7 +3829,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -4086,7 +3888,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4098,7 +3900,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4111,7 +3913,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -4172,7 +3974,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4184,7 +3986,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4197,7 +3999,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -4264,7 +4066,7 @@ type WritePagesHeader struct {
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4276,7 +4078,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4289,7 +4091,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -4345,7 +4147,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4357,7 +4159,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4370,7 +4172,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -4399,7 +4201,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4411,7 +4213,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4424,7 +4226,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -4477,7 +4279,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4489,7 +4291,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4502,7 +4304,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -4537,7 +4339,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4549,7 +4351,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4562,7 +4364,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -4576,13 +4378,12 @@ var File_kvtier_v1_pages_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\n" +
-	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\xc4\x03\n" +
+	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\x93\x03\n" +
 	"\rAttachRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12(\n" +
 	"\x05hello\x18\x02 \x01(\v2\x10.kvtier.v1.HelloH\x00R\x05hello\x12/\n" +
-	"\x05fetch\x18\x03 \x01(\v2\x17.kvtier.v1.FetchRequestH\x00R\x05fetch\x12/\n" +
-	"\x05adopt\x18\x04 \x01(\v2\x17.kvtier.v1.AdoptRequestH\x00R\x05adopt\x125\n" +
+	"\x05fetch\x18\x03 \x01(\v2\x17.kvtier.v1.FetchRequestH\x00R\x05fetch\x125\n" +
 	"\arelease\x18\x05 \x01(\v2\x19.kvtier.v1.ReleaseRequestH\x00R\arelease\x12/\n" +
 	"\x05renew\x18\x06 \x01(\v2\x17.kvtier.v1.RenewRequestH\x00R\x05renew\x12.\n" +
 	"\arevoked\x18\a \x01(\v2\x12.kvtier.v1.RevokedH\x00R\arevoked\x12/\n" +
@@ -4607,13 +4408,12 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\binstance\x18\r \x01(\v2\x19.kvtier.v1.EngineInstanceR\binstance\"1\n" +
 	"\x05Fence\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value\"\xc1\x04\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value\"\x8f\x04\n" +
 	"\x0eAttachResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12.\n" +
 	"\awelcome\x18\x02 \x01(\v2\x12.kvtier.v1.WelcomeH\x00R\awelcome\x120\n" +
-	"\x05fetch\x18\x03 \x01(\v2\x18.kvtier.v1.FetchResponseH\x00R\x05fetch\x120\n" +
-	"\x05adopt\x18\x04 \x01(\v2\x18.kvtier.v1.AdoptResponseH\x00R\x05adopt\x126\n" +
+	"\x05fetch\x18\x03 \x01(\v2\x18.kvtier.v1.FetchResponseH\x00R\x05fetch\x126\n" +
 	"\arelease\x18\x05 \x01(\v2\x1a.kvtier.v1.ReleaseResponseH\x00R\arelease\x120\n" +
 	"\x05renew\x18\x06 \x01(\v2\x18.kvtier.v1.RenewResponseH\x00R\x05renew\x12.\n" +
 	"\x05error\x18\a \x01(\v2\x16.kvtier.v1.ErrorDetailH\x00R\x05error\x127\n" +
@@ -4685,7 +4485,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\fLookupReport\x122\n" +
 	"\arequest\x18\x01 \x01(\v2\x18.kvtier.v1.LookupRequestR\arequest\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xea\x03\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xcd\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -4694,23 +4494,19 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vwanted_tier\x18\a \x01(\x0e2\x0f.kvtier.v1.TierR\n" +
 	"wantedTier\x123\n" +
 	"\atimeout\x18\b \x01(\v2\x19.google.protobuf.DurationR\atimeout\x126\n" +
-	"\tlease_ttl\x18\t \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x1b\n" +
-	"\tfor_group\x18\n" +
-	" \x01(\bR\bforGroup\x12\x1f\n" +
+	"\tlease_ttl\x18\t \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x1f\n" +
 	"\vfirst_block\x18\v \x01(\rR\n" +
 	"firstBlock\x129\n" +
 	"\x19prefill_tokens_per_second\x18\r \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
 	"\tuncounted\x18\x0e \x01(\bR\tuncounted\x12\x1a\n" +
-	"\bwindowed\x18\x0f \x01(\bR\bwindowed\"\xe8\x02\n" +
+	"\bwindowed\x18\x0f \x01(\bR\bwindowed\"\xc7\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x03 \x01(\x04R\fusableTokens\x12\x14\n" +
 	"\x05slots\x18\x04 \x01(\fR\x05slots\x12\x14\n" +
 	"\x05tiers\x18\x05 \x01(\fR\x05tiers\x12,\n" +
-	"\x06misses\x18\x06 \x03(\v2\x14.kvtier.v1.MissRangeR\x06misses\x12\x1f\n" +
-	"\vadopt_token\x18\a \x01(\fR\n" +
-	"adoptToken\x126\n" +
+	"\x06misses\x18\x06 \x03(\v2\x14.kvtier.v1.MissRangeR\x06misses\x126\n" +
 	"\tlease_ttl\x18\b \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x18\n" +
 	"\x05parts\x18\t \x03(\x04B\x02\x10\x00R\x05parts\x12%\n" +
 	"\x0eremaining_rows\x18\n" +
@@ -4718,17 +4514,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tMissRange\x12\x14\n" +
 	"\x05block\x18\x01 \x01(\rR\x05block\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12)\n" +
-	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reason\"I\n" +
-	"\fAdoptRequest\x12\x1f\n" +
-	"\vadopt_token\x18\x02 \x01(\fR\n" +
-	"adoptToken\x12\x18\n" +
-	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\"\xa6\x01\n" +
-	"\rAdoptResponse\x12\x19\n" +
-	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
-	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12\x14\n" +
-	"\x05slots\x18\x03 \x01(\fR\x05slots\x12\x18\n" +
-	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12%\n" +
-	"\x0eremaining_rows\x18\x05 \x01(\rR\rremainingRows\"j\n" +
+	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reason\"j\n" +
 	"\x10ListSlotsRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -4736,10 +4522,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\blease_id\x18\x02 \x01(\x04R\aleaseId\x12\x1b\n" +
 	"\tfirst_row\x18\x03 \x01(\rR\bfirstRow\")\n" +
 	"\x11ListSlotsResponse\x12\x14\n" +
-	"\x05slots\x18\x01 \x01(\fR\x05slots\"P\n" +
+	"\x05slots\x18\x01 \x01(\fR\x05slots\"-\n" +
 	"\x0eReleaseRequest\x12\x1b\n" +
-	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x12!\n" +
-	"\fadopt_tokens\x18\x03 \x03(\fR\vadoptTokens\"%\n" +
+	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\"%\n" +
 	"\x0fReleaseResponse\x12\x12\n" +
 	"\x04lost\x18\x01 \x03(\x04R\x04lost\"c\n" +
 	"\fRenewRequest\x12\x1b\n" +
@@ -4958,7 +4743,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(FetchMode)(0),                    // 0: kvtier.v1.FetchMode
 	(WriteOutcome)(0),                 // 1: kvtier.v1.WriteOutcome
@@ -4983,146 +4768,142 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*FetchRequest)(nil),              // 20: kvtier.v1.FetchRequest
 	(*FetchResponse)(nil),             // 21: kvtier.v1.FetchResponse
 	(*MissRange)(nil),                 // 22: kvtier.v1.MissRange
-	(*AdoptRequest)(nil),              // 23: kvtier.v1.AdoptRequest
-	(*AdoptResponse)(nil),             // 24: kvtier.v1.AdoptResponse
-	(*ListSlotsRequest)(nil),          // 25: kvtier.v1.ListSlotsRequest
-	(*ListSlotsResponse)(nil),         // 26: kvtier.v1.ListSlotsResponse
-	(*ReleaseRequest)(nil),            // 27: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 28: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 29: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 30: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 31: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 32: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 33: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 34: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 35: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 36: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 37: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 38: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 39: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 40: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 41: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 42: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 43: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 44: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 45: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 46: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 47: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 48: kvtier.v1.DropResponse
-	(*PinRequest)(nil),                // 49: kvtier.v1.PinRequest
-	(*PinResponse)(nil),               // 50: kvtier.v1.PinResponse
-	(*ReadPagesRequest)(nil),          // 51: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 52: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 53: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 54: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 55: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 56: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 57: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 58: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 59: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 60: kvtier.v1.RegisterRegionResponse
-	(*EngineInstance)(nil),            // 61: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 62: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 63: google.protobuf.Duration
-	(Tier)(0),                         // 64: kvtier.v1.Tier
-	(*Layout)(nil),                    // 65: kvtier.v1.Layout
-	(Reason)(0),                       // 66: kvtier.v1.Reason
+	(*ListSlotsRequest)(nil),          // 23: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 24: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 25: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 26: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 27: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 28: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 29: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 30: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 31: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 32: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 33: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 34: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 35: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 36: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 37: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 38: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 39: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 40: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 41: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 42: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 43: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 44: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 45: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 46: kvtier.v1.DropResponse
+	(*PinRequest)(nil),                // 47: kvtier.v1.PinRequest
+	(*PinResponse)(nil),               // 48: kvtier.v1.PinResponse
+	(*ReadPagesRequest)(nil),          // 49: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 50: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 51: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 52: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 53: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 54: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 55: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 56: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 57: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 58: kvtier.v1.RegisterRegionResponse
+	(*EngineInstance)(nil),            // 59: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 60: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 61: google.protobuf.Duration
+	(Tier)(0),                         // 62: kvtier.v1.Tier
+	(*Layout)(nil),                    // 63: kvtier.v1.Layout
+	(Reason)(0),                       // 64: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	4,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
 	20, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
-	23, // 2: kvtier.v1.AttachRequest.adopt:type_name -> kvtier.v1.AdoptRequest
-	27, // 3: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	29, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
-	10, // 5: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	35, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	18, // 7: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
-	61, // 8: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	7,  // 9: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	21, // 10: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	24, // 11: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
-	28, // 12: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	30, // 13: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	62, // 14: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	9,  // 15: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	39, // 16: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	11, // 17: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	36, // 18: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	8,  // 19: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	63, // 20: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	64, // 21: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	63, // 22: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	65, // 23: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	0,  // 24: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	19, // 25: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
-	16, // 26: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
-	0,  // 27: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	64, // 28: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	63, // 29: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	63, // 30: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	22, // 31: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	63, // 32: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	66, // 33: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	63, // 34: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	63, // 35: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	63, // 36: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	63, // 37: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	42, // 38: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	5,  // 39: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	64, // 40: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	63, // 41: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	66, // 42: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	63, // 43: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	42, // 44: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	64, // 45: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	63, // 46: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 47: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	53, // 48: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	54, // 49: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	22, // 50: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	56, // 51: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	54, // 52: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	42, // 53: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	59, // 54: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	3,  // 55: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	12, // 56: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	14, // 57: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	16, // 58: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	25, // 59: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	31, // 60: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	33, // 61: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	35, // 62: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	37, // 63: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	40, // 64: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	43, // 65: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	45, // 66: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	47, // 67: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	49, // 68: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	51, // 69: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	55, // 70: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	58, // 71: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	6,  // 72: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	13, // 73: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	15, // 74: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	17, // 75: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	26, // 76: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	32, // 77: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	34, // 78: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	36, // 79: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	38, // 80: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	41, // 81: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	44, // 82: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	46, // 83: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	48, // 84: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	50, // 85: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	52, // 86: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	57, // 87: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	60, // 88: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	72, // [72:89] is the sub-list for method output_type
-	55, // [55:72] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	25, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	27, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	10, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
+	33, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	18, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
+	59, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	7,  // 8: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	21, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	26, // 10: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	28, // 11: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	60, // 12: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	9,  // 13: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	37, // 14: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	11, // 15: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	34, // 16: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	8,  // 17: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	61, // 18: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	62, // 19: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	61, // 20: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	63, // 21: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	0,  // 22: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	19, // 23: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
+	16, // 24: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
+	0,  // 25: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	62, // 26: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	61, // 27: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	61, // 28: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	22, // 29: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	61, // 30: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	64, // 31: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	61, // 32: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	61, // 33: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	61, // 34: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	61, // 35: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	40, // 36: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	5,  // 37: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	62, // 38: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	61, // 39: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	64, // 40: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	61, // 41: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	40, // 42: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	62, // 43: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	61, // 44: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	0,  // 45: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	51, // 46: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	52, // 47: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	22, // 48: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	54, // 49: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	52, // 50: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	40, // 51: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	57, // 52: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	3,  // 53: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	12, // 54: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	14, // 55: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	16, // 56: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	23, // 57: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	29, // 58: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	31, // 59: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	33, // 60: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	35, // 61: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	38, // 62: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	41, // 63: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	43, // 64: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	45, // 65: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	47, // 66: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	49, // 67: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	53, // 68: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	56, // 69: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	6,  // 70: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	13, // 71: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	15, // 72: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	17, // 73: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	24, // 74: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	30, // 75: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	32, // 76: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	34, // 77: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	36, // 78: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	39, // 79: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	42, // 80: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	44, // 81: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	46, // 82: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	48, // 83: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	50, // 84: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	55, // 85: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	58, // 86: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	70, // [70:87] is the sub-list for method output_type
+	53, // [53:70] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -5134,7 +4915,6 @@ func file_kvtier_v1_pages_proto_init() {
 	file_kvtier_v1_pages_proto_msgTypes[0].OneofWrappers = []any{
 		(*AttachRequest_Hello)(nil),
 		(*AttachRequest_Fetch)(nil),
-		(*AttachRequest_Adopt)(nil),
 		(*AttachRequest_Release)(nil),
 		(*AttachRequest_Renew)(nil),
 		(*AttachRequest_Revoked)(nil),
@@ -5144,7 +4924,6 @@ func file_kvtier_v1_pages_proto_init() {
 	file_kvtier_v1_pages_proto_msgTypes[3].OneofWrappers = []any{
 		(*AttachResponse_Welcome)(nil),
 		(*AttachResponse_Fetch)(nil),
-		(*AttachResponse_Adopt)(nil),
 		(*AttachResponse_Release)(nil),
 		(*AttachResponse_Renew)(nil),
 		(*AttachResponse_Error)(nil),
@@ -5153,11 +4932,11 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Stopping)(nil),
 		(*AttachResponse_Abort)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[49].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[47].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[52].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[50].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
@@ -5167,7 +4946,7 @@ func file_kvtier_v1_pages_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   58,
+			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

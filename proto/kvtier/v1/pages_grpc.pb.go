@@ -58,8 +58,8 @@ const (
 // PagesService stores and serves pages.
 type PagesServiceClient interface {
 	// Attach registers a co-located engine for the lifetime of the stream, which starts with Hello
-	// and Welcome. The stream carries the node's events, and the calls on leases: fetch, adopt, release
-	// and renew. It fails with FAILED_PRECONDITION except on the Unix socket.
+	// and Welcome. The stream carries the node's events, and the calls on leases: fetch, release and
+	// renew. It fails with FAILED_PRECONDITION except on the Unix socket.
 	Attach(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AttachRequest, AttachResponse], error)
 	// Ping does nothing. Clients call it to check that the node responds.
 	Ping(ctx context.Context, in *PingRequest, opts ...grpc.CallOption) (*PingResponse, error)
@@ -300,8 +300,8 @@ func (c *pagesServiceClient) RegisterRegion(ctx context.Context, in *RegisterReg
 // PagesService stores and serves pages.
 type PagesServiceServer interface {
 	// Attach registers a co-located engine for the lifetime of the stream, which starts with Hello
-	// and Welcome. The stream carries the node's events, and the calls on leases: fetch, adopt, release
-	// and renew. It fails with FAILED_PRECONDITION except on the Unix socket.
+	// and Welcome. The stream carries the node's events, and the calls on leases: fetch, release and
+	// renew. It fails with FAILED_PRECONDITION except on the Unix socket.
 	Attach(grpc.BidiStreamingServer[AttachRequest, AttachResponse]) error
 	// Ping does nothing. Clients call it to check that the node responds.
 	Ping(context.Context, *PingRequest) (*PingResponse, error)

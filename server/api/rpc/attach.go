@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 )
@@ -153,8 +154,8 @@ func (s *attachStream) send(m *kvtierv1.AttachResponse) error {
 	return s.stream.SendMsg(m)
 }
 
-// sendLease sends the response to a Fetch or an Adopt. If the response does not fit in the tenant's
-// budget for unread responses, the lease is released and only that request fails.
+// sendLease sends the response to a Fetch. If the response does not fit in the tenant's budget for
+// unread responses, the lease is released and only that request fails.
 func (s *attachStream) sendLease(m *kvtierv1.AttachResponse) error {
 	// Any error other than an exhausted budget ends the stream.
 	err := s.send(m)
@@ -162,11 +163,7 @@ func (s *attachStream) sendLease(m *kvtierv1.AttachResponse) error {
 		return err
 	}
 
-	var tokens []attach.ID
-	if token := m.GetFetch().GetAdoptToken(); len(token) > 0 {
-		tokens = append(tokens, attach.ID(token))
-	}
-	s.att.Release([]uint64{cmp.Or(m.GetFetch().GetLeaseId(), m.GetAdopt().GetLeaseId())}, tokens)
+	s.att.Release([]uint64{m.GetFetch().GetLeaseId()})
 	return s.sendError(m.GetRequestId(), err)
 }
 
@@ -237,8 +234,6 @@ func (s *attachStream) dispatch(m *kvtierv1.AttachRequest) error {
 	switch msg := m.GetMessage().(type) {
 	case *kvtierv1.AttachRequest_Fetch:
 		return s.serveFetch(m.GetRequestId(), msg.Fetch)
-	case *kvtierv1.AttachRequest_Adopt:
-		return s.serveAdopt(m.GetRequestId(), msg.Adopt)
 	case *kvtierv1.AttachRequest_Release:
 		return s.serveRelease(m.GetRequestId(), msg.Release)
 	case *kvtierv1.AttachRequest_Renew:
@@ -339,55 +334,22 @@ func (s *attachStream) fetchSlow(requestID uint64, m *kvtierv1.FetchRequest) err
 	return s.sendLease(reply.envelope(requestID))
 }
 
-// serveAdopt leases the pages that another rank of the engine fetched, identified by an adopt
-// token.
-func (s *attachStream) serveAdopt(requestID uint64, m *kvtierv1.AdoptRequest) error {
-	timer := s.metrics.adopt.start()
-
-	// Without a response the client would never learn the lease ID, and so could not release the
-	// lease.
-	if requestID == 0 {
-		timer.end(paging.ErrInvalid)
-		return invalid("adopt requires a request_id")
-	}
-
-	token, err := decodeID("adopt_token", m.GetAdoptToken())
-	var parts paging.PartSet
-	if err == nil {
-		parts, err = paging.PartSetFromWords(m.GetParts())
-	}
-	var out *kvtierv1.AdoptResponse
-	if err == nil {
-		out, err = s.att.Adopt(token, parts)
-	}
-	if err != nil {
-		timer.end(err)
-		return s.sendError(requestID, err)
-	}
-
-	err = s.sendLease(
-		&kvtierv1.AttachResponse{RequestId: requestID, Message: &kvtierv1.AttachResponse_Adopt{Adopt: out}},
-	)
-	timer.end(err)
-	return err
-}
-
 // serveRelease ends leases.
 func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest) error {
 	timer := s.metrics.release.start()
-	tokens, err := s.reader.decoder.decodeRelease(m)
-	if err != nil {
+	if n := len(m.GetLeaseIds()); n > wire.MaxReleases {
+		err := invalid("cannot release %d leases; the limit per call is %d", n, wire.MaxReleases)
 		timer.end(err)
 		return s.sendError(requestID, err)
 	}
 
-	lost := s.att.Release(m.GetLeaseIds(), tokens)
+	lost := s.att.Release(m.GetLeaseIds())
 	if requestID == 0 {
 		timer.end(nil)
 		return nil
 	}
 
-	err = s.send(&kvtierv1.AttachResponse{
+	err := s.send(&kvtierv1.AttachResponse{
 		RequestId: requestID, Message: &kvtierv1.AttachResponse_Release{Release: &kvtierv1.ReleaseResponse{Lost: lost}},
 	})
 	timer.end(err)

@@ -244,15 +244,12 @@ func slowHashes() []byte {
 	return b
 }
 
-// TestStreamServesEachMessageType sends fetch, renew, release and adopt requests over one stream.
+// TestStreamServesEachMessageType sends fetch, renew and release requests over one stream.
 func TestStreamServesEachMessageType(t *testing.T) {
 	node := newTestNode(t)
 	stream, _ := node.attach(t)
 
-	// A fetch for a group of ranks returns a lease and an adopt token.
-	forGroup := fetchMessage(packedHashes(3), 0)
-	forGroup.GetFetch().ForGroup = true
-	send(t, stream, 2, forGroup)
+	send(t, stream, 2, fetchMessage(packedHashes(3), 0))
 	first := recv(t, stream).GetFetch()
 	if first.GetUsableBlocks() != 3 || len(first.GetSlots()) != 3*paging.SlotBytes ||
 		first.GetLeaseTtl().AsDuration() != time.Minute {
@@ -263,9 +260,8 @@ func TestStreamServesEachMessageType(t *testing.T) {
 	send(t, stream, 3, fetchMessage(packedHashes(1), 0))
 	second := recv(t, stream).GetFetch()
 	if second.GetLeaseId() == first.GetLeaseId() || len(second.GetSlots()) != paging.SlotBytes ||
-		len(second.GetTiers()) != 1 ||
-		second.GetAdoptToken() != nil {
-		t.Errorf("second fetch: got %v, want a new lease on one block and no adopt token", second)
+		len(second.GetTiers()) != 1 {
+		t.Errorf("second fetch: got %v, want a new lease on one block", second)
 	}
 
 	// A miss carries no lease or slots from the earlier hits.
@@ -289,22 +285,7 @@ func TestStreamServesEachMessageType(t *testing.T) {
 		t.Errorf("release: %v, want only a response to request 5 and no leases left", m)
 	}
 
-	// The adopt token of the first fetch leases the same pages again.
-	adopt := &kvtierv1.AdoptRequest{AdoptToken: first.GetAdoptToken()}
-	send(t, stream, 6, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: adopt}})
-	adopted := recv(t, stream).GetAdopt()
-	if !slices.Equal(adopted.GetParts(), []uint64{1}) || !bytes.Equal(adopted.GetSlots(), first.GetSlots()) {
-		t.Errorf("adopt: got %v, want part 0 and the slots of the first fetch", adopted)
-	}
-
 	// Invalid requests get an error and leave the stream open.
-	unknownToken := &kvtierv1.AdoptRequest{AdoptToken: make([]byte, 16)}
-	send(t, stream, 7, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: unknownToken}})
-	if got := recv(t, stream); got.GetRequestId() != 7 ||
-		got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_NOT_FOUND {
-		t.Errorf("adopt with an unknown token: got %v, want NOT_FOUND", got)
-	}
-
 	send(t, stream, 8, fetchMessage(packedHashes(2)[:33], 0))
 	if got := recv(t, stream); got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {
 		t.Errorf("truncated hashes: got %v, want INVALID", got)

@@ -32,7 +32,7 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 	service := node.server.pages
 	hasGrant := func() bool {
 		s := node.Attachments.Stats()
-		return s.Leases+s.AdoptTokens+s.Reservations > 0
+		return s.Leases+s.Reservations > 0
 	}
 
 	// Call the handler directly, with a context that is cancelled as soon as something is granted.

@@ -34,7 +34,7 @@ func decodeNamespaceID(b []byte) (paging.NamespaceID, error) {
 	return paging.NamespaceID(b), nil
 }
 
-// decodeID decodes an attachment ID, reservation token or adopt token.
+// decodeID decodes an attachment ID or reservation token.
 func decodeID(field string, b []byte) (attach.ID, error) {
 	if len(b) != wire.AttachmentBytes {
 		return attach.ID{}, invalid("%s has %d bytes, want %d", field, len(b), wire.AttachmentBytes)
@@ -249,7 +249,6 @@ func validateHello(h *kvtierv1.Hello) error {
 type decoder struct {
 	hashes     []paging.BlockHash
 	duplicates duplicateFinder
-	tokens     []attach.ID
 }
 
 // chainRequest is any message that identifies blocks of a namespace.
@@ -287,7 +286,7 @@ const maxFetchTimeout = 10 * time.Minute
 // decodeFetch overwrites r with the contents of m.
 func (d *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) (err error) {
 	*r = attach.FetchRequest{}
-	r.ForGroup, r.SkipHitStats = m.GetForGroup(), m.GetUncounted()
+	r.SkipHitStats = m.GetUncounted()
 	r.Windowed = m.GetWindowed()
 	r.FirstBlock = int(m.GetFirstBlock())
 	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
@@ -331,23 +330,6 @@ func decodeMode(m kvtierv1.FetchMode) (tier.Mode, error) {
 		return tier.ModeSet, nil
 	}
 	return 0, invalid("unknown mode %v", m)
-}
-
-// decodeRelease checks the size of a release and returns its adopt tokens.
-func (d *decoder) decodeRelease(m *kvtierv1.ReleaseRequest) ([]attach.ID, error) {
-	if n := len(m.GetLeaseIds()) + len(m.GetAdoptTokens()); n > wire.MaxReleases {
-		return nil, invalid("cannot release %d leases; the limit per call is %d", n, wire.MaxReleases)
-	}
-
-	d.tokens = d.tokens[:0]
-	for _, b := range m.GetAdoptTokens() {
-		token, err := decodeID("adopt_tokens", b)
-		if err != nil {
-			return nil, err
-		}
-		d.tokens = append(d.tokens, token)
-	}
-	return d.tokens, nil
 }
 
 // decodePrefillRate validates an engine's prefill rate, in tokens per second. 0 means unknown.

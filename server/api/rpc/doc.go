@@ -14,9 +14,9 @@
 //
 // # The Attach stream
 //
-// One goroutine reads the stream and serves Fetch, Adopt, Release and Renew inline, so a cache hit
-// needs no goroutine switch. A Fetch that needs I/O gets its own goroutine, so that it does not
-// delay later messages. The handler's goroutine sends notifications.
+// One goroutine reads the stream and serves Fetch, Release and Renew inline, so a cache hit needs
+// no goroutine switch. A Fetch that needs I/O gets its own goroutine, so that it does not delay
+// later messages. The handler's goroutine sends notifications.
 //
 // # Buffer ownership
 //

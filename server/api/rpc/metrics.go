@@ -54,7 +54,7 @@ type callMetrics struct {
 	readMethods []*methodMetrics // the methods that fetch pages
 
 	// Messages on the Attach stream.
-	fetch, adopt, release, renew, lookups *methodMetrics
+	fetch, release, renew, lookups *methodMetrics
 }
 
 // methodMetrics creates a method's series when it is first called, and then keeps its histogram, so
@@ -95,7 +95,6 @@ func newCallMetrics() *callMetrics {
 		byMethod:   map[string]*methodMetrics{},
 		other:      newMethodMetrics("other"),
 		fetch:      newMethodMetrics("stream/Fetch"),
-		adopt:      newMethodMetrics("stream/Adopt"),
 		release:    newMethodMetrics("stream/Release"),
 		renew:      newMethodMetrics("stream/Renew"),
 		lookups:    newMethodMetrics("stream/Lookups"),

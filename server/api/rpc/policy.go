@@ -99,8 +99,8 @@ var rules = map[string]rule{
 //
 //   - tenant is overwritten with the tenant that the call acts for, and session names are looked up
 //     under it. requester is overwritten with the caller's name.
-//   - attachment must be the caller's own. Leases, prefetch tickets, reservations, adopt tokens,
-//     regions and all IDs on the Attach stream are looked up only in that attachment.
+//   - attachment must be the caller's own. Leases, prefetch tickets, reservations, regions and all
+//     IDs on the Attach stream are looked up only in that attachment.
 //   - namespace_id must belong to the tenant.
 func (g *guard) scopeToTenant(c *call, m any) error {
 	if p := c.rule.permission; p != auth.UsePages && p != auth.ReadTenant && p != auth.WriteTenant {

@@ -38,7 +38,6 @@ from kvtier.prefetch import Ticket
 from kvtier.reservation import Reservation, Writer, check_lengths, reservation_from_response
 from kvtier.types import (
     BLOCK_HASH_BYTES,
-    MAX_CALL_BLOCKS,
     PROTOCOL_VERSION,
     EngineInstance,
     Hashes,
@@ -131,7 +130,8 @@ class Client:
             token: Bearer token that selects the tenant. Defaults to $KVTIER_TOKEN.
             engine: Engine name shown in the node's status.
             engine_version: Engine version shown in the node's status.
-            group: Name shared by the processes of one engine; see `adopt`.
+            group: Name shared by the processes of one engine. The node uses their ranks to tell when
+                a block is complete, and to prefetch parts to the right devices.
             group_secret: 16 to 64 bytes shared by the group.
             ranks: Ranks served by this process. They select the default parts.
             staging_bytes: Memory for uncommitted pages. 0 means the node's default, or 64 MiB for a
@@ -502,7 +502,6 @@ class Client:
         target_tier: Tier = Tier.NONE,
         timeout: float = 0.0,
         ttl: float = 0.0,
-        for_group: bool = False,
         force_load: bool = False,
         windowed: bool = False,
         counted: bool = True,
@@ -521,7 +520,6 @@ class Client:
                 a remote client it also covers the transfer, and 0 means as long as data keeps
                 arriving.
             ttl: Lease duration between renewals, or 0 for the node's default.
-            for_group: Let the group's other members `adopt` the result.
             force_load: Load blocks even if the engine could recompute them faster, judging by the
                 client's prefill_rate. By default, such blocks miss with `Reason.TOO_SLOW`.
             windowed: The caller will release the lease and then fetch the rest, so the prefix may be
@@ -570,7 +568,6 @@ class Client:
             wanted_tier=enum_value(target_tier),
             timeout=to_duration(timeout),
             lease_ttl=to_duration(ttl),
-            for_group=for_group,
             windowed=windowed,
             uncounted=not counted,
             prefill_tokens_per_second=prefill_rate,
@@ -586,35 +583,32 @@ class Client:
         grant = response.fetch
         try:
             return self._build_lease(
-                conn, ns, grant, decode_parts(grant.parts) or parts, grant.tiers, count_blocks(hashes), deadline
+                conn, ns, grant, decode_parts(grant.parts) or parts, count_blocks(hashes), deadline
             )
         except BaseException:
-            conn.abandon(grant.lease_id, grant.adopt_token)
+            conn.abandon(grant.lease_id)
             raise
 
     def _build_lease(
         self,
         conn: Connection,
         ns: Namespace,
-        grant: pb.FetchResponse | pb.AdoptResponse,
+        grant: pb.FetchResponse,
         parts: int,
-        tier_bytes: bytes,
         max_rows: int,
         deadline: float,
     ) -> Lease:
         """Validate the node's grant, resolve its slots and register the lease for renewal."""
-        # Only the response to a fetch carries misses, a TTL, a token count and an adopt token.
-        fetch_response = grant if isinstance(grant, pb.FetchResponse) else None
-        misses = decode_misses(fetch_response.misses) if fetch_response is not None else []
+        misses = decode_misses(grant.misses)
         if not grant.lease_id:
             return Lease(parts=parts, misses=misses)
 
         columns = part_numbers(parts or ns.layout.all_parts)
         slots = _decode_rows(grant.slots, len(columns))
         rows = slots.size // len(columns) + grant.remaining_rows
-        if rows > max_rows or grant.usable_blocks > rows or (tier_bytes and len(tier_bytes) != rows):
+        if rows > max_rows or grant.usable_blocks > rows or (grant.tiers and len(grant.tiers) != rows):
             raise InvalidError(
-                f"malformed grant: {grant.usable_blocks} usable blocks, {rows} rows, {len(tier_bytes)} tiers "
+                f"malformed grant: {grant.usable_blocks} usable blocks, {rows} rows, {len(grant.tiers)} tiers "
                 f"for {max_rows} blocks"
             )
 
@@ -624,65 +618,18 @@ class Client:
         check_lengths(slots, columns, ns)
         assert conn.extents is not None
         maps = conn.extents.resolve(slots, staging=False)
-        ttl = (from_duration(fetch_response.lease_ttl) if fetch_response is not None else 0) or conn.ttl
+        ttl = from_duration(grant.lease_ttl) or conn.ttl
         state = LeaseState(conn, grant.lease_id, maps, slots, ttl)
         conn.register_lease(state)
         return Lease(
             parts=parts or ns.layout.all_parts,
             usable_blocks=grant.usable_blocks,
-            usable_tokens=fetch_response.usable_tokens if fetch_response is not None else 0,
+            usable_tokens=grant.usable_tokens,
             rows=rows,
-            tiers=decode_tiers(tier_bytes),
+            tiers=decode_tiers(grant.tiers),
             misses=misses,
-            adopt_token=fetch_response.adopt_token if fetch_response is not None else b"",
             state=state,
         )
-
-    def adopt(self, ns: Namespace, token: bytes, parts: int = 0, call_timeout: float | None = None) -> Lease:
-        """Lease this member's pages of a group fetch, so that all ranks see the same prefix.
-
-        Args:
-            ns: The namespace of the fetch.
-            token: `Lease.adopt_token` from `fetch(for_group=True)`.
-            parts: Parts to lease, or 0 for those of this client's ranks.
-            call_timeout: Overrides the client's RPC timeout.
-
-        Returns:
-            A new lease.
-
-        Raises:
-            InvalidError: The client is remote.
-            KvtierError: The token is unknown or has expired.
-        """
-        conn = self._local_connection("adopt")
-        request = pb.AttachRequest(adopt=pb.AdoptRequest(adopt_token=token, parts=encode_parts(parts)))
-        rpc_timeout = call_timeout or self.timeouts.call
-        deadline = time.monotonic() + rpc_timeout
-        response = conn.call(request, rpc_timeout)
-        if not response.HasField("adopt"):
-            raise InvalidError("adopt: unexpected response type")
-
-        grant = response.adopt
-        try:
-            return self._build_lease(conn, ns, grant, decode_parts(grant.parts), b"", MAX_CALL_BLOCKS, deadline)
-        except BaseException:
-            conn.abandon(grant.lease_id, b"")
-            raise
-
-    def drop_decision(self, token: bytes) -> None:
-        """Release a group fetch without waiting for the node. Adopted leases are not affected.
-
-        Args:
-            token: `Lease.adopt_token` from `fetch(for_group=True)`.
-
-        Raises:
-            InvalidError: The client is remote.
-        """
-        if self.streamed:
-            raise InvalidError("drop_decision needs a local node: create the client with socket=")
-        conn = self._reconnector.conn
-        if conn is not None:
-            conn.abandon(0, token)
 
     def renew(self, leases: Sequence[Lease] = (), ttl: float = 0.0) -> None:
         """Extend leases. With no leases, this is a cheap round trip to the node.

@@ -225,7 +225,6 @@ class Lease:
         parts: Mask of the leased parts.
         tiers: The tier in which each row was found.
         misses: The blocks that missed, with reasons.
-        adopt_token: For a group fetch, the token to pass to `Client.adopt`.
     """
 
     def __init__(
@@ -237,7 +236,6 @@ class Lease:
         rows: int = 0,
         tiers: tuple[Tier, ...] = (),
         misses: Sequence[MissRange] = (),
-        adopt_token: bytes = b"",
         state: LeaseState | None = None,
         private_pages: list[ByteArray | None] | None = None,
     ) -> None:
@@ -246,7 +244,6 @@ class Lease:
         self.rows = rows
         self.parts = parts
         self.tiers = tiers
-        self.adopt_token = adopt_token
         self.misses = list(misses)
         self._columns = {part: i for i, part in enumerate(part_numbers(parts))}
         self._state = state

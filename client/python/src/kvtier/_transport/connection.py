@@ -400,16 +400,12 @@ class Connection:
 
         # A response arrives here if its caller has stopped waiting, so release what it grants.
         elif kind == "fetch":
-            self.abandon(message.fetch.lease_id, message.fetch.adopt_token)
-        elif kind == "adopt":
-            self.abandon(message.adopt.lease_id, b"")
+            self.abandon(message.fetch.lease_id)
 
-    def abandon(self, lease_id: int, adopt_token: bytes) -> None:
-        """Release a lease or group fetch that no caller is waiting for."""
+    def abandon(self, lease_id: int) -> None:
+        """Release a lease that no caller is waiting for."""
         if lease_id:
             self.mux.post((RELEASE, lease_id))
-        if adopt_token:
-            self.mux.send(pb.AttachRequest(release=pb.ReleaseRequest(adopt_tokens=[adopt_token])), want_response=False)
 
     def abandon_reservation(self, token: bytes) -> None:
         """Abort a reservation without waiting. A stalled node receives the abort when it recovers."""

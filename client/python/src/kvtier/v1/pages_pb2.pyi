@@ -67,11 +67,10 @@ ITEM_OUTCOME_REJECTED: ItemOutcome
 ITEM_OUTCOME_MISSING: ItemOutcome
 
 class AttachRequest(_message.Message):
-    __slots__ = ("request_id", "hello", "fetch", "adopt", "release", "renew", "revoked", "abort", "lookups")
+    __slots__ = ("request_id", "hello", "fetch", "release", "renew", "revoked", "abort", "lookups")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     FETCH_FIELD_NUMBER: _ClassVar[int]
-    ADOPT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     RENEW_FIELD_NUMBER: _ClassVar[int]
     REVOKED_FIELD_NUMBER: _ClassVar[int]
@@ -80,13 +79,12 @@ class AttachRequest(_message.Message):
     request_id: int
     hello: Hello
     fetch: FetchRequest
-    adopt: AdoptRequest
     release: ReleaseRequest
     renew: RenewRequest
     revoked: Revoked
     abort: AbortRequest
     lookups: LookupReports
-    def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., adopt: _Optional[_Union[AdoptRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ..., lookups: _Optional[_Union[LookupReports, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ..., lookups: _Optional[_Union[LookupReports, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "presence", "fences", "device", "instance")
@@ -127,11 +125,10 @@ class Fence(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
 
 class AttachResponse(_message.Message):
-    __slots__ = ("request_id", "welcome", "fetch", "adopt", "release", "renew", "error", "revocation", "prefetch", "stopping", "abort")
+    __slots__ = ("request_id", "welcome", "fetch", "release", "renew", "error", "revocation", "prefetch", "stopping", "abort")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     FETCH_FIELD_NUMBER: _ClassVar[int]
-    ADOPT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     RENEW_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
@@ -142,7 +139,6 @@ class AttachResponse(_message.Message):
     request_id: int
     welcome: Welcome
     fetch: FetchResponse
-    adopt: AdoptResponse
     release: ReleaseResponse
     renew: RenewResponse
     error: _types_pb2.ErrorDetail
@@ -150,7 +146,7 @@ class AttachResponse(_message.Message):
     prefetch: PrefetchProgress
     stopping: Stopping
     abort: AbortResponse
-    def __init__(self, request_id: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., fetch: _Optional[_Union[FetchResponse, _Mapping]] = ..., adopt: _Optional[_Union[AdoptResponse, _Mapping]] = ..., release: _Optional[_Union[ReleaseResponse, _Mapping]] = ..., renew: _Optional[_Union[RenewResponse, _Mapping]] = ..., error: _Optional[_Union[_types_pb2.ErrorDetail, _Mapping]] = ..., revocation: _Optional[_Union[Revocation, _Mapping]] = ..., prefetch: _Optional[_Union[PrefetchProgress, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., abort: _Optional[_Union[AbortResponse, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., fetch: _Optional[_Union[FetchResponse, _Mapping]] = ..., release: _Optional[_Union[ReleaseResponse, _Mapping]] = ..., renew: _Optional[_Union[RenewResponse, _Mapping]] = ..., error: _Optional[_Union[_types_pb2.ErrorDetail, _Mapping]] = ..., revocation: _Optional[_Union[Revocation, _Mapping]] = ..., prefetch: _Optional[_Union[PrefetchProgress, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., abort: _Optional[_Union[AbortResponse, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("attachment", "protocol_version", "node", "fd_socket", "fd_socket_name", "tenant", "arenas", "pool_error", "lease_ttl", "fence_extent")
@@ -279,7 +275,7 @@ class LookupReport(_message.Message):
     def __init__(self, request: _Optional[_Union[LookupRequest, _Mapping]] = ..., usable_blocks: _Optional[int] = ..., tiers: _Optional[bytes] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "prefill_tokens_per_second", "uncounted", "windowed")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "first_block", "prefill_tokens_per_second", "uncounted", "windowed")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
@@ -287,7 +283,6 @@ class FetchRequest(_message.Message):
     WANTED_TIER_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
-    FOR_GROUP_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
@@ -299,22 +294,20 @@ class FetchRequest(_message.Message):
     wanted_tier: _types_pb2.Tier
     timeout: _duration_pb2.Duration
     lease_ttl: _duration_pb2.Duration
-    for_group: bool
     first_block: int
     prefill_tokens_per_second: float
     uncounted: bool
     windowed: bool
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ..., windowed: bool = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., first_block: _Optional[int] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ..., windowed: bool = ...) -> None: ...
 
 class FetchResponse(_message.Message):
-    __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "adopt_token", "lease_ttl", "parts", "remaining_rows")
+    __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "lease_ttl", "parts", "remaining_rows")
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     USABLE_TOKENS_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     TIERS_FIELD_NUMBER: _ClassVar[int]
     MISSES_FIELD_NUMBER: _ClassVar[int]
-    ADOPT_TOKEN_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     REMAINING_ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -324,11 +317,10 @@ class FetchResponse(_message.Message):
     slots: bytes
     tiers: bytes
     misses: _containers.RepeatedCompositeFieldContainer[MissRange]
-    adopt_token: bytes
     lease_ttl: _duration_pb2.Duration
     parts: _containers.RepeatedScalarFieldContainer[int]
     remaining_rows: int
-    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., slots: _Optional[bytes] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., adopt_token: _Optional[bytes] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[_Iterable[int]] = ..., remaining_rows: _Optional[int] = ...) -> None: ...
+    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., slots: _Optional[bytes] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[_Iterable[int]] = ..., remaining_rows: _Optional[int] = ...) -> None: ...
 
 class MissRange(_message.Message):
     __slots__ = ("block", "count", "reason")
@@ -339,28 +331,6 @@ class MissRange(_message.Message):
     count: int
     reason: _types_pb2.Reason
     def __init__(self, block: _Optional[int] = ..., count: _Optional[int] = ..., reason: _Optional[_Union[_types_pb2.Reason, str]] = ...) -> None: ...
-
-class AdoptRequest(_message.Message):
-    __slots__ = ("adopt_token", "parts")
-    ADOPT_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    PARTS_FIELD_NUMBER: _ClassVar[int]
-    adopt_token: bytes
-    parts: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, adopt_token: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
-
-class AdoptResponse(_message.Message):
-    __slots__ = ("lease_id", "usable_blocks", "slots", "parts", "remaining_rows")
-    LEASE_ID_FIELD_NUMBER: _ClassVar[int]
-    USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    SLOTS_FIELD_NUMBER: _ClassVar[int]
-    PARTS_FIELD_NUMBER: _ClassVar[int]
-    REMAINING_ROWS_FIELD_NUMBER: _ClassVar[int]
-    lease_id: int
-    usable_blocks: int
-    slots: bytes
-    parts: _containers.RepeatedScalarFieldContainer[int]
-    remaining_rows: int
-    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., slots: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., remaining_rows: _Optional[int] = ...) -> None: ...
 
 class ListSlotsRequest(_message.Message):
     __slots__ = ("attachment", "lease_id", "first_row")
@@ -379,12 +349,10 @@ class ListSlotsResponse(_message.Message):
     def __init__(self, slots: _Optional[bytes] = ...) -> None: ...
 
 class ReleaseRequest(_message.Message):
-    __slots__ = ("lease_ids", "adopt_tokens")
+    __slots__ = ("lease_ids",)
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
-    ADOPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
-    adopt_tokens: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, lease_ids: _Optional[_Iterable[int]] = ..., adopt_tokens: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    def __init__(self, lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReleaseResponse(_message.Message):
     __slots__ = ("lost",)

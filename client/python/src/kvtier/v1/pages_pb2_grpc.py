@@ -128,8 +128,8 @@ class PagesServiceServicer(object):
 
     def Attach(self, request_iterator, context):
         """Attach registers a co-located engine for the lifetime of the stream, which starts with Hello
-        and Welcome. The stream carries the node's events, and the calls on leases: fetch, adopt, release
-        and renew. It fails with FAILED_PRECONDITION except on the Unix socket.
+        and Welcome. The stream carries the node's events, and the calls on leases: fetch, release and
+        renew. It fails with FAILED_PRECONDITION except on the Unix socket.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
