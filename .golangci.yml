@@ -130,6 +130,7 @@ linters:
             - "${base-path}/server/sessions/placement/**"
             - "${base-path}/server/sessions/migrate/**"
             - "${base-path}/server/cluster/directory/state/**"
+            - "!${base-path}/paging/streamcopy_amd64.go" # pools its buffers
             - "!$test"
           deny:
             - pkg: os

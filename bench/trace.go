@@ -48,7 +48,7 @@ func OpenTrace(name string, seed uint64, blockTokens int64) (*Trace, error) {
 	if err != nil {
 		return nil, fmt.Errorf("trace: %w", err)
 	}
-	defer f.Close() //nolint:errcheck // read-only use
+	defer f.Close()
 
 	requests, err := sim.ReadTrace(f)
 	if err != nil {

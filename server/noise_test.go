@@ -160,7 +160,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		}
 		var out bytes.Buffer
 		for _, info := range nodes {
-			fmt.Fprintln(&out, info.Name, info.Node, info.State, info.Incarnation,
+			fmt.Fprintln(&out, info.Name, string(info.Node), info.State, info.Incarnation,
 				info.InGossip, info.PeerAddress, info.Claims)
 		}
 		stats := node.Metrics()

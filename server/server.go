@@ -225,7 +225,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		}
 	}
 	s.checkAdvertisedName(ctx)
-	s.buildServices(o.Version, started) // the services outlive ctx
+	s.buildServices(o.Version, started) //nolint:contextcheck // the services outlive ctx
 	if clustered {
 		if err := s.findCluster(ctx); err != nil {
 			return err

@@ -223,7 +223,7 @@ func (s *fdServer) sendPresence(
 	if table.ID == 0 {
 		return sent, err
 	}
-	defer syscall.Close(table.FD)
+	defer syscall.Close(table.FD) //nolint:errcheck // a read-only duplicate
 
 	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
 	defer cancel()

@@ -60,7 +60,7 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 		return err
 	}
 
-	req, err := p.resolveRead(ctx, caller, m)
+	req, err := p.resolveRead(caller, m)
 	if err != nil {
 		return err
 	}
@@ -105,7 +105,6 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 
 // resolveRead validates a ReadPages request and converts it to a fetch.
 func (p *pagesService) resolveRead(
-	ctx context.Context,
 	caller auth.Caller,
 	m *kvtierv1.ReadPagesRequest,
 ) (*tier.FetchRequest, error) {

@@ -175,13 +175,13 @@ func computeTraffic(before, now []*kvtierv1.NodeStatus, elapsed time.Duration) (
 	// counts the node's starts.
 	previous := map[string]*kvtierv1.NodeTraffic{}
 	for _, n := range before {
-		previous[fmt.Sprint(n.Node, n.Incarnation)] = n.Traffic
+		previous[fmt.Sprintf("%x/%d", n.Node, n.Incarnation)] = n.Traffic
 	}
 
 	sum := &kvtierv1.NodeTraffic{}
 	for _, n := range now {
 		t := proto.CloneOf(cmp.Or(n.Traffic, &kvtierv1.NodeTraffic{}))
-		baseline := previous[fmt.Sprint(n.Node, n.Incarnation)]
+		baseline := previous[fmt.Sprintf("%x/%d", n.Node, n.Incarnation)]
 
 		// Missing counters mean that the node is new or did not respond. Subtracting zero would report
 		// its lifetime total as one interval's traffic, or underflow.
