@@ -140,12 +140,20 @@ class SavePlanner:
             self._queue(save)
 
     def flush_if_due(self, state: RequestSaveState, tokens: int) -> None:
-        """Flush the backlog if it has a block of the prompt, or its first block is MAX_LAG_TOKENS behind `tokens`."""
-        if state.backlog is not None:
-            tokens = min(tokens, state.request.num_tokens)  # asynchronous scheduling counts tokens not yet sampled
-            completed_at = (state.backlog.job.first + 1) * self._block_tokens
-            if completed_at <= state.request.num_prompt_tokens or tokens - completed_at >= MAX_LAG_TOKENS:
-                self.flush(state)
+        """Flush the backlog if it has a block of the prompt, or its first block is MAX_LAG_TOKENS behind `tokens`.
+
+        It is also flushed in a step that is known to be the request's last, because an engine that
+        runs in the caller's process takes no further step until the next request.
+        """
+        if state.backlog is None:
+            return
+
+        request = state.request
+        tokens = min(tokens, request.num_tokens)  # asynchronous scheduling counts tokens not yet sampled
+        completed_at = (state.backlog.job.first + 1) * self._block_tokens
+        is_last_step = tokens + 1 >= request.num_prompt_tokens + request.max_tokens
+        if completed_at <= request.num_prompt_tokens or tokens - completed_at >= MAX_LAG_TOKENS or is_last_step:
+            self.flush(state)
 
     def flush(self, state: RequestSaveState) -> None:
         """Send the request's backlog, if it has one, with the next step."""
