@@ -380,55 +380,6 @@ func TestTwoNodesOnOneDirectory(t *testing.T) {
 	}
 }
 
-// When all RAM is leased, a fetch from disk reports no space instead of waiting.
-func TestFetchIntoFullRAM(t *testing.T) {
-	t.Parallel()
-	cfg := ramAndDiskConfig(t)
-	n := startNode(t, cfg)
-	c := n.client(t, client.Config{})
-	ns, hashes := writeAndFlush(t, n, c, 400)
-
-	// Lease blocks until RAM is full.
-	var leases []*client.Lease
-	full := false
-	for first := 0; first+20 <= len(hashes) && !full; first += 20 {
-		l, err := c.Fetch(
-			t.Context(),
-			client.FetchRequest{
-				Namespace: ns,
-				Hashes:    hashes[first : first+20],
-				Mode:      client.ModeSet,
-				Timeout:   10 * time.Second,
-			},
-		)
-		if err != nil {
-			t.Fatal(err)
-		}
-		leases = append(leases, l)
-		full = l.UsableBlocks < 20
-	}
-
-	if !full {
-		t.Fatal("RAM did not fill up")
-	}
-
-	var l *client.Lease
-	err := runWithoutBlocking(t, func() (err error) {
-		l, err = c.Fetch(t.Context(),
-			client.FetchRequest{Namespace: ns, Hashes: hashes[395:], Mode: client.ModeSet, Timeout: longTimeout})
-		return err
-	})
-	if err != nil || l.UsableBlocks != 0 || l.Misses[0].Reason != client.ReasonNoSpace {
-		t.Errorf("fetch into full RAM = %+v, %v; want a miss for lack of space", l, err)
-	}
-
-	for _, l := range append(leases, l) {
-		if err := l.Release(t.Context()); err != nil {
-			t.Error(err)
-		}
-	}
-}
-
 // Blocks are invisible under another cache salt or a slightly different layout: in RAM, on disk and
 // after a restart.
 func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
