@@ -31,10 +31,21 @@ func (f *fetch) limitToWindowLocked(firstMissing int) {
 		}
 	}
 
-	// Not every length is usable if a page covers several blocks, so grow until one is.
 	windowBytes := f.h.catalog.ram.shares[f.ns.tenant.num].limit / windowDivisor
+	windowRows := int(max(1, windowBytes/f.ns.blockSlotBytes))
+
+	// Resident rows that fill a window go first, because more may not fit beside them.
+	if firstMissing >= windowRows {
+		if plan := f.planLocked(firstMissing); plan > 0 {
+			f.plannedRows, f.maxRows = plan, plan
+			f.pinRowsLocked()
+			return
+		}
+	}
+
+	// Not every length is usable if a page covers several blocks, so grow until one is.
 	fullPlan := f.plannedRows
-	for rows := int(max(1, windowBytes/f.ns.blockSlotBytes)); firstMissing+rows < fullPlan; rows *= 2 {
+	for rows := windowRows; firstMissing+rows < fullPlan; rows *= 2 {
 		if plan := f.planLocked(firstMissing + rows); plan > firstMissing {
 			f.plannedRows, f.maxRows = plan, plan
 			f.pinRowsLocked()
@@ -59,8 +70,8 @@ func (f *fetch) admitLocked(ctx context.Context) (done func()) {
 	mayWait := func() bool { return time.Now().Before(giveUp) && ctx.Err() == nil && !h.lifecycle.closed }
 	queue.waiting = append(queue.waiting, f)
 
-	bytes := f.bytesToLoadLocked()
-	for bytes > 0 && mayWait() && (queue.waiting[0] != f || !f.hasRoomLocked(bytes)) {
+	bytes, pinned := f.bytesToLoadLocked()
+	for bytes > 0 && mayWait() && (queue.waiting[0] != f || !f.hasRoomLocked(bytes, pinned)) {
 		f.releaseLocked()
 		for first := true; mayWait() && (first || queue.waiting[0] != f); first = false {
 			h.mu.wait(ctx, h.catalog.loadEnded.next(), min(time.Until(giveUp), admissionPollInterval))
@@ -69,7 +80,7 @@ func (f *fetch) admitLocked(ctx context.Context) (done func()) {
 		// Blocks may have been evicted or loaded meanwhile.
 		f.plannedRows = f.planLocked(f.maxRows)
 		f.pinRowsLocked()
-		bytes = f.bytesToLoadLocked()
+		bytes, pinned = f.bytesToLoadLocked()
 	}
 
 	queue.waiting = slices.DeleteFunc(queue.waiting, func(other *fetch) bool { return other == f })
@@ -82,23 +93,26 @@ func (f *fetch) admitLocked(ctx context.Context) (done func()) {
 }
 
 // bytesToLoadLocked returns the slot bytes of the planned pages that are neither in RAM nor on
-// their way there.
-func (f *fetch) bytesToLoadLocked() (bytes int64) {
+// their way there, and the bytes that the fetch has pinned already.
+func (f *fetch) bytesToLoadLocked() (bytes, pinned int64) {
 	for i := range f.plannedRows {
 		f.maybeYieldLocked()
 		missing := f.wantedPartsLocked(i)
 		if b := f.blockLocked(i); b != nil {
 			missing = missing.Minus(f.target.parts(b)).Minus(f.h.scheduler.arrivingPartsLocked(f.target, b))
+			if f.rows[i].pins&pinTarget != 0 {
+				pinned += f.target.copyOf(b).bytes()
+			}
 		}
 		for _, part := range missing.All() {
 			bytes += f.ns.slotBytes[part]
 		}
 	}
-	return bytes
+	return bytes, pinned
 }
 
-// hasRoomLocked reports whether the fetch can pin the given bytes, or waiting would not help.
-func (f *fetch) hasRoomLocked(bytes int64) bool {
+// hasRoomLocked reports whether the fetch can pin bytes more than it has, or waiting would not help.
+func (f *fetch) hasRoomLocked(bytes, pinned int64) bool {
 	ram := f.h.catalog.ram
 	share := ram.shares[f.ns.tenant.num]
 
@@ -107,8 +121,8 @@ func (f *fetch) hasRoomLocked(bytes int64) bool {
 	if share.capacity > 0 {
 		capacity = min(capacity, share.capacity)
 	}
-	if bytes > capacity {
-		bytes = capacity / 2 // it never fits, so it only waits for a useful part
+	if pinned+bytes > capacity {
+		bytes = capacity/2 - pinned // it never fits, so it only waits for a useful part
 	}
 
 	// Tenants without a quota compete for the same space.

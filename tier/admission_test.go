@@ -106,3 +106,32 @@ func TestWindowedFetch(t *testing.T) {
 		}
 	})
 }
+
+// A long prompt whose head fills RAM does not wait for the room that its own pages take.
+func TestResidentHeadDoesNotWait(t *testing.T) {
+	const resident = 54
+	for name, windowed := range map[string]bool{"whole": false, "windowed": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cache, chains := openWithPromptsOnDisk(t, 2, 96)
+				held := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: chains[1][:1]})
+				defer held.Release()
+				cache.fetchPrefixLen(chains[0][:resident])
+
+				result := make(chan *tier.PinnedPages, 1)
+				req := tier.FetchRequest{Hashes: chains[0], Windowed: windowed}
+				go func() { result <- cache.fetch(timeoutContext(t, time.Hour), req) }()
+				time.Sleep(time.Minute)
+				if len(result) == 0 {
+					t.Error("the fetch still waits for room")
+				}
+
+				pinned := <-result
+				defer pinned.Release()
+				if got := pinned.UsableBlocks; got < resident || (windowed && got > resident) {
+					t.Errorf("got %d blocks with %d resident", got, resident)
+				}
+			})
+		})
+	}
+}
