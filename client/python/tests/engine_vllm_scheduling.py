@@ -392,6 +392,29 @@ def test_inside_a_multi_connector(start: Start, node: Node) -> None:
     assert engine.scheduler.connector._connectors[0].scheduler.metrics.values["copied_bytes"] == 3 * PAGE_BYTES
 
 
+@pytest.mark.parametrize("abort", [False, True], ids=["recomputed", "aborted"])
+def test_another_connectors_failed_load_is_not_saved(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, abort: bool
+) -> None:
+    """vLLM learns that a synchronous load has failed only after a step has computed on its blocks."""
+    inner = transfer_config(node.socket)
+    other = inner | {"kv_connector": "SyncLoadFailure", "kv_connector_module_path": "engine_vllm_failing"}
+    outer = inner | {"kv_connector": "MultiConnector", "kv_connector_module_path": None}
+    outer["kv_connector_extra_config"] = {"connectors": [other, inner]}
+    engine = start(node, engine={"kv_transfer_config": outer, "disable_hybrid_kv_cache_manager": True})
+
+    request = engine.add(prompt(330))
+    with monkeypatch.context() as patch:
+        patch.setattr(engine.workers[0], "_attend", lambda *_: None)  # the step leaves wrong bytes
+        engine.step_until(lambda: request.request_id in engine.first_computed)
+    assert (engine.first_computed[request.request_id], request.num_computed_tokens) == (BLOCK, 0)
+    engine.workers[0].connector._connectors[1].worker.saver.wait_for_jobs()
+    if abort:
+        engine.core.abort_requests([request.request_id])
+    engine.drain()
+    assert start(node).run(prompt(330)) == [0 if abort else 320]
+
+
 # Loads.
 
 

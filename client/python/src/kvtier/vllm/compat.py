@@ -26,6 +26,7 @@ CONNECTOR: Requirements = {
         "num_scheduled_tokens",
         "kv_connector_block_state",
         "preempted_req_ids",
+        "has_sync_kv_loads",
     ),
     "vllm.v1.core.sched.output:KVConnectorBlockState": ("boundary_state_offloads",),
     "vllm.v1.outputs:KVConnectorOutput": ("finished_recving", "failed_recving", "kv_connector_worker_meta"),

@@ -52,6 +52,7 @@ class _Request:
     yields_to: list[_Request] | None = None  # requests that must run before it is recomputed; see _must_yield
     computed_tokens: int = 0  # tokens that are valid after its last scheduled step
     has_stale_blocks: bool = False  # its blocks predate a weight update
+    sync_load_at: int | None = None  # its output tokens when another connector may have loaded its prefix in a step
     prefill_start: tuple[float, int] | None = None  # until its first token: time and cached tokens at its first step
 
 
@@ -359,7 +360,13 @@ class Scheduler:
         return handover.Handover(node.hex(), self.link.fingerprint(), blocks).to_params()
 
     def _may_save(self, tracked: _Request) -> bool:
-        return self._role != "kv_consumer" and tracked.save_state.salt is not None and not tracked.has_stale_blocks
+        state = tracked.save_state
+
+        # vLLM learns that a synchronous load has failed only after computing on its blocks, and then
+        # discards the step's output. So the next token proves that the blocks are valid.
+        if tracked.sync_load_at == state.request.num_output_tokens:
+            return False
+        return self._role != "kv_consumer" and state.salt is not None and not tracked.has_stale_blocks
 
     # Steps.
 
@@ -388,6 +395,9 @@ class Scheduler:
                 self._record_prefill(tracked)
             elif not tracked.computed_tokens and not request.num_output_tokens:
                 tracked.prefill_start = time.monotonic(), request.num_computed_tokens
+
+            if output.has_sync_kv_loads and not tracked.computed_tokens and request.num_computed_tokens:
+                tracked.sync_load_at = request.num_output_tokens
 
             tracked.has_unused_load = False
             tracked.computed_tokens = request.num_computed_tokens + tokens
