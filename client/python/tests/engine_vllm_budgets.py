@@ -41,7 +41,7 @@ def finish_saves(engine: SimulatedEngine) -> None:
 
 @each_model
 def test_rpcs_per_decode_step(start: Start, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, model: str) -> None:
-    """256 requests with sessions decode for one period of their saves, which is 272 steps."""
+    """256 requests with sessions decode for one period of their saves (272 steps), while another is queued."""
     requests, steps = 256, 272
     options = {"max_num_seqs": requests, "max_num_batched_tokens": 8192, "num_gpu_blocks_override": 20_000}
     node = nodes(bootstrap="true", **CLUSTER | {"ram": "512MiB"})
@@ -50,6 +50,7 @@ def test_rpcs_per_decode_step(start: Start, nodes: Nodes, monkeypatch: pytest.Mo
         engine.add(prompt(BLOCK + i % BLOCK + 1, seed=i), new=560, params={"kvtier": {"session": f"s{i}"}})
         for i in range(requests)
     ]
+    engine.add(prompt(BLOCK))
     engine.step_until(lambda: all(request.num_output_tokens > 32 for request in running))
     scheduler_client = engine.connector_scheduler.link.client
 

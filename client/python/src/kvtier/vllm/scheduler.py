@@ -95,6 +95,7 @@ class Scheduler:
         # only with full attention.
         self._keeps_prefix = len(kv_cache_config.kv_cache_groups) == 1 and not self._groups[0].last_blocks
         self._frees_early = any(group.last_blocks for group in self._groups)  # before the request ends
+        self._max_running: int = vllm_config.scheduler_config.max_num_seqs
         self._salts = HashSalts.from_config(vllm_config)
         parallel = vllm_config.parallel_config
         self._worker_count = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
@@ -419,8 +420,10 @@ class Scheduler:
                 self._saves.flush(preempted.save_state)
                 preempted.prefill_start = None
 
-        # vLLM asks for blocks only on behalf of running requests, so also free them for queued ones.
-        if self._frees_early and self._queued and not output.scheduled_new_reqs:
+        # vLLM asks for blocks only on behalf of running requests, so also free them for queued ones,
+        # unless those wait for a place in the batch.
+        batch_has_room = len(output.num_scheduled_tokens) < self._max_running
+        if self._frees_early and self._queued and batch_has_room and not output.scheduled_new_reqs:
             self._saves.will_free_blocks()
 
     def _take_prefetches(self) -> list[list[bytes]]:
