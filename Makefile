@@ -69,9 +69,9 @@ bench-record: build ## Run each benchmark of docs/benchmarks.md several times an
 bench-peers: build $(PEERS)/ready ## Compare with Redis, Mooncake Store and LMCache (installs 6 GB)
 	$(PEERS)/bin/python bench/scripts/peers.py --json $(RESULTS)/peers.json $(BENCHFLAGS)
 
-bench-vllm: build $(ENGINES)/ready ## Compare multi-turn chats on CPU vLLM with and without kvtier
-	PYTHONPATH=examples:client/python/src $(ENGINE_PYTHON) bench/scripts/vllm_chat.py \
-		--json $(RESULTS)/vllm.json $(BENCHFLAGS)
+bench-vllm: build $(ENGINES)/ready ## Compare kvtier with vLLM's own offloading and LMCache, on CPU vLLM
+	PYTHONPATH=bench/scripts:examples:client/python/src:$(ENGINES)/lmcache $(ENGINE_PYTHON) \
+		bench/scripts/vllm_chat.py --json $(RESULTS)/vllm.json $(BENCHFLAGS)
 
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
 	$(PLOTS)/bin/python bench/scripts/publish.py

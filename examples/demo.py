@@ -33,7 +33,7 @@ def new_parser(description: str | None) -> argparse.ArgumentParser:
 class Node:
     """A kvtier daemon that joins the cluster at the peer address `join`, or starts a new one."""
 
-    def __init__(self, binary: str, directory: Path, name: str, join: str = "") -> None:
+    def __init__(self, binary: str, directory: Path, name: str, join: str = "", ram: str = "1GiB") -> None:
         node_dir = directory / name
         node_dir.mkdir(exist_ok=True)
         self.socket = str(node_dir / "k.sock")
@@ -50,7 +50,7 @@ class Node:
             "--listen=127.0.0.1:0",
             "--peer-listen=127.0.0.1:0",
             "--gossip-listen=127.0.0.1:0",
-            "--ram=1GiB",
+            f"--ram={ram}",
             "--nvme=1GiB",
             "--http-listen=127.0.0.1:0",
             "--log-level=error",

@@ -30,10 +30,13 @@ Result = dict[str, Any]
 
 VLLM_MODES = {
     "none": "No connector",
-    "copy": "kvtier, copying",
+    "offloading_cpu": "vLLM's offloading, CPU tier",
+    "offloading_file": "vLLM's offloading, CPU and file tiers",
+    "lmcache": "LMCache server",
+    "copy": "kvtier, copying (as on a GPU)",
     "in_place": "kvtier, in place",
-    "unlimited": "No connector, no overflow",
 }
+VLLM_SCENARIOS = {"overflow": "Cache overflows", "shared": "Second engine", "restart": "Engine restarted"}
 
 
 class Comparison(NamedTuple):
@@ -97,10 +100,6 @@ class Results:
                 return [rate / GB for rate in transfer["bytes_per_s"]]
         return []
 
-    def later_ttfts(self, mode: str) -> list[float]:
-        """Return the time to first token of every request after a chat's first turn."""
-        return [request["ttft_s"] for request in self.vllm["modes"][mode]["requests"] if request["turn"] > 0]
-
     def hit_rates(self, policy: str, key: str = "hit") -> dict[int, float]:
         """Return a policy's simulated hit rates by capacity."""
         runs = (runs[0] for command, runs in self.kvtier["runs"].items() if f"--policy {policy} " in command)
@@ -133,20 +132,26 @@ def conditions_text(r: Results) -> str:
     )
 
 
-def vllm_table(r: Results) -> str:
+def vllm_saved_table(r: Results) -> str:
+    def saved(scenario: Result) -> str:
+        return f"{scenario['cached_tokens'] / scenario['prompt_tokens']:.0%}"
+
     rows = [
-        (
-            VLLM_MODES[mode],
-            f"{result['first_turn_ttft_s']:.2f} s",
-            f"{result['later_turn_ttft_s']:.2f} s ({format_range(r.later_ttfts(mode), 2)})",
-            f"{result['later_turn_hit_rate']:.0%}",
-            f"{result['output_tokens_per_s']:.1f}",
-        )
+        (VLLM_MODES[mode], *(saved(result[name]) for name in VLLM_SCENARIOS))
         for mode, result in r.vllm["modes"].items()
     ]
-    return format_table(
-        ("Mode", "TTFT, first turn", "TTFT, later turns", "Cached, later turns", "Output tokens/s"), rows
-    )
+    return format_table(("Prefill tokens saved", *VLLM_SCENARIOS.values()), rows)
+
+
+def vllm_speed_table(r: Results) -> str:
+    def speed(scenario: Result) -> str:
+        return f"{scenario['output_tokens_per_s']:.1f} ({scenario['median_ttft_s']:.2f} s)"
+
+    scenarios = {"no_reuse": "No reuse"} | VLLM_SCENARIOS
+    rows = [
+        (VLLM_MODES[mode], *(speed(result[name]) for name in scenarios)) for mode, result in r.vllm["modes"].items()
+    ]
+    return format_table(("Output tokens/s (median TTFT)", *scenarios.values()), rows)
 
 
 def peers_table(r: Results) -> str:
@@ -241,19 +246,8 @@ def readme_table(r: Results) -> str:
             f"kvtier is {format_range(r.ratios(row), 2)}× as fast as {baseline}",
         )
 
-    none, in_place = r.vllm["modes"]["none"], r.vllm["modes"]["in_place"]
     blocks = 5859
     rows = (
-        (
-            "CPU vLLM, chats that overflow its cache: median TTFT after the first turn",
-            f"{in_place['later_turn_ttft_s']:.2f} s",
-            f"{none['later_turn_ttft_s']:.2f} s without kvtier",
-        ),
-        (
-            "The same: output tokens per second",
-            f"{in_place['output_tokens_per_s']:.1f}",
-            f"{none['output_tokens_per_s']:.1f} without kvtier",
-        ),
         ("Local get from Python, 256 KiB pages, every byte copied", *versus_peers("get")),
         ("Local put from Python, 256 KiB pages, without and with a registered buffer", *versus_peers("put")),
         ("Fetch from disk, 32 KiB pages, Go client", *versus_baseline("Fetch from disk, 32 KiB", "an `O_DIRECT` read")),
@@ -269,7 +263,8 @@ def readme_table(r: Results) -> str:
 
 TABLES: dict[str, Callable[[Results], str]] = {
     "conditions": conditions_text,
-    "vllm": vllm_table,
+    "vllm_saved": vllm_saved_table,
+    "vllm_speed": vllm_speed_table,
     "peers": peers_table,
     "baselines": baselines_table,
     "latency": latency_table,
@@ -296,16 +291,6 @@ def draw_bars(axes: Axes, title: str, samples: dict[str, list[float]], digits: i
     axes.set_ylim(len(samples) - 0.5, -0.5)
     axes.set_title(title, loc="left", fontsize=10)
     axes.margins(x=0.15)
-
-
-def plot_vllm(r: Results) -> Figure:
-    figure, (left, right) = plt.subplots(1, 2, figsize=(10, 2.4), sharey=True)
-    modes = r.vllm["modes"]
-    ttfts = {VLLM_MODES[mode]: r.later_ttfts(mode) for mode in modes}
-    rates = {VLLM_MODES[mode]: [result["output_tokens_per_s"]] for mode, result in modes.items()}
-    draw_bars(left, "TTFT after the first turn, s (lower is better)", ttfts, 2)
-    draw_bars(right, "Output tokens/s (higher is better)", rates, 1)
-    return figure
 
 
 def plot_peers(r: Results) -> Figure:
@@ -343,7 +328,7 @@ def plot_hit_rate(r: Results) -> Figure:
     return figure
 
 
-PLOTS = {"vllm": plot_vllm, "peers": plot_peers, "baselines": plot_baselines, "hit-rate": plot_hit_rate}
+PLOTS = {"peers": plot_peers, "baselines": plot_baselines, "hit-rate": plot_hit_rate}
 
 
 def main() -> None:
