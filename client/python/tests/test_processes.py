@@ -16,7 +16,7 @@ import kvtier
 # Forks while another thread holds the client's locks. In the child, every inherited object must raise
 # ForkedError instead of hanging, and a new client must work. The parent must be unaffected.
 FORKING_CHILD = """
-import os, sys, threading, time, kvtier
+import os, sys, threading, time, weakref, kvtier
 sys.path.insert(0, {tests!r})
 from conftest import LAYOUT, chain
 client = kvtier.Client({socket!r}, stall_timeout=30, dial_timeout=30)
@@ -61,7 +61,9 @@ if pid == 0:
     total = int(page.sum())  # mappings from before the fork stay readable
     reservation.abort()
     events.close()
+    call = weakref.ref(events._call)
     del events
+    assert call() is not None, "gRPC's finalizer takes a lock that a thread of the parent may have held"
     del lease, page, other
     client.close()
     with kvtier.Client({socket!r}, stall_timeout=30, dial_timeout=30) as own:

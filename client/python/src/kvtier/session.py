@@ -311,6 +311,7 @@ class EventStream(Iterator[T]):
         self._closed = False
         self._conn = conn
         self._call: Any = conn.start_rpc(name, lambda: method(request, metadata=conn.metadata))
+        fork.keep_after_fork(self._call)
 
     def __next__(self) -> T:
         self._conn.check_not_forked("the event stream")  # a forked child has no gRPC threads and would hang
@@ -334,11 +335,11 @@ class EventStream(Iterator[T]):
         self._closed = True
         if not self._conn.forked:
             self._call.cancel()
+            fork.unregister(self._call)
 
     def __del__(self) -> None:
-        call = getattr(self, "_call", None)
-        if call is not None and not self._conn.forked:
-            call.cancel()
+        if hasattr(self, "_call"):
+            self.close()
 
 
 def migrate(

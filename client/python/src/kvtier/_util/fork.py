@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from typing import Any
 
 _forks = 0
-_inherited: list[Any] = []  # the parent's objects, never freed in this process
-_live: list[Any] = []  # this process's objects, registered by keep_after_fork
+_live: dict[int, Any] = {}  # by id, this process's objects that keep_after_fork registered
 
 
 def count() -> int:
@@ -20,21 +20,18 @@ def keep_after_fork(obj: Any) -> None:
 
     gRPC objects cannot be destroyed without their threads, which a child does not inherit.
     """
-    _live.append(obj)
+    _live[id(obj)] = obj
 
 
 def unregister(obj: Any) -> None:
     """Undo `keep_after_fork` once obj has been closed by the process that created it."""
-    for i, candidate in enumerate(_live):
-        if candidate is obj:
-            del _live[i]
-            return
+    _live.pop(id(obj), None)
 
 
 def _after_fork_in_child() -> None:
     global _forks
     _forks += 1
-    _inherited.extend(_live)
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(list(_live.values())))  # a global would be freed when the child exits
     _live.clear()
 
 
