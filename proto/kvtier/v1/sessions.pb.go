@@ -125,9 +125,9 @@ type SessionInfo struct {
 	// Usage on the owner, counting each block in its fastest tier. Empty: not requested, or no
 	// response.
 	OwnerUsage []*TierUsage `protobuf:"bytes,21,rep,name=owner_usage,json=ownerUsage,proto3" json:"owner_usage,omitempty"`
-	// Blocks that the owner does not have now. Valid with at_owner.
+	// Blocks that the owner does not have now. Valid with owner_usage.
 	AbsentBlocks uint64 `protobuf:"varint,22,opt,name=absent_blocks,json=absentBlocks,proto3" json:"absent_blocks,omitempty"`
-	// Progress of the running migration. Like at_owner, it is only set on request.
+	// Progress of the running migration. Like owner_usage, it is only set on request.
 	Migration *MigrationProgress `protobuf:"bytes,23,opt,name=migration,proto3" json:"migration,omitempty"`
 	// MigrateSession, a drain or a rebalance placed the session on its owner. ELSEWHERE_MIGRATE does
 	// not move the session while that node is up and in service.

@@ -74,7 +74,7 @@ export function rateAndTimeLeft({ bytesPerSecond, timeRemaining }) {
 const idleTime = (s) => duration(Math.round(seconds(s.idle)));
 
 /** Shows the properties of one session and the locations of its blocks. */
-function sessionDetails({ session: s, runs }) {
+function sessionDetails({ session: s, ranges }) {
   const facts = [
     ["Tenant", name(s.tenant)],
     ["Model", name(s.model)],
@@ -99,7 +99,7 @@ function sessionDetails({ session: s, runs }) {
     ),
     el("h3", "Block locations"),
     table(
-      runs.slice(0, MAX_RUNS),
+      ranges.slice(0, MAX_RUNS),
       [
         ["Blocks", range],
         [
@@ -110,7 +110,7 @@ function sessionDetails({ session: s, runs }) {
       ],
       "The session has no blocks.",
     ),
-    runs.length > MAX_RUNS && empty(`The first ${MAX_RUNS} of ${count(runs.length)} ranges are shown.`),
+    ranges.length > MAX_RUNS && empty(`The first ${MAX_RUNS} of ${count(ranges.length)} ranges are shown.`),
   ];
 }
 
