@@ -132,7 +132,7 @@ def conditions_text(r: Results) -> str:
     )
 
 
-def vllm_saved_table(r: Results) -> str:
+def vllm_table(r: Results) -> str:
     def saved(scenario: Result) -> str:
         return f"{scenario['cached_tokens'] / scenario['prompt_tokens']:.0%}"
 
@@ -141,17 +141,6 @@ def vllm_saved_table(r: Results) -> str:
         for mode, result in r.vllm["modes"].items()
     ]
     return format_table(("Prefill tokens saved", *VLLM_SCENARIOS.values()), rows)
-
-
-def vllm_speed_table(r: Results) -> str:
-    def speed(scenario: Result) -> str:
-        return f"{scenario['output_tokens_per_s']:.1f} ({scenario['median_ttft_s']:.2f} s)"
-
-    scenarios = {"no_reuse": "No reuse"} | VLLM_SCENARIOS
-    rows = [
-        (VLLM_MODES[mode], *(speed(result[name]) for name in scenarios)) for mode, result in r.vllm["modes"].items()
-    ]
-    return format_table(("Output tokens/s (median TTFT)", *scenarios.values()), rows)
 
 
 def peers_table(r: Results) -> str:
@@ -263,8 +252,7 @@ def readme_table(r: Results) -> str:
 
 TABLES: dict[str, Callable[[Results], str]] = {
     "conditions": conditions_text,
-    "vllm_saved": vllm_saved_table,
-    "vllm_speed": vllm_speed_table,
+    "vllm": vllm_table,
     "peers": peers_table,
     "baselines": baselines_table,
     "latency": latency_table,
