@@ -132,7 +132,7 @@ def test_bench_runs_every_measurement() -> None:
     """The benchmark verifies its own pages. Exit code 1 (target missed) is expected on a busy machine."""
     output = run_script(["-m", "kvtier.bench", f"--kvtier={BINARY}", "--rounds=20", "--tokens=256"], exit_codes=(0, 1))
     assert "not measured" not in output
-    for label in ("fetch of 64 local pages", "store, 128 pages", "host rows", "prefix of 256", "vLLM miss TTFT"):
+    for label in ("fetch of 64 local pages", "store, 128 pages", "store, 128 host", "prefix of 256", "vLLM miss TTFT"):
         assert re.search(rf"^{label}.* \d", output, re.MULTILINE), output
 
 
