@@ -197,7 +197,7 @@ def test_python_calls_do_not_grow_with_the_blocks(
     sys.setprofile(counter)
     request.addfinalizer(lambda: (threading.setprofile(None), sys.setprofile(None)))
     for method in ("load", "save"):
-        monkeypatch.setattr(f"kvtier.vllm.blocks.HostCopier.{method}", lambda *_, **__: None)
+        monkeypatch.setattr(f"kvtier._integration.blocks.HostCopier.{method}", lambda *_, **__: None)
 
     tokens = 8192 * BLOCK + 16
     options = {"max_model_len": tokens, "max_num_batched_tokens": tokens, "num_gpu_blocks_override": 17_000}

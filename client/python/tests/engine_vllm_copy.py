@@ -18,8 +18,8 @@ from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 import kvtier
-from kvtier.vllm import blocks as blocks_module
-from kvtier.vllm.blocks import Blocks, Copier, DeviceCopier, HostCopier
+from kvtier._integration import blocks as blocks_module
+from kvtier._integration.blocks import Blocks, Copier, DeviceCopier, HostCopier
 from kvtier.vllm.inplace.table import PageTable
 from kvtier.vllm.layout import CONTIGUOUS_LAYOUTS, Shard
 from kvtier.vllm.messages import SaveJob, StepReport

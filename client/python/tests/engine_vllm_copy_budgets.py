@@ -30,9 +30,9 @@ from vllm.v1.worker.extensible_kv_cache import ExtensibleKVCache, pad_kv_cache_s
 from vllm.v1.worker.utils import allocate_kv_cache
 
 import kvtier
+from kvtier._integration import blocks as blocks_module
+from kvtier._integration.blocks import Blocks, DeviceCopier, new_copier, start_pinner
 from kvtier._memory.cuda import CudaError, Device
-from kvtier.vllm import blocks as blocks_module
-from kvtier.vllm.blocks import Blocks, DeviceCopier, new_copier, start_pinner
 from kvtier.vllm.layout import CONTIGUOUS_LAYOUTS
 
 GPU = torch.device("cuda", 0)

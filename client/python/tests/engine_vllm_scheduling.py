@@ -27,10 +27,10 @@ from vllm.v1.kv_offload import base as offload
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 import kvtier
-from kvtier._integration import logs
+from kvtier._integration import blocks, logs
 from kvtier._transport.connection import Connection
 from kvtier.lease import LeaseState
-from kvtier.vllm import blocks, matcher
+from kvtier.vllm import matcher
 from kvtier.vllm.loader import Loader
 from kvtier.vllm.saver import Saver
 

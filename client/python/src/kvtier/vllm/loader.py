@@ -14,12 +14,12 @@ from typing import Any
 
 import numpy as np
 
+from kvtier._integration.blocks import Blocks, Copier, Int64Array
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import InvalidError, NotFoundError
 from kvtier.lease import Lease
 from kvtier.types import Tier, pack_hashes
-from kvtier.vllm.blocks import Blocks, Copier, Int64Array
 from kvtier.vllm.layout import Shard
 from kvtier.vllm.link import NodeLink
 from kvtier.vllm.messages import LoadJob

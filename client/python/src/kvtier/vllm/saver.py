@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from kvtier._integration.blocks import Blocks, Copier, Int64Array
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import ExpiredError, NoSpaceError
 from kvtier.reservation import Reservation
 from kvtier.types import WriteOutcome
-from kvtier.vllm.blocks import Blocks, Copier, Int64Array
 from kvtier.vllm.layout import Shard
 from kvtier.vllm.link import NodeLink
 from kvtier.vllm.messages import SaveJob, StepReport

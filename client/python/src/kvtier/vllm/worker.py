@@ -12,11 +12,11 @@ from typing import Any
 import torch
 from vllm.distributed import parallel_state
 
+from kvtier._integration import blocks
 from kvtier._integration.logs import log_failure
 from kvtier.errors import IncompatibleError, InvalidError, KvtierError
 from kvtier.lease import Lease
 from kvtier.types import Tier
-from kvtier.vllm import blocks
 from kvtier.vllm.inplace import support
 from kvtier.vllm.inplace.table import PageTable
 from kvtier.vllm.layout import Group, describe_shard

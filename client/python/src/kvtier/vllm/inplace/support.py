@@ -12,9 +12,9 @@ from typing import Any
 import torch
 from vllm.platforms import current_platform
 
+from kvtier._integration.blocks import Blocks
 from kvtier.types import UNIT_BYTES
 from kvtier.vllm import compat, identity
-from kvtier.vllm.blocks import Blocks
 from kvtier.vllm.inplace.backends import TranslatedReads
 from kvtier.vllm.layout import Group
 from kvtier.vllm.settings import Settings

@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import torch
 
+from kvtier._integration.blocks import Blocks, Int64Array
 from kvtier.errors import InvalidError
 from kvtier.lease import Lease
 from kvtier.types import UNIT_BYTES
-from kvtier.vllm.blocks import Blocks, Int64Array
 
 _MAX_VIRTUAL_BLOCKS = 1 << 20
 

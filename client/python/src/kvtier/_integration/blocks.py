@@ -1,4 +1,4 @@
-"""Copies batches of an engine's KV blocks to and from the node's pages. It does not import vLLM."""
+"""Copies batches of an engine's KV blocks to and from the node's pages."""
 
 from __future__ import annotations
 
