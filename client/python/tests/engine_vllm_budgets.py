@@ -17,8 +17,8 @@ from test_session_tracker import CLUSTER, find_session
 from vllm.v1.kv_offload import base as offload
 from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
+from kvtier._integration.loader import Loader
 from kvtier._transport.connection import Connection
-from kvtier.vllm.loader import Loader
 
 # ruff: noqa: F811
 
@@ -208,14 +208,14 @@ def test_python_calls_do_not_grow_with_the_blocks(
     # Step only when the background work is done, so that the number of steps is fixed.
     def run_settled(blocks: int) -> int:
         engine.clear_vllm_cache()
-        loader = engine.workers[0].connector.worker._loader
+        finished = engine.workers[0].connector.worker._finished_loads
         counter.enabled = True
         added = engine.add(prompt(blocks * BLOCK + 1, seed=blocks), new=1)
         while engine.scheduler.has_requests():
             engine.step()
             finish_saves(engine)
             if engine.connector_scheduler._loads:
-                eventually("the load", lambda: not loader._finished.empty())
+                eventually("the load", lambda: not finished.empty())
         counter.enabled = False
         return engine.first_computed[added.request_id]
 

@@ -102,7 +102,7 @@ def run_child_twice(weights: str, socket: str, prompts: list[list[int]], **optio
 
 def kill_self_on_next_load() -> None:
     """Make the engine kill itself while it holds leased pages."""
-    from kvtier.vllm.loader import Loader
+    from kvtier._integration.loader import Loader
 
     def kill_process(self: Loader, load: Any, shard: Any, row: int, lease: Any) -> None:
         print(f"LEASE {lease.id}", flush=True)

@@ -20,10 +20,10 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 import kvtier
 from kvtier._integration import blocks as blocks_module
 from kvtier._integration.blocks import Blocks, Copier, DeviceCopier, HostCopier
+from kvtier._integration.jobs import SaveJob, Shard
+from kvtier._integration.saver import Saver
 from kvtier.vllm.inplace.table import PageTable
-from kvtier.vllm.layout import CONTIGUOUS_LAYOUTS, Shard
-from kvtier.vllm.messages import SaveJob, StepReport
-from kvtier.vllm.saver import Saver
+from kvtier.vllm.layout import CONTIGUOUS_LAYOUTS
 
 CPU = torch.device("cpu")
 COMPLETED_EVENT = SimpleNamespace(synchronize=lambda: None)
@@ -42,9 +42,15 @@ class Rank:
     def __init__(self, node: Node, blocks: Blocks, copier: Copier) -> None:
         self.client = local_client(node)
         self.ns = self.client.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", blocks.page_bytes),)))
-        self._reports: list[StepReport] = []
+        self._failure_masks: list[int] = []
         link: Any = SimpleNamespace(client=self.client, namespace=lambda: self.ns, part=lambda _: 0)
-        self.saver = Saver(link, 0, {Shard(0, (0,), blocks.page_bytes, 1, ""): blocks}, copier, self._reports.append)
+        self.saver = Saver(
+            link,
+            0,
+            {Shard(0, (0,), blocks.page_bytes, 1, ""): blocks},
+            copier,
+            lambda _, failed, __: self._failure_masks.append(failed),
+        )
 
     def save(self, hashes: list[bytes], ids: Any, computed: Any = COMPLETED_EVENT) -> None:
         self.saver.submit(SaveJob(1, 0, hashes, {0: list(ids)}), computed)
@@ -52,7 +58,7 @@ class Rank:
     def wait_for_failure_masks(self) -> list[int]:
         """Wait for the jobs and return each one's mask of unsaved blocks."""
         self.saver.wait_for_jobs()
-        return [failed for report in self._reports for _, failed in report.saves]
+        return self._failure_masks
 
     def close(self) -> None:
         self.saver.close()

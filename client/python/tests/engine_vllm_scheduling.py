@@ -28,11 +28,11 @@ from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 import kvtier
 from kvtier._integration import blocks, logs
+from kvtier._integration.loader import Loader
+from kvtier._integration.saver import Saver
 from kvtier._transport.connection import Connection
 from kvtier.lease import LeaseState
 from kvtier.vllm import matcher
-from kvtier.vllm.loader import Loader
-from kvtier.vllm.saver import Saver
 
 Start = Callable[..., SimulatedEngine]
 

@@ -33,7 +33,7 @@ _CPU_THREADS = 4  # per copier, for memory that is not registered
 
 
 class Blocks:
-    """The blocks of one group in vLLM's KV cache.
+    """The blocks of one group in an engine's KV cache.
 
     Attributes:
         count: Number of blocks.
@@ -51,7 +51,7 @@ class Blocks:
 
         Args:
             layers: Bytes per block of each layer in the group.
-            caches: vLLM's KV cache tensors, by layer name.
+            caches: The engine's KV cache tensors, by layer name.
             count: Number of blocks.
 
         Raises:
@@ -70,7 +70,7 @@ class Blocks:
                 self.views.append(rows[:, None])
 
     def check(self, ids: Int64Array) -> None:
-        """Raise InvalidError unless all IDs are blocks of vLLM's own tensors."""
+        """Raise InvalidError unless all IDs are blocks of the engine's own tensors."""
         if ((ids <= 0) | (ids >= self.count)).any():
             raise InvalidError(f"block IDs {ids.min()} to {ids.max()} are out of range for {self.count} blocks")
 
@@ -181,7 +181,7 @@ class HostCopier:
     def _paired_views(
         self, blocks: Blocks, ids: Int64Array, addresses: Int64Array
     ) -> Iterator[tuple[ByteArray, ByteArray]]:
-        """Yield matching views of vLLM's cache and the node's pages, for each run that is contiguous in both."""
+        """Yield matching views of the engine's cache and the node's pages, for each run that is contiguous in both."""
         blocks.check(ids)
         for start, end in _contiguous_runs((np.diff(ids) == 1) & (np.diff(addresses) == blocks.slot_bytes)):
             for view, pages in blocks.split(_view_memory(addresses[start], end - start, blocks.slot_bytes)):

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ipaddress
 import math
+import os
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -58,12 +61,33 @@ class Options:
             raise InvalidError(f"{self._prefix}{key} is {value!r}, want {wanted}")
         return value
 
+    def engine_url(self) -> str:
+        """Return the engine's URL, validated by the same rules that the node applies.
+
+        Otherwise a node that starts after the engine would reject every attempt to attach.
+        """
+        url = self.text("engine_url", os.environ.get("KVTIER_ENGINE_URL", "")).removesuffix("/")
+        match = re.fullmatch(r"https?://([A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]*))?", url)
+        if url and not (match and _is_connectable(match[1]) and int(match[2] or 80) < 1 << 16):
+            raise InvalidError(
+                f"{self._prefix}engine_url is {url!r}, want the http://host:port at which a proxy reaches the engine"
+            )
+        return url
+
     def reject_unknown(self) -> None:
         """Raise InvalidError if the configuration has a key that no getter asked for."""
         if unknown := sorted(set(self._values) - set(self._valid_keys)):
             raise InvalidError(
                 f"unknown keys {unknown} in {self._source}; valid keys are {', '.join(self._valid_keys)}"
             )
+
+
+def _is_connectable(host: str) -> bool:
+    try:
+        address = ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return not host.startswith("[")  # a host name
+    return not (address.is_unspecified or address.is_multicast or address.is_link_local)
 
 
 @dataclass(frozen=True)

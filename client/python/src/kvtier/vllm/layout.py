@@ -22,6 +22,7 @@ from vllm import envs
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import compute_layer_kv_cache_shape_bytes
 
+from kvtier._integration.jobs import Shard
 from kvtier.errors import IncompatibleError
 from kvtier.types import MAX_PARTS, Layout, Part
 from kvtier.vllm import compat, identity
@@ -59,22 +60,6 @@ class Group:
         for index in range(first // self.span, min(end // self.span, len(table))):
             ids[(index + 1) * self.span - 1 - first] = table[index].block_id
         return ids
-
-
-@dataclass(frozen=True)
-class Shard:
-    """A rank's share of a group."""
-
-    group: int
-    ranks: tuple[int, ...]  # the ranks that hold the same bytes, as with MLA
-    page_bytes: int
-    layers: int
-    digest: str  # of the layers' order and shapes
-
-    @property
-    def name(self) -> str:
-        """The name of the part that stores it."""
-        return f"group{self.group}.rank{self.ranks[0]}.{self.digest}"
 
 
 def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:

@@ -11,12 +11,12 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 
+from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import ExpiredError, InvalidError
 from kvtier.types import Prefix, Tier
 from kvtier.vllm.handover import Handover
-from kvtier.vllm.link import NodeLink
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.settings import Settings
 

@@ -10,38 +10,8 @@ from dataclasses import dataclass, field, fields
 
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
-from kvtier.types import Layout, Retention
-from kvtier.vllm.layout import Shard
-
-# By group, the vLLM block ID for each of a job's hashes. 0 means that there is nothing to transfer.
-BlockIDs = dict[int, list[int]]
-
-
-@dataclass
-class LoadJob:
-    """A stored prefix that every worker must make available to a request."""
-
-    request: str
-    first: int  # index of hashes[0] in the request's block hashes
-    hashes: list[bytes]
-    blocks: BlockIDs
-    timeout: float  # seconds
-    force: bool  # load the pages even if the prefill_rate setting says that computing them is faster
-    in_memory: bool  # no page was on a disk or a peer when the prefix was matched
-    keeps_prefix: bool  # if a page is missing, the request can use the blocks before it
-    mapping_id: int = 0  # if nonzero, the pages are mapped at virtual_blocks and nothing is copied
-    virtual_blocks: BlockIDs = field(default_factory=dict)
-
-
-@dataclass
-class SaveJob:
-    """Full blocks to store after this step. vLLM does not reuse them until every worker has reported."""
-
-    id: int
-    first: int  # index of hashes[0] in the request's block hashes
-    hashes: list[bytes]
-    blocks: BlockIDs
-    retention: Retention | None = None
+from kvtier._integration.jobs import LoadJob, SaveJob, Shard
+from kvtier.types import Layout
 
 
 @dataclass

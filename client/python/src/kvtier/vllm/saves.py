@@ -19,12 +19,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from kvtier._integration.jobs import SaveJob
 from kvtier._integration.logs import log_failure
 from kvtier._integration.sessions import SessionRequest
 from kvtier.types import Retention
 from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.layout import Group
-from kvtier.vllm.messages import SaveJob
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.salts import salted_hashes
 

@@ -10,6 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from kvtier._integration.jobs import LoadJob
 from kvtier._integration.logs import log_failure
 from kvtier._integration.sessions import SessionParams, SessionTracker
 from kvtier.errors import InvalidError
@@ -18,9 +19,9 @@ from kvtier.vllm import handover, identity
 from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.inplace.virtual_blocks import VirtualBlockPool
 from kvtier.vllm.layout import layout_builder, stored_groups
-from kvtier.vllm.link import NodeLink
+from kvtier.vllm.link import connect
 from kvtier.vllm.matcher import Match, Matcher
-from kvtier.vllm.messages import LoadJob, StepPlan, StepReport, WorkerInfo
+from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.metrics import Metrics, Stats
 from kvtier.vllm.prefill import PrefillRate
 from kvtier.vllm.salts import HashSalts
@@ -114,7 +115,7 @@ class Scheduler:
         self._is_routed = instance is not None
         self._session_ttl = settings.session_ttl
 
-        self.link = NodeLink(settings, vllm_config.kv_transfer_config.engine_id, staging_bytes=4096, instance=instance)
+        self.link = connect(settings, vllm_config.kv_transfer_config.engine_id, staging_bytes=4096, instance=instance)
         self.metrics = Metrics()
         self.event_publisher: EventPublisher | None = None
         if getattr(vllm_config.kv_events_config, "enable_kv_cache_events", False):

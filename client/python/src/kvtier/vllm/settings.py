@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import ipaddress
-import os
-import re
 from dataclasses import dataclass
 from typing import Any
 
 from kvtier._integration.settings import CommonSettings, Options
-from kvtier.errors import InvalidError
 
 
 @dataclass(frozen=True)
@@ -44,28 +40,8 @@ class Settings:
             max_borrowed_bytes=int(options.number("max_borrowed_bytes", 4 << 30)),
             register_memory=options.choice("register_memory", (True, False)),
             allow_untested_version=options.choice("allow_untested_version", (False, True)),
-            engine_url=_engine_url(options),
+            engine_url=options.engine_url(),
             session_ttl=options.number("session_ttl", 3600),
         )
         options.reject_unknown()
         return settings
-
-
-def _engine_url(options: Options) -> str:
-    """Return the engine's URL, validated by the same rules that the node applies.
-
-    Otherwise a node that starts after the engine would reject every attempt to attach.
-    """
-    url = options.text("engine_url", os.environ.get("KVTIER_ENGINE_URL", "")).removesuffix("/")
-    match = re.fullmatch(r"https?://([A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]*))?", url)
-    if url and not (match and _is_connectable(match[1]) and int(match[2] or 80) < 1 << 16):
-        raise InvalidError(f"kvtier.engine_url is {url!r}, want the http://host:port at which a proxy reaches vLLM")
-    return url
-
-
-def _is_connectable(host: str) -> bool:
-    try:
-        address = ipaddress.ip_address(host.strip("[]"))
-    except ValueError:
-        return not host.startswith("[")  # a host name
-    return not (address.is_unspecified or address.is_multicast or address.is_link_local)

@@ -13,17 +13,17 @@ import torch
 from vllm.distributed import parallel_state
 
 from kvtier._integration import blocks
+from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
+from kvtier._integration.saver import Saver
 from kvtier.errors import IncompatibleError, InvalidError, KvtierError
 from kvtier.lease import Lease
 from kvtier.types import Tier
 from kvtier.vllm.inplace import support
 from kvtier.vllm.inplace.table import PageTable
 from kvtier.vllm.layout import Group, describe_shard
-from kvtier.vllm.link import NodeLink
-from kvtier.vllm.loader import Load, Loader
+from kvtier.vllm.link import connect
 from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
-from kvtier.vllm.saver import Saver
 from kvtier.vllm.settings import Settings
 
 log = logging.getLogger("kvtier")
@@ -73,7 +73,7 @@ class Worker:
         self._device = next((cache.device for cache in caches.values()), torch.device("cpu"))
         self._table = self._enable_in_place(vllm_config, settings, groups, caches, in_place_unsupported_reason)
 
-        self.link = NodeLink(
+        self.link = connect(
             settings,
             vllm_config.kv_transfer_config.engine_id,
             ranks=(rank,),
@@ -90,12 +90,14 @@ class Worker:
         )
         self._reports: queue.SimpleQueue[StepReport] = queue.SimpleQueue()
         self._plan: StepPlan | None = None  # of the running step
-        self.saver = Saver(self.link, rank, self._shards, save_copier, self._reports.put)
+        self.saver = Saver(self.link, rank, self._shards, save_copier, self._report_save)
+        self._finished_loads: queue.SimpleQueue[Load] = queue.SimpleQueue()
         self._in_place_tier = Tier[settings.in_place_tier.upper()]
         self._loader = Loader(
             self.link,
             self._shards,
             load_copiers,
+            self._finished_loads.put,
             device_kind="host" if self._device.type == "cpu" else self._device.type,
             in_place_tier=self._in_place_tier,
         )
@@ -185,7 +187,8 @@ class Worker:
         finished = self._short_loads_reported
         self._short_loads_reported = set()
         failed = set()
-        for load in self._loader.take_finished():
+        while not self._finished_loads.empty():
+            load = self._finished_loads.get()
             job = load.job
             if job.mapping_id:
                 self._reports.put(StepReport(mapped=[(job.request, self._map(load))]))
@@ -226,6 +229,9 @@ class Worker:
             return False
         self._reports.put(StepReport(counts=load.counts))
         return True
+
+    def _report_save(self, job_id: int, failed_mask: int, written_bytes: int) -> None:
+        self._reports.put(StepReport(saves=[(job_id, failed_mask)], counts=[("saved_bytes", written_bytes)]))
 
     def _count_buffered(self, size: int) -> None:
         self._reports.put(StepReport(counts=[("buffered_bytes", size)]))

@@ -14,8 +14,8 @@ from typing import Any
 
 from vllm.v1.core.kv_cache_utils import KVCacheBlock
 
+from kvtier._integration.jobs import BlockIDs
 from kvtier._integration.logs import log_failure
-from kvtier.vllm.messages import BlockIDs
 
 _PAUSE_AFTER_FAILURE = 10.0  # seconds for which loads are copied after a mapping has failed
 

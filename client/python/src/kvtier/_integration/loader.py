@@ -9,20 +9,19 @@ from __future__ import annotations
 
 import queue
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from kvtier._integration.blocks import Blocks, Copier, Int64Array
+from kvtier._integration.jobs import LoadJob, Shard
+from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import InvalidError, NotFoundError
 from kvtier.lease import Lease
 from kvtier.types import Tier, pack_hashes
-from kvtier.vllm.layout import Shard
-from kvtier.vllm.link import NodeLink
-from kvtier.vllm.messages import LoadJob
 
 _WAITING_THREADS = 8  # loads that wait for the node at once; the others wait their turn
 _MIN_TIMEOUT = 0.001  # of an overdue load's last fetch; with 0, the node would not report why it missed
@@ -60,20 +59,25 @@ class Load:
 
 
 class Loader:
-    """Runs load jobs. The queues are bounded by vLLM's admission of requests."""
+    """Runs load jobs. The queues are bounded by the engine's admission of requests."""
 
     def __init__(
         self,
         link: NodeLink,
         shards: Mapping[Shard, Blocks],
         copiers: Sequence[Copier],
+        report: Callable[[Load], None],
         *,
         device_kind: str,
         in_place_tier: Tier,
     ) -> None:
-        """device_kind is the kind of device pool that this worker can read, as in `Pool.device`."""
+        """report is called exactly once per job, when it has ended, whether or not it is complete.
+
+        device_kind is the kind of device pool that this worker can read, as in `Pool.device`.
+        """
         self._link = link
         self._shards = shards
+        self._report = report
         self._device_kind = device_kind
         self._in_place_tier = in_place_tier
         self._copiers = list(copiers)
@@ -82,7 +86,6 @@ class Loader:
             self._idle_copiers.put(copier)
         self._resident_threads = start_pool(len(copiers), "kvtier-load")
         self._waiting_threads = start_pool(_WAITING_THREADS, "kvtier-fetch")
-        self._finished: queue.SimpleQueue[Load] = queue.SimpleQueue()
 
     def submit(self, job: LoadJob, writable: Any) -> None:
         """Queue a job without blocking. Copying waits for `writable`, a device event."""
@@ -94,19 +97,14 @@ class Loader:
         else:
             self._waiting_threads.submit(self._run, self._lease_for_mapping, load)
 
-    def take_finished(self) -> Iterator[Load]:
-        """Yield each finished load once, whether or not it is complete."""
-        while not self._finished.empty():
-            yield self._finished.get()
-
     def _run(self, stage: Callable[[Load], bool], load: Load) -> None:
         """Run a stage, which returns False if it has passed the load on to another."""
         try:
             if not load.complete and not stage(load):  # a pipeline stage may have no KV cache
                 return
-        except Exception as e:  # vLLM must always learn that the load has finished
+        except Exception as e:  # the engine must always learn that the load has finished
             log_failure("reading in place" if load.job.mapping_id else "load", e)
-        self._finished.put(load)
+        self._report(load)
 
     def _copy_resident(self, load: Load) -> bool:
         """Copy what the node can serve without waiting, and pass the load on if that is not all."""
@@ -140,7 +138,7 @@ class Loader:
             row = first_row
             while any(load.missing[shard].any() for shard in shards):
                 if row == len(load.job.hashes):
-                    raise NotFoundError("the node served a prefix without a page that vLLM needs")
+                    raise NotFoundError("the node served a prefix without a page that the engine needs")
                 timeout = max(load.deadline - time.monotonic(), _MIN_TIMEOUT)
                 row = self._copy_window(load, shards, row, Tier.RAM, timeout)
         return True

@@ -15,16 +15,15 @@ import numpy as np
 import numpy.typing as npt
 
 from kvtier._integration.blocks import Blocks, Copier, Int64Array
+from kvtier._integration.jobs import SaveJob, Shard
+from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import ExpiredError, NoSpaceError
 from kvtier.reservation import Reservation
 from kvtier.types import WriteOutcome
-from kvtier.vllm.layout import Shard
-from kvtier.vllm.link import NodeLink
-from kvtier.vllm.messages import SaveJob, StepReport
 
-# vLLM cannot reuse a job's blocks until it is reported, so these limit how long a slow node
+# The engine cannot reuse a job's blocks until it is reported, so these limit how long a slow node
 # can hold them.
 _RESERVE_TIMEOUT = 0.25  # seconds that the node may spend on freeing space, per call
 _MAX_LAG = 30.0  # seconds after submission; the blocks of a job that are left by then are skipped
@@ -57,9 +56,12 @@ class Saver:
         rank: int,
         shards: Mapping[Shard, Blocks],
         copier: Copier,
-        report: Callable[[StepReport], None],
+        report: Callable[[int, int, int], None],
     ) -> None:
-        """report is called exactly once per job, when its blocks are no longer read."""
+        """report is called exactly once per job, when its blocks are no longer read.
+
+        It receives the job's ID, a mask of the blocks that were not stored, and the bytes written.
+        """
         self._link = link
         self._rank = rank
         self._shards = shards
@@ -192,7 +194,7 @@ class Saver:
     def _finish(self, save: _Save) -> None:
         """Report a mask of the blocks that were not stored."""
         failed_mask = int.from_bytes(np.packbits(save.unsaved, bitorder="little").tobytes(), "little")
-        self._report(StepReport(saves=[(save.job.id, failed_mask)], counts=[("saved_bytes", save.written_bytes)]))
+        self._report(save.job.id, failed_mask, save.written_bytes)
 
     def wait_for_jobs(self) -> None:
         """Wait for the jobs submitted so far."""

@@ -1,0 +1,56 @@
+"""The loads and saves that an engine gives to `Loader` and `Saver`.
+
+A group is a set of layers that share block IDs.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from kvtier.types import Retention
+
+# By group, the engine's block ID for each of a job's hashes. 0 means that there is nothing to transfer.
+BlockIDs = dict[int, list[int]]
+
+
+@dataclass(frozen=True)
+class Shard:
+    """A rank's share of a group."""
+
+    group: int
+    ranks: tuple[int, ...]  # the ranks that hold the same bytes, as with MLA
+    page_bytes: int
+    layers: int
+    digest: str  # of the layers' order and shapes
+
+    @property
+    def name(self) -> str:
+        """The name of the part that stores it."""
+        return f"group{self.group}.rank{self.ranks[0]}.{self.digest}"
+
+
+@dataclass
+class LoadJob:
+    """A stored prefix that every worker must make available to a request."""
+
+    request: str
+    first: int  # index of hashes[0] in the request's block hashes
+    hashes: list[bytes]
+    blocks: BlockIDs
+    timeout: float  # seconds
+    force: bool  # load the pages even if the prefill_rate setting says that computing them is faster
+    in_memory: bool  # no page was on a disk or a peer when the prefix was matched
+    keeps_prefix: bool  # if a page is missing, the request can use the blocks before it
+    mapping_id: int = 0  # if nonzero, the pages are mapped at virtual_blocks and nothing is copied
+    virtual_blocks: BlockIDs = field(default_factory=dict)
+
+
+@dataclass
+class SaveJob:
+    """Full blocks to store after this step. The engine does not reuse them until every worker has reported."""
+
+    id: int
+    first: int  # index of hashes[0] in the request's block hashes
+    hashes: list[bytes]
+    blocks: BlockIDs
+    retention: Retention | None = None
