@@ -174,7 +174,10 @@ func testRollout(t *testing.T) {
 		appendBlock(t, machines[0], name, acknowledged)
 	}
 
-	socket := "--socket=" + machines[1].socket()
+	if exec.Command("kvtier", "nodes", "--socket="+machines[1].socket()).Run() == nil {
+		t.Error("root is an administrator on the engines' socket")
+	}
+	socket := "--socket=" + filepath.Join(pods[1].volumes["admin"], "admin.sock")
 	mustRun(t, "kvtier", "health", "--wait", socket)
 	if nodes := mustRun(t, "kvtier", "nodes", socket); strings.Count(nodes, "gpu-") != 3 {
 		t.Errorf("want exactly three nodes, with the wiped ones replaced; got:\n%s", nodes)

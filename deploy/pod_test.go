@@ -31,6 +31,7 @@ type podSpec struct {
 	Volumes                    []struct {
 		Name      string
 		HostPath  *struct{ Path string }
+		EmptyDir  *struct{}
 		ConfigMap *struct{ Name string }
 		Secret    *struct {
 			SecretName  string
@@ -112,6 +113,7 @@ type pod struct {
 	id        string
 	machine   *machine
 	container containerSpec
+	volumes   map[string]string // the directory of each volume
 }
 
 // prepareVolumes creates and fills the pod's volumes, runs its init containers' commands, and
@@ -123,6 +125,10 @@ func (m *machine) prepareVolumes(t *testing.T, spec *podSpec) map[string]string 
 		switch {
 		case v.HostPath != nil:
 			dir = filepath.Join(m.dir, v.HostPath.Path)
+		case v.EmptyDir != nil:
+			// Unix socket paths must be short.
+			dir = filepath.Join(m.dir, v.Name)
+			mustRun(t, "install", "-d", "-m", "0777", dir)
 		case v.ConfigMap != nil:
 			for name, text := range kubectlGet[struct{ Data map[string]string }](t, "configmap/"+v.ConfigMap.Name).Data {
 				writeFile(t, filepath.Join(dir, name), []byte(text), 0o644)
@@ -215,7 +221,7 @@ func (m *machine) startPod(t *testing.T, w workload) *pod {
 
 	// crun refuses hosts that mount both cgroup versions, so unmount cgroup v2 in a private
 	// namespace.
-	p := &pod{id: "kvtier-test-" + rand.Text(), machine: m, container: c}
+	p := &pod{id: "kvtier-test-" + rand.Text(), machine: m, container: c, volumes: volumes}
 	const script = `umount /sys/fs/cgroup/unified 2>/dev/null; exec crun --cgroup-manager=disabled run --bundle "$0" "$1"`
 	p.process = startProcess(t, "unshare", "--mount", "sh", "-c", script, bundle, p.id)
 	t.Cleanup(func() { exec.Command("crun", "--cgroup-manager=disabled", "delete", "--force", p.id).Run() })

@@ -25,6 +25,7 @@ const (
 // listeners owns the client-facing sockets.
 type listeners struct {
 	unix    *unixSocket   // gRPC for local clients
+	admin   *unixSocket   // gRPC for root and the node's user; optional
 	fd      *shm.Listener // passes shared memory descriptors to local engines
 	tcp     net.Listener  // gRPC for remote clients; optional
 	http    *httpServer   // optional
@@ -62,6 +63,12 @@ func (l *listeners) open(
 		return err
 	}
 
+	if cfg.AdminSocket != "" {
+		if l.admin, err = listenUnix(cfg.AdminSocket, -1 /* gid */); err != nil {
+			return fmt.Errorf("admin-socket: %w", err)
+		}
+	}
+
 	if cfg.HTTPListen != config.Off {
 		tcp, err := listenTCP(ctx, cfg.HTTPListen)
 		if err != nil {
@@ -90,6 +97,24 @@ func (l *listeners) open(
 	return nil
 }
 
+// publish makes the Unix sockets for gRPC visible to clients.
+func (l *listeners) publish() error {
+	if l.admin != nil {
+		if err := l.admin.publish(); err != nil {
+			return err
+		}
+	}
+	return l.unix.publish()
+}
+
+// adminAddr returns the address of the admin socket, or nil if there is none.
+func (l *listeners) adminAddr() net.Addr {
+	if l.admin == nil {
+		return nil
+	}
+	return l.admin.Addr()
+}
+
 // close closes every socket that open bound. Running HTTP requests may finish until ctx ends.
 func (l *listeners) close(ctx context.Context) error {
 	var errs []error
@@ -107,6 +132,9 @@ func (l *listeners) close(ctx context.Context) error {
 
 	if l.fd != nil {
 		errs = append(errs, l.fd.Close())
+	}
+	if l.admin != nil {
+		errs = append(errs, l.admin.Close())
 	}
 	if l.unix != nil {
 		errs = append(errs, l.unix.Close())

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/server/api/metrics"
 	"github.com/kvtier/kvtier/server/node/config"
 )
@@ -51,6 +52,7 @@ func (s *Server) Reload(next config.Config) error {
 	// cfg combines the reloadable settings of next with the current values of all others.
 	// applyConfig validates that combination too.
 	cfg, needsRestart := s.live.current().Reload(next)
+	next.Closed = cfg.Closed
 	err := next.Validate()
 	if err == nil {
 		err = s.applyConfig(&cfg)
@@ -65,6 +67,8 @@ func (s *Server) Reload(next config.Config) error {
 
 	// The new accounts are in effect, so end the running calls that they no longer authorize.
 	revokedCalls := s.rpc.Reauthenticate()
+	s.router.Sweep(time.Now())
+	s.reportAccessWarnings(&cfg)
 
 	s.live.mu.Lock()
 	s.live.cfg = cfg
@@ -89,7 +93,9 @@ func (s *Server) applyConfig(cfg *config.Config) error {
 	if err := s.tiers.hier.SetQuotas(cfg.Quotas()); err != nil {
 		return err
 	}
-	s.accounts.Update(tenantAccounts(cfg.Tenants))
+	if !cfg.IsOpen() {
+		s.accounts.Update(tenantAccounts(cfg.Tenants))
+	}
 
 	s.rpc.SetLimits(cfg.MaxConnections, cfg.MaxCallsInFlight, int64(cfg.RequestBytes))
 	s.tiers.disks.SetWriteBudget(int64(cfg.NVMeWriteBudget))
@@ -98,6 +104,37 @@ func (s *Server) applyConfig(cfg *config.Config) error {
 	}
 	if level := s.tiers.opts.LogLevel; level != nil {
 		_ = level.UnmarshalText([]byte(cfg.LogLevel)) // the loader has checked it
+	}
+	return nil
+}
+
+// reportAccessWarnings logs the disabled tokens and a closed node, and records them for the status.
+func (s *Server) reportAccessWarnings(cfg *config.Config) {
+	warnings := cfg.AccessWarnings()
+	for _, warning := range warnings {
+		s.log.Warn(warning)
+	}
+
+	s.live.mu.Lock()
+	defer s.live.mu.Unlock()
+	s.live.status.Warnings = warnings
+}
+
+// recordTenants durably records that the node has tenants, so that it stays closed without them. It
+// deletes that record if the operator has opened the node.
+func (s *Server) recordTenants() error {
+	marker := s.cfg.TenantsMarker()
+	_, err := os.Lstat(marker)
+	switch exists := err == nil; {
+	case exists && s.cfg.NoTenants:
+		return os.Remove(marker)
+	case !exists && len(s.cfg.Tenants) > 0:
+		if err := atomicfile.WriteBytes(marker, nil, true /* replace */); err != nil {
+			return fmt.Errorf(
+				"cannot record that the node has tenants, so a restart without them would open it: %w",
+				err,
+			)
+		}
 	}
 	return nil
 }

@@ -169,7 +169,6 @@ func TestReloadReportsWhatItCannotApply(t *testing.T) {
 		}, true, "changing ram needs a restart"},
 		{"RAM size", func(cfg *config.Config) { cfg.RAMBytes = 1 << 30 }, false,
 			"restart the node to apply the new ram setting"},
-		{"no tenants", func(cfg *config.Config) { cfg.Tenants = nil }, false, "the new tenants setting"},
 		{"valid again", func(*config.Config) {}, false, ""},
 	} {
 		if err := node.reload(tc.change); (err != nil) != tc.rejected {

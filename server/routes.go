@@ -1,6 +1,7 @@
 package server
 
 import (
+	"context"
 	"fmt"
 	"net/http"
 	"net/http/pprof"
@@ -47,35 +48,36 @@ func (g *httpGuard) register(h *httpServer, routes []auth.Route) {
 	}
 	for _, route := range routes {
 		h.mux.HandleFunc(route.Pattern, func(w http.ResponseWriter, r *http.Request) {
-			caller, err := g.admit(w, r, route)
+			ctx, err := g.admit(w, r, route)
 			if err != nil {
 				w.Header().Set("Connection", "close")
 				auth.WriteHTTPError(w, err)
 				return
 			}
-			route.Handler.ServeHTTP(w, r.WithContext(auth.NewContext(r.Context(), &caller)))
+			route.Handler.ServeHTTP(w, r.WithContext(ctx))
 		})
 	}
 }
 
-// admit authorizes a request and returns its caller. A new connection counts against the limit on
-// unauthenticated connections (see admission.Gate). Its first authenticated request makes it count
-// against the caller's tenant instead.
-func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Route) (auth.Caller, error) {
+// admit authorizes a request and returns a context with its caller. A new connection counts against
+// the limit on unauthenticated connections (see admission.Gate). Its first authenticated request
+// makes it count against the caller's tenant instead.
+func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Route) (context.Context, error) {
 	conn := r.Context().Value(activityKey{}).(*connActivity)
 	socket := conn.socket
-	caller, err := g.authenticator.Authorize(r, route, conn.localUser)
+	ctx, err := g.authenticator.Authorize(r, route, conn.localUser)
+	caller := auth.CallerFrom(ctx)
 	if err != nil {
 		g.denials.Record(caller, socket.Source(), route.Pattern, route.Permission, err)
-		return caller, err
+		return ctx, err
 	}
 
 	if route.Permission != auth.Public && socket.IsAnonymous() {
 		if err := g.connections.TryAcquire(caller.Tenant, 1); err != nil {
-			return caller, fmt.Errorf("too many HTTP connections: %w", err)
+			return ctx, fmt.Errorf("too many HTTP connections: %w", err)
 		}
 		socket.Promote(func() { g.connections.Release(caller.Tenant, 1) })
 		w.Header().Del("Connection") // allow keep-alive; see markRequests
 	}
-	return caller, nil
+	return ctx, nil
 }

@@ -99,6 +99,7 @@ type Server struct {
 // exists. ctx limits only the startup. Clients can connect afterwards and are served once Serve
 // runs. On error, Open releases everything it acquired.
 func Open(ctx context.Context, cfg config.Config, o Options) (*Server, error) {
+	cfg.DetectClosed()
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
@@ -208,6 +209,14 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		return err
 	}
 
+	if err := s.recordTenants(); err != nil {
+		if !isDiskFault(err) {
+			return err
+		}
+		s.warnings = append(s.warnings, err.Error())
+		s.log.Warn(err.Error())
+	}
+
 	// Opening a disk may reset or shrink it, so do it only after the steps above have succeeded.
 	s.tiers.disks.Start(ctx, s.tiers.hier, diskOwner)
 	loadCtx, cancel := context.WithTimeout(ctx, diskLoadWait)
@@ -231,7 +240,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 			return err
 		}
 	}
-	return s.listeners.unix.publish()
+	return s.listeners.publish()
 }
 
 // findCluster rejoins the recorded cluster, creates one if Bootstrap is set, or joins the one at the
@@ -338,6 +347,10 @@ func (s *Server) buildServices(version string, started time.Time) {
 	hier := s.tiers.hier
 	accounts := auth.NewAccounts(tenantAccounts(s.cfg.Tenants), uint32(os.Geteuid()))
 	s.accounts, s.live.cfg = accounts, s.cfg
+	if s.cfg.Closed {
+		accounts.Update(nil)
+	}
+	s.reportAccessWarnings(&s.cfg)
 	denials := auth.NewDenials(s.log)
 	requestBytes := accounts.NewLimiter(int64(s.cfg.RequestBytes), "")
 	locator := &locate.Locator{
@@ -422,6 +435,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Gate:              s.listeners.gate,
 		Certs:             s.certs,
 		RequireClientCert: s.cfg.TLS.ClientAuth,
+		AdminAddr:         s.listeners.adminAddr(),
 		MaxConnections:    s.cfg.MaxConnections,
 		MaxAttachments:    s.cfg.MaxAttachments,
 		MaxCallsInFlight:  s.cfg.MaxCallsInFlight,
@@ -431,7 +445,8 @@ func (s *Server) buildServices(version string, started time.Time) {
 	})
 
 	s.monitor.RPC = s.rpc
-	s.router = routerapi.New(accounts, requestBytes, locator, attachments, s.tiers.changes)
+	s.router = routerapi.New(accounts, requestBytes, locator, attachments, s.tiers.changes, s.log)
+	adminService.EngineURLs = s.router.EngineURLs
 
 	// Register the HTTP routes behind authorization.
 	guard := &httpGuard{
@@ -439,6 +454,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 			Accounts:          accounts,
 			Certs:             s.certs,
 			RequireClientCert: s.cfg.TLS.ClientAuth,
+			UntrustedUIDs:     s.cfg.AdminSocket != "",
 		},
 		denials:     denials,
 		connections: accounts.NewLimiter(maxHTTPConnections, ""),
@@ -455,6 +471,9 @@ func tenantAccounts(tenants []config.Tenant) (accounts []auth.Account) {
 	for _, t := range tenants {
 		a := auth.Account{Tenant: t.Name, UIDs: t.UIDs}
 		for _, token := range t.Tokens {
+			if token.Disabled != "" {
+				continue
+			}
 			role, _ := auth.ParseRole(token.Role) // checked by Validate
 			a.Tokens = append(a.Tokens, auth.Token{Name: token.Name, Secret: token.Secret, Role: role})
 		}
@@ -531,7 +550,7 @@ func (s *Server) Metrics() metrics.Snapshot { return s.monitor.Snapshot() }
 // Serve handles requests until ctx ends or a listener fails, and then closes the node. It returns
 // nil after a clean shutdown.
 func (s *Server) Serve(ctx context.Context) error {
-	failed := make(chan error, 5) // one per listener
+	failed := make(chan error, 6) // one per listener
 	startListener := func(name string, serve func() error) {
 		s.workers.Go(func() {
 			if err := serve(); err != nil {
@@ -543,6 +562,9 @@ func (s *Server) Serve(ctx context.Context) error {
 	l := &s.listeners
 	s.rpc.SetServing(true)
 	startListener("unix socket", func() error { return s.rpc.Serve(l.unix) })
+	if l.admin != nil {
+		startListener("admin socket", func() error { return s.rpc.Serve(l.admin) })
+	}
 	if l.tcp != nil {
 		startListener("tcp listener", func() error { return s.rpc.Serve(l.tcp) })
 	}
@@ -595,6 +617,7 @@ func (s *Server) sweepLoop() {
 // sweep enforces the deadlines of all components.
 func (s *Server) sweep(now time.Time) {
 	s.attachments.Load().Sweep(now)
+	s.router.Sweep(now)
 	s.tiers.hier.Tick()
 	s.monitor.Tick(now)
 }

@@ -29,6 +29,7 @@ type Credentials struct {
 	Local         bool // connected over the Unix socket, as UID and PID
 	UID           uint32
 	PID           int32
+	UntrustedUID  bool     // the caller may have chosen its UID, as a container can
 	Identity      Identity // from a verified certificate
 	Authorization string   // the request's header, "Bearer <token>"
 }
@@ -44,25 +45,30 @@ type Accounts struct {
 
 // accountTable is an immutable version of the accounts.
 type accountTable struct {
-	tenants map[string]bool // if empty, every caller belongs to DefaultTenant
+	open    bool // every caller belongs to DefaultTenant
+	tenants map[string]bool
 	byUID   map[uint32]string
 
 	// Tokens are looked up by their hash, so that timing reveals nothing about them.
 	byToken map[[sha256.Size]byte]Caller
 }
 
-// NewAccounts builds the credential table. Root and owner, the UID that owns the Unix socket, may
-// always use the AdminService over that socket.
+// NewAccounts builds the credential table. Without accounts, it is open: every caller belongs to
+// DefaultTenant. Root and owner, the UID that owns the Unix socket, may always use the AdminService
+// where their UID is trusted.
 func NewAccounts(accounts []Account, owner uint32) *Accounts {
 	a := &Accounts{owner: owner}
-	a.Update(accounts)
+	a.set(accounts, len(accounts) == 0)
 	return a
 }
 
-// Update replaces all accounts and recomputes each tenant's share of the limiters. It does not
-// affect running calls.
-func (a *Accounts) Update(accounts []Account) {
+// Update replaces all accounts and recomputes each tenant's share of the limiters. Without accounts,
+// no caller belongs to a tenant. It does not affect running calls.
+func (a *Accounts) Update(accounts []Account) { a.set(accounts, false /* open */) }
+
+func (a *Accounts) set(accounts []Account, open bool) {
 	t := &accountTable{
+		open:    open,
 		tenants: map[string]bool{},
 		byUID:   map[uint32]string{},
 		byToken: map[[sha256.Size]byte]Caller{},
@@ -89,8 +95,15 @@ func (a *Accounts) Update(accounts []Account) {
 	}
 }
 
-// HasTenants reports whether any tenant is configured.
-func (a *Accounts) HasTenants() bool { return len(a.table.Load().tenants) > 0 }
+// IsOpen reports whether callers without credentials belong to DefaultTenant.
+func (a *Accounts) IsOpen() bool { return a.table.Load().open }
+
+// Revoked reports whether creds no longer grant the rights that they granted to original.
+func (a *Accounts) Revoked(creds Credentials, original Caller) bool {
+	current, _ := a.Authenticate(creds) // anonymous on error
+	changed := current.Tenant != original.Tenant || current.Role != original.Role || current.Admin != original.Admin
+	return changed && !original.Anonymous()
+}
 
 // TenantOfUID returns the tenant of a local user, or "" if there is none.
 func (a *Accounts) TenantOfUID(uid uint32) string {
@@ -104,7 +117,7 @@ func (a *Accounts) TenantOfUID(uid uint32) string {
 func (a *Accounts) Authenticate(creds Credentials) (Caller, error) {
 	table := a.table.Load()
 	c, err := a.connectionCaller(table, creds)
-	if err != nil || creds.Authorization == "" || len(table.tenants) == 0 {
+	if err != nil || creds.Authorization == "" || table.open {
 		return c, err
 	}
 
@@ -131,19 +144,20 @@ func (a *Accounts) connectionCaller(t *accountTable, creds Credentials) (c Calle
 	case id.Kind == Node:
 		return Caller{Node: id.Name}, nil
 	case id.Kind == Client:
-		if id.Tenant != "" && len(t.tenants) > 0 && !t.tenants[id.Tenant] {
+		if id.Tenant != "" && !t.open && !t.tenants[id.Tenant] {
 			return Caller{}, denied("the certificate's tenant %q is not configured on this node", id.Tenant)
 		}
 		role, err := ParseRole(id.Role)
 		return Caller{Tenant: id.Tenant, Role: role, Admin: role.isAdmin(), Name: id.Name}, err
+	case creds.Local && creds.UntrustedUID:
+		c = Caller{Local: true, UID: creds.UID, PID: creds.PID}
 	case creds.Local:
 		c = Caller{Local: true, UID: creds.UID, PID: creds.PID, Admin: creds.UID == 0 || creds.UID == a.owner}
 		c.Tenant = t.byUID[creds.UID]
 	}
 
-	// Without configured tenants, every caller that has no certificate is an engine of the default
-	// tenant.
-	if len(t.tenants) == 0 {
+	// On an open node, every caller that has no certificate is an engine of the default tenant.
+	if t.open {
 		c.Tenant = DefaultTenant
 	}
 	if c.Tenant != "" {

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http"
+	"strings"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -26,29 +27,51 @@ type HTTPAuthenticator struct {
 	Accounts          *Accounts
 	Certs             *CertReloader // nil without TLS
 	RequireClientCert bool
+	UntrustedUIDs     bool // see Credentials.UntrustedUID
 }
 
-// Authorize returns the caller of a request, and paging.ErrDenied unless it may use the route.
-// localUser identifies the user at the other end of the connection; see LoopbackUser.
-func (h HTTPAuthenticator) Authorize(r *http.Request, route Route, localUser func() (uint32, bool)) (Caller, error) {
-	permission := route.Permission
+// credentialsKey is the context key of an HTTP request's Credentials.
+type credentialsKey struct{}
 
-	// Without tenants or client certificates no caller can authenticate, so the metrics are open.
-	noAuthConfigured := !h.Accounts.HasTenants() && !h.RequireClientCert
-	if permission == Public || (permission == ReadAdmin && noAuthConfigured && !route.MirrorsRPC) {
-		return Caller{}, nil
+// CredentialsFrom returns the credentials with which Authorize admitted an HTTP request.
+func CredentialsFrom(ctx context.Context) Credentials {
+	creds, _ := ctx.Value(credentialsKey{}).(Credentials)
+	return creds
+}
+
+// Authorize returns the request's context with its caller and credentials, and paging.ErrDenied unless
+// the caller may use the route. localUser identifies the user at the other end of the connection; see
+// LoopbackUser.
+func (h HTTPAuthenticator) Authorize(
+	r *http.Request,
+	route Route,
+	localUser func() (uint32, bool),
+) (context.Context, error) {
+	ctx, permission := r.Context(), route.Permission
+	if permission == Public {
+		return ctx, nil
 	}
 
-	admitsLocalUsers := noAuthConfigured && (route.MirrorsRPC || permission.isAdmin())
+	noAuthConfigured := h.Accounts.IsOpen() && !h.RequireClientCert
+	if err := checkSameSite(r, noAuthConfigured); err != nil {
+		return ctx, err
+	}
+
+	// Without tenants or client certificates no caller can authenticate, so the metrics are open.
+	if permission == ReadAdmin && noAuthConfigured && !route.MirrorsRPC {
+		return ctx, nil
+	}
+
+	admitsLocalUsers := noAuthConfigured && !h.UntrustedUIDs && (route.MirrorsRPC || permission.isAdmin())
 	creds := Credentials{Authorization: r.Header.Get("Authorization")}
 	switch {
 	case r.TLS != nil && len(r.TLS.VerifiedChains) > 0:
 		var err error
 		if creds.Identity, err = h.Certs.ClientIdentity(r.TLS.PeerCertificates[0]); err != nil {
-			return Caller{}, err
+			return ctx, err
 		}
 	case h.RequireClientCert:
-		return Caller{}, denied("this node requires a client certificate; present one at its https-listen address")
+		return ctx, denied("this node requires a client certificate; present one at its https-listen address")
 	case admitsLocalUsers && isLoopbackHost(r.Host):
 		// The node has no tokens, so identify local users by UID, as on the Unix socket. Checking the
 		// Host header excludes web pages that reach this listener by DNS rebinding.
@@ -57,14 +80,36 @@ func (h HTTPAuthenticator) Authorize(r *http.Request, route Route, localUser fun
 
 	caller, err := h.Accounts.Authenticate(creds)
 	if err != nil {
-		return Caller{}, err
+		return ctx, err
 	}
 	err = caller.Check(permission)
 	if err != nil && admitsLocalUsers {
 		err = denied("this node has no tokens, so it admits only root and its own user, at localhost; " +
 			"to admit others, configure a token with the read-only or operator role")
 	}
-	return caller, err
+	return context.WithValue(NewContext(ctx, &caller), credentialsKey{}, creds), err
+}
+
+// crossOrigin recognizes a browser's cross-origin requests by their headers.
+var crossOrigin = http.NewCrossOriginProtection()
+
+// checkSameSite returns paging.ErrDenied for a request that a browser sent on behalf of another web
+// site. Other clients, such as Prometheus and routers, always pass. open means that the node admits
+// callers without credentials.
+func checkSameSite(r *http.Request, open bool) error {
+	// Check exempts GET requests, but those reveal data here or start a profile.
+	if crossOrigin.Check(&http.Request{Method: http.MethodPost, Host: r.Host, Header: r.Header}) != nil {
+		return denied("cross-site requests are not allowed")
+	}
+
+	// After DNS rebinding, another site's requests are same-origin. They have no token and fail the
+	// TLS handshake, so only an open node must look at the host name.
+	fromBrowser := r.Header.Get("Origin") != "" || r.Header.Get("Sec-Fetch-Site") != "" || r.Referer() != "" ||
+		strings.HasPrefix(r.UserAgent(), "Mozilla/")
+	if open && r.TLS == nil && fromBrowser && needsDNS(r.Host) {
+		return denied("this node has no tokens, so a browser must address it as localhost or by its IP address")
+	}
+	return nil
 }
 
 // WriteHTTPError responds with err as JSON, with the status code that matches the error.

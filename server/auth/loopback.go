@@ -44,3 +44,10 @@ func isLoopbackHost(header string) bool {
 	ip, err := netip.ParseAddr(host)
 	return host == "localhost" || (err == nil && ip.IsLoopback())
 }
+
+// needsDNS reports whether a Host header holds a name that its owner could point at any address.
+func needsDNS(header string) bool {
+	host := (&url.URL{Host: header}).Hostname()
+	_, err := netip.ParseAddr(host)
+	return err != nil && host != "localhost"
+}

@@ -34,7 +34,8 @@ func (c Caller) Check(p Permission) error {
 	case p == 0:
 		return denied("this call has no access rule")
 	case p.isAdmin() && !c.Admin:
-		return denied("this call requires root, the socket's owner, or the operator or read-only role")
+		return denied("this call requires root, the socket's owner, or the operator or read-only role; " +
+			"if the node has an admin-socket, root and the owner must connect there")
 	case c.Node != "":
 		return denied("the certificate identifies node %s; this call requires a client certificate or a token", c.Node)
 	case c.Role == RoleReadOnly && p == UsePages:
@@ -44,7 +45,7 @@ func (c Caller) Check(p Permission) error {
 	case c.Tenant != "", c.Admin && p != UsePages:
 		return nil
 	case c.Local:
-		return denied("uid %d belongs to no tenant; add it to a tenant's uids or send a token", c.UID)
+		return denied("uid %d belongs to no tenant; send a token, or add it to a tenant's uids", c.UID)
 	}
 	return denied("this call requires a token or a client certificate with a tenant")
 }

@@ -56,8 +56,9 @@ tls:
 # keep a core busy, so raise the CPU request along with this value.
 peerConnections: 2
 
-# Tenants, in the format of the configuration file. Changes apply without a restart, except for
-# adding the first tenant or removing the last.
+# Tenants, in the format of the configuration file. They need tokens, because a pod can choose any
+# UID. Adding the first tenant or removing the last restarts the pods. After the last is removed, no
+# engine is admitted until you set config.no-tenants to true.
 tenants: []
 # A Secret to mount at /etc/kvtier/tokens, for the tenants' secret-file settings.
 tokenSecret: ""

@@ -5651,8 +5651,10 @@ type ListTenantsResponse struct {
 	Tenants []*TenantStatus `protobuf:"bytes,1,rep,name=tenants,proto3" json:"tenants,omitempty"`
 	// Names of the nodes whose usage is missing because they did not respond.
 	UnreachableNodes []string `protobuf:"bytes,2,rep,name=unreachable_nodes,json=unreachableNodes,proto3" json:"unreachable_nodes,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// In order of tenant, node and URL.
+	EngineUrls    []*EngineURL `protobuf:"bytes,3,rep,name=engine_urls,json=engineUrls,proto3" json:"engine_urls,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListTenantsResponse) Reset() {
@@ -5699,6 +5701,104 @@ func (x *ListTenantsResponse) GetUnreachableNodes() []string {
 	return nil
 }
 
+func (x *ListTenantsResponse) GetEngineUrls() []*EngineURL {
+	if x != nil {
+		return x.EngineUrls
+	}
+	return nil
+}
+
+// EngineURL is the URL of an engine that was registered over HTTP.
+type EngineURL struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Tenant whose requests are routed there.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Model name.
+	Model string `protobuf:"bytes,2,opt,name=model,proto3" json:"model,omitempty"`
+	// Base URL of the engine's HTTP API.
+	Url string `protobuf:"bytes,3,opt,name=url,proto3" json:"url,omitempty"`
+	// Name of the node that holds the registration.
+	Node string `protobuf:"bytes,4,opt,name=node,proto3" json:"node,omitempty"`
+	// The caller that last registered it.
+	RegisteredBy string `protobuf:"bytes,5,opt,name=registered_by,json=registeredBy,proto3" json:"registered_by,omitempty"`
+	// When it is removed, unless it is registered again.
+	Expires       *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires,proto3" json:"expires,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EngineURL) Reset() {
+	*x = EngineURL{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EngineURL) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EngineURL) ProtoMessage() {}
+
+func (x *EngineURL) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EngineURL.ProtoReflect.Descriptor instead.
+func (*EngineURL) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
+}
+
+func (x *EngineURL) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *EngineURL) GetModel() string {
+	if x != nil {
+		return x.Model
+	}
+	return ""
+}
+
+func (x *EngineURL) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *EngineURL) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *EngineURL) GetRegisteredBy() string {
+	if x != nil {
+		return x.RegisteredBy
+	}
+	return ""
+}
+
+func (x *EngineURL) GetExpires() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Expires
+	}
+	return nil
+}
+
 // TenantStatus describes one tenant.
 type TenantStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5721,7 +5821,7 @@ type TenantStatus struct {
 
 func (x *TenantStatus) Reset() {
 	*x = TenantStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5733,7 +5833,7 @@ func (x *TenantStatus) String() string {
 func (*TenantStatus) ProtoMessage() {}
 
 func (x *TenantStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5746,7 +5846,7 @@ func (x *TenantStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStatus.ProtoReflect.Descriptor instead.
 func (*TenantStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *TenantStatus) GetName() string {
@@ -5804,7 +5904,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5816,7 +5916,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5829,7 +5929,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *PurgeRequest) GetSelector() *NamespaceSelector {
@@ -5857,7 +5957,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5869,7 +5969,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5882,7 +5982,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *PurgeResponse) GetGeneration() uint64 {
@@ -5903,7 +6003,7 @@ type GetPurgeStatusRequest struct {
 
 func (x *GetPurgeStatusRequest) Reset() {
 	*x = GetPurgeStatusRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5915,7 +6015,7 @@ func (x *GetPurgeStatusRequest) String() string {
 func (*GetPurgeStatusRequest) ProtoMessage() {}
 
 func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5928,7 +6028,7 @@ func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *GetPurgeStatusRequest) GetGeneration() uint64 {
@@ -5951,7 +6051,7 @@ type GetPurgeStatusResponse struct {
 
 func (x *GetPurgeStatusResponse) Reset() {
 	*x = GetPurgeStatusResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5963,7 +6063,7 @@ func (x *GetPurgeStatusResponse) String() string {
 func (*GetPurgeStatusResponse) ProtoMessage() {}
 
 func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5976,7 +6076,7 @@ func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *GetPurgeStatusResponse) GetGeneration() uint64 {
@@ -6016,7 +6116,7 @@ type NodePurgeStatus struct {
 
 func (x *NodePurgeStatus) Reset() {
 	*x = NodePurgeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6028,7 +6128,7 @@ func (x *NodePurgeStatus) String() string {
 func (*NodePurgeStatus) ProtoMessage() {}
 
 func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6041,7 +6141,7 @@ func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodePurgeStatus.ProtoReflect.Descriptor instead.
 func (*NodePurgeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *NodePurgeStatus) GetNode() []byte {
@@ -6531,10 +6631,19 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\vblock_bytes\x18\x05 \x01(\x04R\n" +
 	"blockBytes\x12-\n" +
 	"\x05usage\x18\x06 \x01(\v2\x17.kvtier.v1.StorageUsageR\x05usage\"\x14\n" +
-	"\x12ListTenantsRequest\"u\n" +
+	"\x12ListTenantsRequest\"\xac\x01\n" +
 	"\x13ListTenantsResponse\x121\n" +
 	"\atenants\x18\x01 \x03(\v2\x17.kvtier.v1.TenantStatusR\atenants\x12+\n" +
-	"\x11unreachable_nodes\x18\x02 \x03(\tR\x10unreachableNodes\"\xeb\x01\n" +
+	"\x11unreachable_nodes\x18\x02 \x03(\tR\x10unreachableNodes\x125\n" +
+	"\vengine_urls\x18\x03 \x03(\v2\x14.kvtier.v1.EngineURLR\n" +
+	"engineUrls\"\xba\x01\n" +
+	"\tEngineURL\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
+	"\x05model\x18\x02 \x01(\tR\x05model\x12\x10\n" +
+	"\x03url\x18\x03 \x01(\tR\x03url\x12\x12\n" +
+	"\x04node\x18\x04 \x01(\tR\x04node\x12#\n" +
+	"\rregistered_by\x18\x05 \x01(\tR\fregisteredBy\x124\n" +
+	"\aexpires\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\aexpires\"\xeb\x01\n" +
 	"\fTenantStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -6635,7 +6744,7 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 81)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Verdict)(0),                    // 0: kvtier.v1.Verdict
 	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
@@ -6711,157 +6820,160 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*NamespaceStatus)(nil),         // 71: kvtier.v1.NamespaceStatus
 	(*ListTenantsRequest)(nil),      // 72: kvtier.v1.ListTenantsRequest
 	(*ListTenantsResponse)(nil),     // 73: kvtier.v1.ListTenantsResponse
-	(*TenantStatus)(nil),            // 74: kvtier.v1.TenantStatus
-	(*PurgeRequest)(nil),            // 75: kvtier.v1.PurgeRequest
-	(*PurgeResponse)(nil),           // 76: kvtier.v1.PurgeResponse
-	(*GetPurgeStatusRequest)(nil),   // 77: kvtier.v1.GetPurgeStatusRequest
-	(*GetPurgeStatusResponse)(nil),  // 78: kvtier.v1.GetPurgeStatusResponse
-	(*NodePurgeStatus)(nil),         // 79: kvtier.v1.NodePurgeStatus
-	nil,                             // 80: kvtier.v1.GetStatusResponse.CountersEntry
-	nil,                             // 81: kvtier.v1.CacheUsage.MissedTokensEntry
-	(*timestamppb.Timestamp)(nil),   // 82: google.protobuf.Timestamp
-	(Tier)(0),                       // 83: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 84: google.protobuf.Duration
-	(*NamespaceSelector)(nil),       // 85: kvtier.v1.NamespaceSelector
-	(Reason)(0),                     // 86: kvtier.v1.Reason
-	(*PlanStep)(nil),                // 87: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 88: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 89: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 90: kvtier.v1.AuditRecord
+	(*EngineURL)(nil),               // 74: kvtier.v1.EngineURL
+	(*TenantStatus)(nil),            // 75: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 76: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 77: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 78: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 79: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 80: kvtier.v1.NodePurgeStatus
+	nil,                             // 81: kvtier.v1.GetStatusResponse.CountersEntry
+	nil,                             // 82: kvtier.v1.CacheUsage.MissedTokensEntry
+	(*timestamppb.Timestamp)(nil),   // 83: google.protobuf.Timestamp
+	(Tier)(0),                       // 84: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 85: google.protobuf.Duration
+	(*NamespaceSelector)(nil),       // 86: kvtier.v1.NamespaceSelector
+	(Reason)(0),                     // 87: kvtier.v1.Reason
+	(*PlanStep)(nil),                // 88: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 89: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 90: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 91: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	82,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	80,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	83,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	81,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
 	4,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
 	7,   // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
 	3,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
 	15,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
 	7,   // 6: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	83,  // 7: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	84,  // 7: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
 	8,   // 8: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
 	7,   // 9: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	83,  // 10: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	84,  // 10: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	13,  // 11: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
 	13,  // 12: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
 	14,  // 13: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	83,  // 14: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	84,  // 15: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	84,  // 16: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	83,  // 17: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	84,  // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	84,  // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	84,  // 14: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	85,  // 15: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	85,  // 16: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	84,  // 17: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	85,  // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	85,  // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
 	24,  // 20: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	82,  // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	83,  // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
 	7,   // 22: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	84,  // 23: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
+	85,  // 23: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
 	25,  // 24: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
 	28,  // 25: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
 	27,  // 26: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
 	26,  // 27: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
 	28,  // 28: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
-	81,  // 29: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	82,  // 29: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
 	29,  // 30: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
 	29,  // 31: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
-	84,  // 32: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
-	84,  // 33: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
-	84,  // 34: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
-	84,  // 35: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
-	82,  // 36: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
+	85,  // 32: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	85,  // 33: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	85,  // 34: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	85,  // 35: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	83,  // 36: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
 	32,  // 37: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
 	0,   // 38: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
 	32,  // 39: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
-	85,  // 40: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	86,  // 40: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
 	35,  // 41: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
-	82,  // 42: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
-	86,  // 43: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
-	87,  // 44: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	83,  // 42: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
+	87,  // 43: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
+	88,  // 44: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
 	40,  // 45: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
 	41,  // 46: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
-	84,  // 47: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	84,  // 48: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	88,  // 49: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	85,  // 47: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	85,  // 48: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	89,  // 49: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
 	43,  // 50: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	89,  // 51: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	90,  // 51: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
 	42,  // 52: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
 	44,  // 53: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	89,  // 54: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	90,  // 54: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
 	42,  // 55: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	87,  // 56: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	89,  // 57: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	88,  // 56: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	90,  // 57: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
 	44,  // 58: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
 	44,  // 59: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
 	44,  // 60: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	82,  // 61: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	90,  // 62: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	85,  // 63: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	84,  // 64: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	83,  // 61: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	91,  // 62: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	86,  // 63: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	85,  // 64: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
 	63,  // 65: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	85,  // 66: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	86,  // 66: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
 	71,  // 67: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
 	70,  // 68: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	74,  // 69: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	70,  // 70: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	85,  // 71: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	79,  // 72: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
-	1,   // 73: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	5,   // 74: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	9,   // 75: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	11,  // 76: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	22,  // 77: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	16,  // 78: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	18,  // 79: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	20,  // 80: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	30,  // 81: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	33,  // 82: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
-	36,  // 83: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	38,  // 84: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	45,  // 85: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	47,  // 86: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	49,  // 87: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	51,  // 88: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	53,  // 89: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	55,  // 90: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	57,  // 91: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	59,  // 92: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	68,  // 93: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	72,  // 94: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	75,  // 95: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	77,  // 96: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	61,  // 97: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	64,  // 98: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	66,  // 99: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	2,   // 100: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	6,   // 101: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	10,  // 102: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	12,  // 103: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	23,  // 104: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	17,  // 105: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	19,  // 106: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	21,  // 107: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	31,  // 108: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	34,  // 109: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
-	37,  // 110: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	39,  // 111: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	46,  // 112: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	48,  // 113: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	50,  // 114: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	52,  // 115: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	54,  // 116: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	56,  // 117: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	58,  // 118: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	60,  // 119: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	69,  // 120: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	73,  // 121: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	76,  // 122: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	78,  // 123: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	62,  // 124: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	65,  // 125: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	67,  // 126: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	100, // [100:127] is the sub-list for method output_type
-	73,  // [73:100] is the sub-list for method input_type
-	73,  // [73:73] is the sub-list for extension type_name
-	73,  // [73:73] is the sub-list for extension extendee
-	0,   // [0:73] is the sub-list for field type_name
+	75,  // 69: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	74,  // 70: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
+	83,  // 71: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
+	70,  // 72: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	86,  // 73: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	80,  // 74: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	1,   // 75: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	5,   // 76: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	9,   // 77: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	11,  // 78: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	22,  // 79: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	16,  // 80: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
+	18,  // 81: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	20,  // 82: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	30,  // 83: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	33,  // 84: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
+	36,  // 85: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	38,  // 86: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	45,  // 87: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	47,  // 88: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	49,  // 89: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	51,  // 90: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	53,  // 91: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	55,  // 92: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	57,  // 93: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	59,  // 94: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	68,  // 95: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	72,  // 96: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	76,  // 97: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	78,  // 98: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	61,  // 99: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	64,  // 100: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	66,  // 101: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	2,   // 102: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	6,   // 103: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	10,  // 104: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	12,  // 105: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	23,  // 106: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	17,  // 107: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	19,  // 108: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	21,  // 109: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	31,  // 110: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	34,  // 111: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
+	37,  // 112: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	39,  // 113: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	46,  // 114: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	48,  // 115: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	50,  // 116: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	52,  // 117: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	54,  // 118: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	56,  // 119: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	58,  // 120: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	60,  // 121: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	69,  // 122: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	73,  // 123: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	77,  // 124: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	79,  // 125: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	62,  // 126: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	65,  // 127: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	67,  // 128: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	102, // [102:129] is the sub-list for method output_type
+	75,  // [75:102] is the sub-list for method input_type
+	75,  // [75:75] is the sub-list for extension type_name
+	75,  // [75:75] is the sub-list for extension extendee
+	0,   // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -6881,7 +6993,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   81,
+			NumMessages:   82,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -56,7 +56,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // AdminService inspects and controls a node and its cluster. It requires the operator or read-only
-// role if roles are configured. On the Unix socket, it accepts the socket's owner and root.
+// role if roles are configured. It accepts root and the node's user on the admin socket or, if the
+// node has none, on the engines' Unix socket.
 type AdminServiceClient interface {
 	// GetStatus returns the node's health and counters.
 	GetStatus(ctx context.Context, in *GetStatusRequest, opts ...grpc.CallOption) (*GetStatusResponse, error)
@@ -437,7 +438,8 @@ func (c *adminServiceClient) ScrubPages(ctx context.Context, in *ScrubPagesReque
 // for forward compatibility.
 //
 // AdminService inspects and controls a node and its cluster. It requires the operator or read-only
-// role if roles are configured. On the Unix socket, it accepts the socket's owner and root.
+// role if roles are configured. It accepts root and the node's user on the admin socket or, if the
+// node has none, on the engines' Unix socket.
 type AdminServiceServer interface {
 	// GetStatus returns the node's health and counters.
 	GetStatus(context.Context, *GetStatusRequest) (*GetStatusResponse, error)

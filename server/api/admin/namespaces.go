@@ -246,7 +246,7 @@ func (s *Service) localTenants() tenantTotals {
 
 // ListLocalTenants lists each tenant's usage on this node only, without sessions and quotas.
 func (s *Service) ListLocalTenants() *kvtierv1.ListTenantsResponse {
-	return &kvtierv1.ListTenantsResponse{Tenants: s.localTenants().sorted()}
+	return &kvtierv1.ListTenantsResponse{Tenants: s.localTenants().sorted(), EngineUrls: s.EngineURLs()}
 }
 
 // ListTenants lists the tenants that are configured here or have data on any node.
@@ -260,7 +260,7 @@ func (s *Service) ListTenants(
 
 	// Add up the usage of all nodes. An unreachable node is named, so that the caller knows that
 	// the totals are incomplete.
-	out := &kvtierv1.ListTenantsResponse{}
+	out := &kvtierv1.ListTenantsResponse{EngineUrls: s.EngineURLs()}
 	totals := s.localTenants()
 	list := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.ListTenantsResponse, error) {
 		return peer.ListLocalTenants(ctx, req)
@@ -269,6 +269,7 @@ func (s *Service) ListTenants(
 		if r.err != nil {
 			out.UnreachableNodes = append(out.UnreachableNodes, r.node.GetName())
 		}
+		out.EngineUrls = append(out.EngineUrls, r.value.GetEngineUrls()...)
 		for _, t := range r.value.GetTenants() {
 			addUsage(totals.get(t.GetName()).GetUsage(), t.GetUsage())
 		}
@@ -276,11 +277,11 @@ func (s *Service) ListTenants(
 	s.forEachSession(func(rec *dirstate.Session) { totals.get(dirstate.TenantOf(rec.GetSession())).Usage.Sessions++ })
 
 	// Add the tenants and quotas of this node's configuration.
-	configured := s.Config().Tenants
-	if len(configured) == 0 {
+	cfg := s.Config()
+	if cfg.IsOpen() {
 		totals.get(auth.DefaultTenant).Configured = true
 	}
-	for _, t := range configured {
+	for _, t := range cfg.Tenants {
 		status := totals.get(t.Name)
 		status.Configured = true
 		status.HbmQuotaBytes = uint64(t.HBMBytes)
@@ -289,6 +290,10 @@ func (s *Service) ListTenants(
 	}
 
 	slices.Sort(out.UnreachableNodes)
+	slices.SortFunc(out.EngineUrls, func(a, b *kvtierv1.EngineURL) int {
+		return cmp.Or(cmp.Compare(a.GetTenant(), b.GetTenant()), cmp.Compare(a.GetNode(), b.GetNode()),
+			cmp.Compare(a.GetUrl(), b.GetUrl()))
+	})
 	out.Tenants = totals.sorted()
 	return out, nil
 }

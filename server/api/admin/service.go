@@ -40,6 +40,7 @@ type Service struct {
 	Attachments *attach.Manager
 	Locator     *locate.Locator
 	Monitor     *metrics.Monitor
+	EngineURLs  func() []*kvtierv1.EngineURL // those registered at this node over HTTP
 	Purges      *purge.Manager
 
 	// These are nil on a standalone node.

@@ -61,11 +61,14 @@ func (m *Monitor) Health() (state string, problems []string) {
 	return stateReady, nil
 }
 
-// configProblems reports a failed reload and settings that need a restart.
+// configProblems reports a failed reload, disabled credentials and settings that need a restart.
 func (m *Monitor) configProblems() (out []string) {
 	status := m.Config()
 	if status.Error != "" {
 		out = append(out, "config: reload failed, still using the previous configuration: "+status.Error)
+	}
+	for _, warning := range status.Warnings {
+		out = append(out, "config: "+warning)
 	}
 	if len(status.NeedsRestart) > 0 {
 		noun := "setting"

@@ -88,6 +88,7 @@ type ConfigStatus struct {
 	Failures     uint64   // reloads that were rejected
 	Error        string   // why the latest reload failed, if it did
 	NeedsRestart []string // changed settings that are not in effect
+	Warnings     []string // credentials that the configuration in effect denies
 }
 
 // ClusterSnapshot holds the statistics of a cluster member.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 // API serves the HTTP endpoints for request routers; the package comment describes them. Each
 // limiter is divided among the tenants.
 type API struct {
+	accounts    *auth.Accounts
 	attachments *attach.Manager
 	locator     *locate.Locator
 	calls       *auth.FairLimiter // concurrent POST requests
@@ -35,8 +37,10 @@ func New(
 	locator *locate.Locator,
 	attachments *attach.Manager,
 	feed *changefeed.Feed,
+	log *slog.Logger,
 ) *API {
 	return &API{
+		accounts:    accounts,
 		locator:     locator,
 		attachments: attachments,
 		calls:       accounts.NewLimiter(maxRouterCalls, ""),
@@ -44,7 +48,8 @@ func New(
 		lookups:     accounts.NewLimiter(maxLookups),
 		instances: instanceTable{
 			limiter: accounts.NewLimiter(maxInstances, auth.DefaultTenant),
-			all:     map[string]*instance{},
+			log:     log,
+			all:     map[string]*registered{},
 		},
 		eventHashes: newEventHashIndex(locator.Hierarchy, feed),
 	}
@@ -125,6 +130,12 @@ func jsonHandler[Q any](api *API, handle func(context.Context, auth.Caller, *Q) 
 		body := new(Q)
 		if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRouterBody)).Decode(body); err != nil {
 			auth.WriteHTTPError(w, invalid("malformed JSON body: %.200v", err))
+			return
+		}
+
+		// A caller can delay its body until after its credentials are revoked.
+		if api.accounts.Revoked(auth.CredentialsFrom(r.Context()), caller) {
+			auth.WriteHTTPError(w, fmt.Errorf("the credentials were revoked: %w", paging.ErrDenied))
 			return
 		}
 		out, err := handle(r.Context(), caller, body)

@@ -4,14 +4,17 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"net/url"
 	"regexp"
 	"slices"
 	"strconv"
 	"sync"
+	"time"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
@@ -24,6 +27,10 @@ const (
 	maxInstances = 256
 	// maxInstanceBytes limits an encoded instance, so that a full list fits in one peer response.
 	maxInstanceBytes = 3072
+
+	// A registration with a URL expires unless it is repeated within its TTL.
+	defaultURLTTL = 5 * time.Minute
+	maxURLTTL     = time.Hour
 )
 
 // instance is an engine that a router can send requests to. It is immutable once registered.
@@ -68,38 +75,67 @@ func validateURL(raw string) error {
 	return nil
 }
 
+// registered is an instance that was registered over HTTP. It lasts only as long as the credentials
+// of the caller that last registered it.
+type registered struct {
+	*instance
+	caller  auth.Caller
+	creds   auth.Credentials
+	expires time.Time // applies only if the instance has a URL
+}
+
 // instanceTable holds the engines that were registered at this node over HTTP.
 type instanceTable struct {
 	limiter *auth.FairLimiter
-	mu      sync.Mutex
-	all     map[string]*instance
+	log     *slog.Logger
+
+	mu  sync.Mutex
+	all map[string]*registered
 }
 
-// put adds or replaces an instance. It returns paging.ErrNoSpace if the tenant has too many.
-func (t *instanceTable) put(inst *instance) error {
+// put adds or renews a registration. It returns paging.ErrNoSpace if the tenant has too many.
+func (t *instanceTable) put(r *registered) error {
 	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	if _, known := t.all[instanceKey(inst)]; !known {
-		if err := t.limiter.TryAcquire(inst.GetTenant(), 1); err != nil {
+	key := instanceKey(r.instance)
+	old := t.all[key]
+	if old == nil {
+		if err := t.limiter.TryAcquire(r.GetTenant(), 1); err != nil {
+			t.mu.Unlock()
 			return fmt.Errorf("too many instances (%w); unregister stale ones: %w", err, paging.ErrNoSpace)
 		}
 	}
-	t.all[instanceKey(inst)] = inst
+	t.all[key] = r
+	t.mu.Unlock()
+
+	if old == nil || old.GetUrl() != r.GetUrl() || old.caller != r.caller {
+		t.log.Info("registered an engine", r.logAttrs()...)
+	}
 	return nil
 }
 
-// remove deletes an instance and reports whether it existed.
-func (t *instanceTable) remove(key string) bool {
+// removeIf deletes the registrations that match, logs them with the reason, and returns their keys.
+func (t *instanceTable) removeIf(reason string, matches func(*registered) bool) []string {
+	var removed []*registered
 	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	inst, known := t.all[key]
-	if known {
-		t.limiter.Release(inst.GetTenant(), 1)
-		delete(t.all, key)
+	for key, r := range t.all {
+		if matches(r) {
+			t.limiter.Release(r.GetTenant(), 1)
+			delete(t.all, key)
+			removed = append(removed, r)
+		}
 	}
-	return known
+	t.mu.Unlock()
+
+	keys := []string{}
+	for _, r := range removed {
+		t.log.Info("removed an engine", append(r.logAttrs(), "reason", reason)...)
+		keys = append(keys, instanceKey(r.instance))
+	}
+	return keys
+}
+
+func (r *registered) logAttrs() []any {
+	return []any{"tenant", r.GetTenant(), "instance", r.GetId(), "url", r.GetUrl(), "caller", r.caller.String()}
 }
 
 // list returns a tenant's instances, in no particular order.
@@ -107,12 +143,39 @@ func (t *instanceTable) list(tenant string) (out []*instance) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	for _, inst := range t.all {
-		if inst.GetTenant() == tenant {
-			out = append(out, inst)
+	for _, r := range t.all {
+		if r.GetTenant() == tenant {
+			out = append(out, r.instance)
 		}
 	}
 	return out
+}
+
+// Sweep removes the HTTP registrations that have expired or whose credentials were revoked.
+func (api *API) Sweep(now time.Time) {
+	api.instances.removeIf("revoked", func(r *registered) bool { return api.accounts.Revoked(r.creds, r.caller) })
+	api.instances.removeIf("expired", func(r *registered) bool { return r.GetUrl() != "" && now.After(r.expires) })
+}
+
+// EngineURLs returns the URLs that were registered at this node over HTTP, in no particular order.
+func (api *API) EngineURLs() (urls []*kvtierv1.EngineURL) {
+	api.instances.mu.Lock()
+	defer api.instances.mu.Unlock()
+
+	for _, r := range api.instances.all {
+		if r.GetUrl() == "" {
+			continue
+		}
+		urls = append(urls, &kvtierv1.EngineURL{
+			Tenant:       r.GetTenant(),
+			Model:        r.GetModel(),
+			Url:          r.GetUrl(),
+			Node:         api.locator.NodeName,
+			RegisteredBy: r.caller.String(),
+			Expires:      timestamppb.New(r.expires),
+		})
+	}
+	return urls
 }
 
 // ListInstances returns this node's instances of one tenant and model.
@@ -163,6 +226,7 @@ type registration struct {
 	URL            string  `json:"url"`
 	Endpoint       string  `json:"endpoint"`
 	ReplayEndpoint string  `json:"replay_endpoint"`
+	TTLSeconds     uint32  `json:"ttl_seconds"`
 }
 
 // authorize returns the instance that r describes, or paging.ErrDenied if c may not modify it.
@@ -188,7 +252,7 @@ func (r *registration) authorize(c auth.Caller) (*instance, error) {
 }
 
 // registerInstance serves /register.
-func (api *API) registerInstance(_ context.Context, c auth.Caller, r *registration) (any, error) {
+func (api *API) registerInstance(ctx context.Context, c auth.Caller, r *registration) (any, error) {
 	inst, err := r.authorize(c)
 	if err != nil {
 		return nil, err
@@ -200,7 +264,13 @@ func (api *API) registerInstance(_ context.Context, c auth.Caller, r *registrati
 		return nil, invalid("type %q: want vLLM, SGLang or Mooncake", r.Type)
 	}
 
-	if err := api.instances.put(inst); err != nil {
+	ttl := cmp.Or(time.Duration(r.TTLSeconds)*time.Second, defaultURLTTL)
+	if ttl > maxURLTTL {
+		return nil, invalid("ttl_seconds %d: want at most %.0f", r.TTLSeconds, maxURLTTL.Seconds())
+	}
+
+	entry := &registered{instance: inst, caller: c, creds: auth.CredentialsFrom(ctx), expires: time.Now().Add(ttl)}
+	if err := api.instances.put(entry); err != nil {
 		return nil, err
 	}
 	return map[string]string{"status": "registered successfully", "instance_id": r.ID}, nil
@@ -213,9 +283,10 @@ func (api *API) unregisterInstance(_ context.Context, c auth.Caller, r *registra
 		return nil, err
 	}
 
-	removed := []string{}
-	if key := instanceKey(inst); api.instances.remove(key) {
-		removed = append(removed, key)
-	}
+	key := instanceKey(inst)
+	removed := api.instances.removeIf(
+		"unregistered",
+		func(r *registered) bool { return instanceKey(r.instance) == key },
+	)
 	return map[string]any{"status": "unregistered successfully", "removed_instances": removed}, nil
 }

@@ -211,10 +211,7 @@ func (c *connection) reauthenticate() int {
 	var revoked []*call
 	c.mu.Lock()
 	for _, call := range c.calls {
-		current, _ := c.guard.accounts.Authenticate(call.creds) // anonymous on error
-		original := call.caller
-		changed := current.Tenant != original.Tenant || current.Role != original.Role || current.Admin != original.Admin
-		if !original.Anonymous() && changed {
+		if c.guard.accounts.Revoked(call.creds, call.caller) {
 			revoked = append(revoked, call)
 		}
 	}

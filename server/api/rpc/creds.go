@@ -33,12 +33,14 @@ type serverCredentials struct {
 	tls     credentials.TransportCredentials
 	certs   *auth.CertReloader // nil without TLS
 	refused *atomic.Uint64     // rejected connections
+
+	adminAddr net.Addr // see Config.AdminAddr
 }
 
-func newServerCredentials(g *guard, certs *auth.CertReloader, requireClientCert bool) *serverCredentials {
-	t := &serverCredentials{guard: g, certs: certs, refused: new(atomic.Uint64)}
-	if certs != nil {
-		t.tls = credentials.NewTLS(certs.ServerConfig(requireClientCert, "h2", "http/1.1"))
+func newServerCredentials(g *guard, cfg Config) *serverCredentials {
+	t := &serverCredentials{guard: g, certs: cfg.Certs, refused: new(atomic.Uint64), adminAddr: cfg.AdminAddr}
+	if cfg.Certs != nil {
+		t.tls = credentials.NewTLS(cfg.Certs.ServerConfig(cfg.RequireClientCert, "h2", "http/1.1"))
 	}
 	return t
 }
@@ -58,6 +60,7 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 			return nil, nil, fmt.Errorf("peer credentials: %w", err)
 		}
 		creds = auth.Credentials{Local: true, UID: process.Uid, PID: process.Pid}
+		creds.UntrustedUID = t.adminAddr != nil && socket.LocalAddr().String() != t.adminAddr.String()
 	case t.tls == nil:
 		info.SecurityLevel = credentials.NoSecurity
 	default:

@@ -63,6 +63,7 @@ type Config struct {
 	Denials           *auth.Denials
 	Gate              *admission.Gate    // holds connections until they authenticate
 	Certs             *auth.CertReloader // nil serves TCP without TLS
+	AdminAddr         net.Addr           // if set, the only Unix socket on which a UID grants rights
 	RequireClientCert bool
 
 	// Limits, each divided among the tenants. See the settings of the same names.
@@ -99,7 +100,7 @@ type Server struct {
 // New returns a server that is not yet serving.
 func New(cfg Config) *Server {
 	callGuard := newGuard(cfg)
-	creds := newServerCredentials(callGuard, cfg.Certs, cfg.RequireClientCert)
+	creds := newServerCredentials(callGuard, cfg)
 	opts := []grpc.ServerOption{
 		grpc.Creds(creds),
 		grpc.KeepaliveParams(wire.ServerKeepalive()),

@@ -2,6 +2,7 @@ package config
 
 import (
 	"cmp"
+	"fmt"
 	"os"
 	"path/filepath"
 	"time"
@@ -24,6 +25,7 @@ type Config struct {
 	Socket      string `yaml:"socket"`
 	FDSocket    string `yaml:"fd-socket"`
 	SocketGroup string `yaml:"socket-group"`
+	AdminSocket string `yaml:"admin-socket"`
 
 	// TCP addresses, as host:port. Port 0 in an advertised address means the listener's port.
 	Listen        string `yaml:"listen"`
@@ -60,8 +62,9 @@ type Config struct {
 	RequestBytes     units.Size    `yaml:"request-memory"`
 	PrefetchBytes    units.Size    `yaml:"prefetch"`
 
-	// Security. Without Tenants, every caller belongs to the tenant "default".
+	// Security. Without Tenants, every caller belongs to the tenant "default", unless Closed is set.
 	Tenants           []Tenant `yaml:"tenants"`
+	NoTenants         bool     `yaml:"no-tenants"`
 	TLS               TLS      `yaml:"tls"`
 	InsecureListeners []string `yaml:"insecure-listener"`
 
@@ -89,6 +92,9 @@ type Config struct {
 	LogLevel     string `yaml:"log-level"`
 	LogFormat    string `yaml:"log-format"`
 
+	// Closed means that the node's last tenant was removed, so it admits no engine. See DetectClosed.
+	Closed bool `yaml:"-"`
+
 	// Origins maps the keys that were set explicitly to "file", "env" or "flag", for display.
 	Origins map[string]string `yaml:"-"`
 }
@@ -110,6 +116,9 @@ type Token struct {
 	Secret     string `yaml:"secret" help:"the token, at least 16 characters"`
 	SecretFile string `yaml:"secret-file" help:"file that holds the token, instead of secret; relative to the configuration file"`
 	Role       string `yaml:"role" help:"engine (default), operator or read-only"`
+
+	// Disabled is why SecretFile holds no usable token, or empty.
+	Disabled string `yaml:"-"`
 }
 
 // TLS holds the paths of the node's PEM files. TLS is disabled if Cert is empty.
@@ -147,6 +156,40 @@ const (
 
 // MaxStagingBytes returns the staging limit of one attachment.
 func (c *Config) MaxStagingBytes() units.Size { return c.RAMBytes / stagingDivisor }
+
+// IsOpen reports whether callers without credentials act as the default tenant.
+func (c *Config) IsOpen() bool { return len(c.Tenants) == 0 && !c.Closed }
+
+// TenantsMarker returns the path of the file which records that the node has had tenants.
+func (c *Config) TenantsMarker() string {
+	if c.Dir == "" || c.isRAMOnly() {
+		return cmp.Or(c.Socket, defaultSocket) + datadir.TenantsMarkerSuffix
+	}
+	return filepath.Join(c.Dir, datadir.TenantsMarker)
+}
+
+// DetectClosed sets Closed if the node has had tenants, has none now, and NoTenants does not open it.
+func (c *Config) DetectClosed() {
+	_, err := os.Lstat(c.TenantsMarker())
+	c.Closed = err == nil && len(c.Tenants) == 0 && !c.NoTenants
+}
+
+// AccessWarnings returns one line for each disabled token, and one if the node is closed.
+func (c *Config) AccessWarnings() (lines []string) {
+	if c.Closed {
+		lines = append(lines, "the last tenant was removed, so no engine is admitted; "+
+			"add a tenant, or restart with no-tenants to admit every caller")
+	}
+	for _, t := range c.Tenants {
+		for _, token := range t.Tokens {
+			if token.Disabled != "" {
+				lines = append(lines, fmt.Sprintf("a token of tenant %s is disabled: %s; restore the file, "+
+					"or remove the token from the configuration", t.Name, token.Disabled))
+			}
+		}
+	}
+	return lines
+}
 
 // Quotas returns every tenant's share of the tiers.
 func (c *Config) Quotas() map[string]tier.Quota {

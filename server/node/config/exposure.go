@@ -59,8 +59,9 @@ func (c *Config) exposures(m Membership) (all []exposure) {
 		}
 	}
 
-	// Loopback is always sufficient for the client APIs, because they check tokens there too.
-	secure := c.TLS.Cert != "" && (c.hasTokens() || c.TLS.ClientAuth)
+	// Loopback is always sufficient for the client APIs, because they check tokens there too. A node
+	// whose last token is gone denies every caller, so revoking that token is never an error.
+	secure := c.TLS.Cert != "" && (!c.IsOpen() || c.TLS.ClientAuth)
 	addIfExposed(exposure{
 		listener: GRPCListener, setting: "listen", address: c.Listen, missing: "TLS and authentication",
 		remedy: "set tls.cert and tls.key, and tokens or tls.client-auth",
@@ -79,7 +80,7 @@ func (c *Config) exposures(m Membership) (all []exposure) {
 
 	// The peer port and gossip check no tokens, so loopback is sufficient only if there are no
 	// tenants to isolate.
-	oneTenant := len(c.Tenants) == 0 && !c.TLS.ClientAuth
+	oneTenant := c.IsOpen() && !c.TLS.ClientAuth
 	addIfExposed(exposure{
 		listener: PeerListener, setting: "peer-listen", address: c.PeerListen, missing: "mutual TLS",
 		remedy: "set tls.cert, tls.key and tls.ca",

@@ -58,15 +58,15 @@ func (l Loader) Load() (*Config, error) {
 	settings := c.Settings()
 	errs := slices.Concat(l.readFile(c, settings), l.readEnv(c, settings), l.readFlags(c, settings))
 	if len(errs) == 0 {
+		c.DetectClosed()
 		errs = c.validateLoaded()
 	}
 	if len(errs) > 0 {
 		return nil, errors.Join(errs...)
 	}
 
-	// An explicit nvme of 0 means RAM only. With Dir set, WithDefaults would restore the default
-	// size.
-	if c.Origins["nvme"] != "" && c.NVMeBytes == 0 {
+	// With Dir set, WithDefaults would restore the default size.
+	if c.isRAMOnly() {
 		if c.WantsCluster() {
 			return nil, errors.New(
 				"nvme: 0 disables the data directory, which a cluster member needs; set it to at least 16MiB")
@@ -78,6 +78,9 @@ func (l Loader) Load() (*Config, error) {
 	}
 	return c, nil
 }
+
+// isRAMOnly reports whether nvme is explicitly 0, which disables the data directory.
+func (c *Config) isRAMOnly() bool { return c.Origins["nvme"] != "" && c.NVMeBytes == 0 }
 
 // validateLoaded extends Validate with the log and policy settings.
 func (c *Config) validateLoaded() []error {
@@ -120,6 +123,9 @@ func (l Loader) readFile(c *Config, settings []Setting) []error {
 const maxSecretFileBytes = 4096
 
 // readSecrets fills in the tokens that are kept in files. Relative paths start at dir.
+//
+// A file without a usable token disables that token. An error would keep the previous
+// configuration, and with it the token that the operator meant to revoke.
 func (c *Config) readSecrets(dir string) []error {
 	var p problems
 	for i, t := range c.Tenants {
@@ -133,7 +139,7 @@ func (c *Config) readSecrets(dir string) []error {
 			default:
 				var err error
 				if token.Secret, err = readSecretFile(dir, token.SecretFile); err != nil {
-					p.add(name+".secret-file", "%v", err)
+					token.Disabled = err.Error()
 				}
 			}
 		}
@@ -154,8 +160,16 @@ func readSecretFile(dir, path string) (string, error) {
 	if !info.Mode().IsRegular() || info.Size() > maxSecretFileBytes {
 		return "", fmt.Errorf("%s is not a regular file of at most %d bytes", path, maxSecretFileBytes)
 	}
-	secret, err := os.ReadFile(path)
-	return strings.TrimSpace(string(secret)), err
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return "", err
+	}
+
+	secret := strings.TrimSpace(string(data))
+	if len(secret) < minTokenBytes {
+		return "", fmt.Errorf("%s has fewer than %d characters", path, minTokenBytes)
+	}
+	return secret, nil
 }
 
 // readYAML applies the contents of a configuration file.

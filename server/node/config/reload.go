@@ -23,11 +23,11 @@ func (c Config) Reload(next Config) (merged Config, restart []string) {
 	merged.Origins = map[string]string{}
 	maps.Copy(merged.Origins, c.Origins)
 
-	// Adding the first tenant or removing the last one needs a restart, because it changes how the
-	// listeners must be protected.
-	if (len(c.Tenants) == 0) == (len(next.Tenants) == 0) {
-		merged.Tenants = next.Tenants
-	} else {
+	// An open node needs a restart for its first tenant, because that changes how the listeners must
+	// be protected. No reload opens a node.
+	if !c.IsOpen() {
+		merged.Tenants, merged.Closed = next.Tenants, len(next.Tenants) == 0
+	} else if len(next.Tenants) > 0 {
 		restart = append(restart, tenantsKey)
 	}
 

@@ -38,6 +38,8 @@ func (c *Config) Settings() (all []Setting) {
 		"`path` of the socket that passes memory descriptors (default: kvtier-fd.sock next to --socket)")
 	f.StringVar(&c.SocketGroup, "socket-group", c.SocketGroup,
 		"name or ID of the `group` allowed to use the sockets (default: kvtier if it exists, else the process's group)")
+	f.StringVar(&c.AdminSocket, "admin-socket", c.AdminSocket,
+		"`path` of a Unix socket for root and the node's user; if set, a UID grants nothing on any other listener")
 	f.StringVar(&c.Listen, "listen", c.Listen, "gRPC `host:port` for remote clients, or off")
 	f.StringVar(&c.Advertise, "advertise", c.Advertise,
 		"gRPC `host:port` advertised to clients (default: --listen, or its port on the --peer-advertise host)")
@@ -88,6 +90,8 @@ func (c *Config) Settings() (all []Setting) {
 	f.StringVar(&c.TLS.Key, "tls.key", c.TLS.Key, "PEM `file` with the node's TLS private key")
 	f.StringVar(&c.TLS.CA, "tls.ca", c.TLS.CA, "PEM `file` with the CA that signs client and peer certificates")
 	f.BoolVar(&c.TLS.ClientAuth, "tls.client-auth", c.TLS.ClientAuth, "require a client certificate")
+	f.BoolVar(&c.NoTenants, "no-tenants", c.NoTenants,
+		"admit every caller as the default tenant again, after the last tenant has been removed")
 	f.Var(stringList(&c.InsecureListeners), "insecure-listener",
 		"`listener` that may run without TLS or authentication, repeatable: grpc, http, https, peer or gossip")
 

@@ -148,7 +148,9 @@ func (c *Config) validateDisks(p *problems) {
 }
 
 func (c *Config) validateSockets(p *problems) {
-	for _, s := range [...]struct{ name, path string }{{"socket", c.Socket}, {"fd-socket", c.FDSocket}} {
+	for _, s := range [...]struct{ name, path string }{
+		{"socket", c.Socket}, {"fd-socket", c.FDSocket}, {"admin-socket", c.AdminSocket},
+	} {
 		if len(s.path) > maxSocketPath {
 			p.add(s.name, "the path has %d bytes, but Unix sockets allow only %d; choose a shorter one", len(s.path),
 				maxSocketPath)
@@ -157,6 +159,9 @@ func (c *Config) validateSockets(p *problems) {
 
 	if c.Socket == c.FDSocket {
 		p.add("fd-socket", "must differ from socket")
+	}
+	if c.AdminSocket == c.Socket || c.AdminSocket == c.FDSocket {
+		p.add("admin-socket", "must differ from socket and fd-socket")
 	}
 }
 
@@ -347,20 +352,15 @@ func IsLoopback(addr string) (bool, error) {
 	return ip != nil && ip.IsLoopback(), nil
 }
 
-// hasTokens reports whether any tenant has a token.
-func (c *Config) hasTokens() bool {
-	for _, t := range c.Tenants {
-		if len(t.Tokens) > 0 {
-			return true
-		}
-	}
-	return false
-}
-
 func (c *Config) validateTenants(p *problems) {
 	if len(c.Tenants) > maxTenants {
 		p.add("tenants", "%d tenants, at most %d", len(c.Tenants), maxTenants)
 		return
+	}
+
+	// If it could stay set, no-tenants would open the node as soon as the last tenant is removed.
+	if c.NoTenants && len(c.Tenants) > 0 {
+		p.add("no-tenants", "cannot be combined with tenants")
 	}
 
 	// auth.FairLimiter reserves half of each limit in equal shares, and no share may be zero.
@@ -389,6 +389,9 @@ func (c *Config) validateTenants(p *problems) {
 		}
 
 		names[t.Name] = true
+		if len(t.UIDs) > 0 && c.AdminSocket != "" {
+			p.add(path+".uids", "with admin-socket, a UID does not identify an engine; use tokens")
+		}
 		for _, uid := range t.UIDs {
 			if other, taken := uids[uid]; taken {
 				p.add(path+".uids", "uid %d already belongs to tenant %q", uid, other)
@@ -414,13 +417,15 @@ func (c *Config) validateTenants(p *problems) {
 func (t *Tenant) validateTokens(p *problems, path string, secrets map[string]bool) {
 	for j, tok := range t.Tokens {
 		name := fmt.Sprintf("%s.tokens[%d]", path, j)
-		if len(tok.Secret) < minTokenBytes || strings.TrimSpace(tok.Secret) != tok.Secret {
-			p.add(name, "the secret must have at least %d characters and no surrounding whitespace", minTokenBytes)
-		}
 		if tok.Name != "" && !validName(tok.Name) {
 			p.add(name+".name", "%q: want 1 to 64 letters, digits, '-', '_' or '.'", tok.Name)
 		}
-		if secrets[tok.Secret] {
+
+		switch {
+		case tok.Disabled != "":
+		case len(tok.Secret) < minTokenBytes || strings.TrimSpace(tok.Secret) != tok.Secret:
+			p.add(name, "the secret must have at least %d characters and no surrounding whitespace", minTokenBytes)
+		case secrets[tok.Secret]:
 			p.add(name, "the secret is already used by another token")
 		}
 

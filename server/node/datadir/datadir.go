@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"syscall"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
@@ -23,6 +22,7 @@ const (
 	ClusterFile     = "cluster.json"      // cluster ID and peer addresses
 	PurgeFile       = "purges.json"       // the purges that the node has applied
 	WriteBudgetFile = "write-budget.json" // recent writes to each disk
+	TenantsMarker   = "had-tenants"       // exists once the node has had tenants
 	NVMeDir         = "nvme"              // the default cache disk
 	RaftDir         = "directory"         // Raft replica of the cluster's directory
 	SessionsDir     = "sessions"          // block hashes of sessions
@@ -32,6 +32,10 @@ const (
 
 // SocketLockSuffix is appended to a socket's path to name its lock file.
 const SocketLockSuffix = ".lock"
+
+// TenantsMarkerSuffix is appended to the socket's path to name the TenantsMarker of a node that has
+// no data directory.
+const TenantsMarkerSuffix = "." + TenantsMarker
 
 const identityFormat = 1
 
@@ -133,7 +137,7 @@ func isOwnEntry(name string) bool {
 	dirs := []string{NVMeDir, RaftDir, SessionsDir, QuarantineDir, BackupDir, "lost+found"}
 	files := []string{
 		IdentityFile, IdentityFile + copySuffix, ClusterFile, ClusterFile + copySuffix,
-		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile,
+		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile, TenantsMarker,
 	}
 	return slices.Contains(dirs, name) ||
 		slices.ContainsFunc(files, func(file string) bool { return name == file || atomicfile.IsTemp(name, file) })
@@ -145,10 +149,12 @@ func isEmptyFile(e fs.DirEntry) bool {
 	return err == nil && info.Mode().IsRegular() && info.Size() == 0
 }
 
-// isSocketEntry reports whether e is a socket, a socket's lock file, or a directory of only those.
+// isSocketEntry reports whether e is a socket, its lock or marker file, or a directory of only those.
 func isSocketEntry(path string, e fs.DirEntry) bool {
 	if !e.IsDir() {
-		return e.Type() == fs.ModeSocket || (strings.HasSuffix(e.Name(), SocketLockSuffix) && isEmptyFile(e))
+		suffix := filepath.Ext(e.Name())
+		isCompanion := suffix == SocketLockSuffix || suffix == TenantsMarkerSuffix
+		return e.Type() == fs.ModeSocket || (isCompanion && isEmptyFile(e))
 	}
 	inside, err := os.ReadDir(path)
 	isForeign := func(x fs.DirEntry) bool { return !isSocketEntry(filepath.Join(path, x.Name()), x) }

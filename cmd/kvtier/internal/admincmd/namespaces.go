@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -118,7 +119,8 @@ func newTenants(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Use:   "tenants",
 		Short: "List the tenants with their usage and quotas",
 		Long: `List the tenants that are configured or still have data. Usage is summed over all nodes.
-Quotas apply to each node, and are shown as configured on the connected one.`,
+Quotas apply to each node, and are shown as configured on the connected one.
+Engine URLs that were registered over HTTP are listed below the tenants.`,
 		Example: "  kvtier tenants",
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -138,13 +140,34 @@ Quotas apply to each node, and are shown as configured on the connected one.`,
 
 				// The warning is deferred so that it appears below the table.
 				defer warnUnreachable(stderr, list.UnreachableNodes)
-				return out.Table(append(append([]string{"tenant"}, usageHeader...), "quota per node"), rows)
+				if err := out.Table(
+					append(append([]string{"tenant"}, usageHeader...), "quota per node"),
+					rows,
+				); err != nil {
+					return err
+				}
+				return printEngineURLs(out, list.EngineUrls)
 			})
 		},
 	}
 
 	target.Bind(cmd)
 	return cmd
+}
+
+// printEngineURLs prints a second table, unless it would be empty.
+func printEngineURLs(out *cli.Output, urls []*kvtierv1.EngineURL) error {
+	if len(urls) == 0 {
+		return nil
+	}
+
+	var rows [][]string
+	for _, u := range urls {
+		expires := u.Expires.AsTime().Local().Format(time.TimeOnly)
+		rows = append(rows, []string{u.Tenant, u.Url, u.Model, u.Node, u.RegisteredBy, expires})
+	}
+	fmt.Fprintln(out.W)
+	return out.Table([]string{"tenant", "engine url", "model", "node", "registered by", "expires"}, rows)
 }
 
 // quotaCell formats a tenant's non-zero quotas.

@@ -40,7 +40,12 @@ type connection struct {
 }
 
 func (c *connection) bind(flags *pflag.FlagSet) {
-	flags.StringVar(&c.Socket, "socket", "", "`path` of the node's Unix socket (env KVTIER_SOCKET)")
+	flags.StringVar(
+		&c.Socket,
+		"socket",
+		"",
+		"`path` of the node's Unix socket (env KVTIER_ADMIN_SOCKET or KVTIER_SOCKET)",
+	)
 	flags.StringSliceVar(&c.Addresses, "address", nil,
 		"connect to this `host:port`, or to the first of several that responds (env KVTIER_ADDRESS)")
 	flags.StringVar(&c.Token, "token", "", "bearer `token`, or @file to read it from a file (env KVTIER_TOKEN)")
@@ -63,7 +68,7 @@ func connectionFromEnv() (c connection, err error) {
 		TLSName:   os.Getenv("KVTIER_TLS_NAME"),
 	}
 	if len(c.Addresses) == 0 {
-		c.Socket = os.Getenv("KVTIER_SOCKET")
+		c.Socket = cmp.Or(os.Getenv("KVTIER_ADMIN_SOCKET"), os.Getenv("KVTIER_SOCKET"))
 	}
 	if c.TLS, err = strconv.ParseBool(cmp.Or(os.Getenv("KVTIER_TLS"), "false")); err != nil {
 		return c, Usagef("KVTIER_TLS must be true or false")

@@ -69,6 +69,9 @@ spec:
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            # A pod chooses its own UID, so a UID grants rights only on this socket, which no other
+            # pod can mount. "kubectl exec" uses it too.
+            - {name: KVTIER_ADMIN_SOCKET, value: /run/kvtier-admin/admin.sock}
             {{- if .Values.gpus.enabled }}
             # Requesting nvidia.com/gpu instead would take the GPUs away from the engines.
             - {name: NVIDIA_VISIBLE_DEVICES, value: all}
@@ -96,6 +99,7 @@ spec:
           securityContext: {{- include "kvtier.containerSecurity" . | nindent 12 }}
           volumeMounts:
             {{- include "kvtier.writableMounts" . | nindent 12 }}
+            - {name: admin, mountPath: /run/kvtier-admin}
             - {name: config, mountPath: /etc/kvtier/config, readOnly: true}
             - {name: tls, mountPath: /etc/kvtier/tls, readOnly: true}
             - {name: gossip, mountPath: /etc/kvtier/gossip, readOnly: true}
@@ -117,6 +121,8 @@ spec:
         - name: disk-{{ $i }}
           hostPath: {path: {{ $path | quote }}, type: Directory}
         {{- end }}
+        - name: admin
+          emptyDir: {}
         - name: config
           configMap: {name: {{ include "kvtier.name" . }}}
         - name: tls
@@ -126,6 +132,7 @@ spec:
             secretName: {{ .Values.tls.gossipKeySecret | default (printf "%s-gossip" (include "kvtier.name" .)) }}
             defaultMode: 0440
         {{- with .Values.tokenSecret }}
+        # Optional, so that deleting the Secret revokes its tokens.
         - name: tokens
-          secret: {secretName: {{ . }}, defaultMode: 0440}
+          secret: {secretName: {{ . }}, defaultMode: 0440, optional: true}
         {{- end }}
