@@ -144,6 +144,7 @@ func encodeLayout(l *paging.Layout) *kvtierv1.Layout {
 		EngineLayout: l.EngineLayout, EngineEpoch: l.EngineEpoch,
 		TensorParallel: l.TP, PipelineParallel: l.PP, ContextParallel: l.CP,
 		Isa: l.ISA, HashAlgorithm: l.HashAlgorithm, HashSeed: l.HashSeed, BlockTokens: l.BlockTokens,
+		HashLookahead: l.HashLookahead, ReshardFormat: l.ReshardFormat, ReshardObstacle: l.ReshardObstacle,
 	}
 
 	for i := range l.Parts {

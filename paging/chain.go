@@ -1,6 +1,7 @@
 package paging
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
@@ -58,6 +59,12 @@ func (c *VLLMChain) Digest() []byte {
 // full blocks only. extra is in vLLM's order: LoRA name, multimodal items, cache
 // salt (first block only), digest of prompt embeddings.
 func (c *VLLMChain) Next(tokens []uint32, extra ...ExtraKey) []byte {
+	return c.nextWithLookahead(tokens, nil, extra)
+}
+
+// nextWithLookahead is Next for an engine whose hashes also cover the tokens that follow a block.
+// vLLM then replaces the extra keys with the list [extra keys, following tokens...].
+func (c *VLLMChain) nextWithLookahead(tokens, following []uint32, extra []ExtraKey) []byte {
 	const null = 0xf6
 	b := appendCBORHead(c.cbor[:0], cborArray, 3)
 	b = appendCBORBytes(b, c.Digest())
@@ -66,6 +73,9 @@ func (c *VLLMChain) Next(tokens []uint32, extra ...ExtraKey) []byte {
 		b = appendCBORHead(b, cborUint, uint64(t))
 	}
 
+	if len(following) > 0 {
+		b = appendCBORHead(b, cborArray, uint64(1+len(following)))
+	}
 	if len(extra) == 0 {
 		b = append(b, null)
 	} else {
@@ -73,6 +83,9 @@ func (c *VLLMChain) Next(tokens []uint32, extra ...ExtraKey) []byte {
 		for _, x := range extra {
 			b = append(b, x.cbor...)
 		}
+	}
+	for _, t := range following {
+		b = appendCBORHead(b, cborUint, uint64(t))
 	}
 
 	c.cbor = b
@@ -184,42 +197,40 @@ func appendCBORBytes(b, s []byte) []byte {
 }
 
 // HashTokens returns the hashes of the full blocks in tokens, as an engine with layout l computes
-// them. first holds extra keys for the first block, such as a cache salt. It returns ErrInvalid if
-// the layout's hash algorithm is unsupported or does not take extra keys.
-func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (hashes []BlockHash, err error) {
+// them for a request with the given cache salt, which may be empty. It returns ErrInvalid if it
+// cannot reproduce them.
+func HashTokens(l *Layout, tokens []uint32, salt string) (hashes []BlockHash, err error) {
 	// Select the engine's chain. next hashes one block and advances the chain.
-	blockTokens := int(l.BlockTokens)
-	var next func([]uint32) []byte
+	var next func(block, following []uint32) []byte
 	switch {
 	case l.HashAlgorithm == HashVLLMSHA256 || l.HashAlgorithm == HashVLLMXXHash:
-		seed := l.HashSeed
-		if seed == "" {
-			seed = VLLMDefaultSeed
-		}
-
-		c, err := NewVLLMChain(l.HashAlgorithm, seed)
+		c, err := NewVLLMChain(l.HashAlgorithm, cmp.Or(l.HashSeed, VLLMDefaultSeed))
 		if err != nil {
 			return nil, err
 		}
 
-		// The extra keys apply only to the first block. Later blocks depend on them through the
-		// chain.
-		next = func(t []uint32) []byte {
-			extra := first
-			first = nil
-			return c.Next(t, extra...)
+		// The salt applies only to the first block. Later blocks depend on it through the chain.
+		var extra []ExtraKey
+		if salt != "" {
+			extra = append(extra, ExtraTagged("cache_salt", salt))
 		}
-	case l.HashAlgorithm == HashSGLang && len(first) == 0:
+		next = func(block, following []uint32) []byte {
+			digest := c.nextWithLookahead(block, following, extra)
+			extra = nil
+			return digest
+		}
+	case l.HashAlgorithm == HashSGLang && salt == "" && l.HashLookahead == 0:
 		var c SGLangChain
-		next = func(t []uint32) []byte { h := c.Next(t); return h[:] }
+		next = func(block, _ []uint32) []byte { h := c.Next(block); return h[:] }
 	default:
 		return nil, fmt.Errorf("cannot hash tokens with algorithm %q (supported: %s, %s, %s); "+
 			"pass block hashes instead: %w", l.HashAlgorithm, HashVLLMSHA256, HashVLLMXXHash, HashSGLang, ErrInvalid)
 	}
 
-	// A trailing partial block has no hash. FromEngineHash converts each digest to 32 bytes.
-	for ; blockTokens > 0 && len(tokens) >= blockTokens; tokens = tokens[blockTokens:] {
-		hash, err := FromEngineHash(next(tokens[:blockTokens]))
+	// A block has a hash once it is full and its lookahead is known.
+	blockTokens, hashedTokens := int(l.BlockTokens), int(l.BlockTokens+l.HashLookahead)
+	for ; blockTokens > 0 && len(tokens) >= hashedTokens; tokens = tokens[blockTokens:] {
+		hash, err := FromEngineHash(next(tokens[:blockTokens], tokens[blockTokens:hashedTokens]))
 		if err != nil {
 			return nil, err
 		}

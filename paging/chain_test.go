@@ -209,8 +209,8 @@ func TestChainsAllocateNothing(t *testing.T) {
 	}
 }
 
-// The expected values were recorded from vLLM 0.32 (tagged salt) and from the earlier encoding.
-func TestSaltedHashes(t *testing.T) {
+// The expected values were recorded from vLLM 0.32 and, with lookahead, 0.35.
+func TestSaltAndLookahead(t *testing.T) {
 	l := Layout{HashAlgorithm: HashVLLMSHA256, BlockTokens: 16}
 	tokens := make([]uint32, 40)
 	for i := range tokens {
@@ -218,18 +218,31 @@ func TestSaltedHashes(t *testing.T) {
 	}
 
 	for _, test := range []struct {
-		salt ExtraKey
-		want []string
+		salt      string
+		lookahead uint32
+		want      []string
 	}{
-		{ExtraTagged("cache_salt", "salt"), []string{
+		{"salt", 0, []string{
 			"737c70bd98dc63b69b3951bbb0dbbdb2b431d1d966906e25761c0dc3bb3bf8a6",
 			"7d9cb4755f4733a51102d8436c64e89a58e49d659ca6f9b029f161b7c5cb5a99",
 		}},
-		{ExtraText("salt"), []string{
-			"165e432c5c158dc6a6de19504b1e4c272fbbf0c75f813dd8370b7f22cffe6783",
-			"c3e730a2a5e95b1cb019354dd40da78931f71f00fb9c463808d25ab3d484df04",
+		{"salt", 1, []string{
+			"8b6716babad20f340fea51f8e507107efe4f5b9ffcced4b43895ec3660ef0b20",
+			"db96e16ad1f1340dc60f6b125d1fecfb9cda6b6b6bcc33f7d7b019a19b5d1ece",
+		}},
+		{"", 1, []string{
+			"8f8e3f5bc9428ae1af2b4970dc2105f8bbda21e14f20940633bcaa27f3bba02f",
+			"b9f6a5c9a203f788705774b063b279f651ba426221e07f454080af692239b9e8",
+		}},
+		{"", 3, []string{
+			"07d1f6a3a6315ee95806e19b827538eb4b0c50729ba552af8ffaa17a92ad64df",
+			"e26d23e2e3b559590386d7d7e4589d1bba4e012b4b1d96b42892675679d0fcd2",
+		}},
+		{"", 9, []string{
+			"f263a2d4dc57d241eff931b4e844171fdc23b9b54594ca6292cd353dba0766d8",
 		}},
 	} {
+		l.HashLookahead = test.lookahead
 		hashes, err := HashTokens(&l, tokens, test.salt)
 		if err != nil || len(hashes) != len(test.want) {
 			t.Fatalf("HashTokens = %v, %v; want %d hashes", hashes, err, len(test.want))
@@ -242,7 +255,7 @@ func TestSaltedHashes(t *testing.T) {
 	}
 
 	l.HashAlgorithm = HashSGLang
-	if _, err := HashTokens(&l, tokens, ExtraText("salt")); !errors.Is(err, ErrInvalid) {
+	if _, err := HashTokens(&l, tokens, "salt"); !errors.Is(err, ErrInvalid) {
 		t.Errorf("salt with an algorithm that has no extra keys: got %v, want ErrInvalid", err)
 	}
 }

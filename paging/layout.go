@@ -20,6 +20,10 @@ type Layout struct {
 	HashSeed      string
 	BlockTokens   uint32
 	Parts         []Part
+
+	HashLookahead   uint32
+	ReshardFormat   string
+	ReshardObstacle string
 }
 
 // Part is a slice of a block that is stored as its own page, such as one tensor-parallel shard.

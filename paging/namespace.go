@@ -57,6 +57,9 @@ func (l *Layout) Validate() error {
 	if l.BlockTokens > MaxBlockTokens {
 		return badLayout("block_tokens is %d, want at most %d", l.BlockTokens, MaxBlockTokens)
 	}
+	if l.HashLookahead > MaxBlockTokens {
+		return badLayout("hash_lookahead is %d, want at most %d", l.HashLookahead, MaxBlockTokens)
+	}
 	if ranks := l.ranks(); ranks > MaxRanks {
 		return badLayout("tensor_parallel × pipeline_parallel × context_parallel is more than %d", MaxRanks)
 	}
@@ -114,6 +117,8 @@ func (l *Layout) validateStrings() error {
 		{name: "isa", value: l.ISA, optional: true},
 		{name: "hash_algorithm", value: l.HashAlgorithm},
 		{name: "hash_seed", value: l.HashSeed, optional: true},
+		{name: "reshard_format", value: l.ReshardFormat, optional: true},
+		{name: "reshard_obstacle", value: l.ReshardObstacle, optional: true},
 	} {
 		if err := validateString(f.name, f.value, f.optional); err != nil {
 			return err

@@ -19,6 +19,7 @@ func fullNamespace() *Namespace {
 			Model: "meta/Llama-3", Revision: "r1", DType: "bfloat16", KVDType: "fp8_e4m3", Attention: "gqa",
 			Layers: 32, KVHeads: 8, HeadDim: 128, EngineLayout: "vllm/LBNHC", EngineEpoch: 3, TP: 2, PP: 1, CP: 1,
 			ISA: "amx", HashAlgorithm: HashVLLMSHA256, HashSeed: "0", BlockTokens: 16,
+			HashLookahead: 1, ReshardFormat: "heads", ReshardObstacle: "none",
 			Parts: []Part{
 				{Name: "kv.0", PageBytes: 65536, BlocksPerPage: 1, Ranks: []uint32{0}},
 				{Name: "kv.1", PageBytes: 65536, BlocksPerPage: 1, Ranks: []uint32{1}},

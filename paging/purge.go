@@ -43,6 +43,14 @@ func (s Selector) String() string {
 	return strings.Join(terms, ", ")
 }
 
+// Selection selects the namespaces that any of its selectors does.
+type Selection []Selector
+
+// Matches reports whether s selects the namespace ns, whose ID is id.
+func (s Selection) Matches(id NamespaceID, ns *Namespace) bool {
+	return slices.ContainsFunc(s, func(one Selector) bool { return one.Matches(id, ns) })
+}
+
 // Purge records that the selected namespaces were cleared and have started a new generation.
 type Purge struct {
 	Selector

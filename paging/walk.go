@@ -51,6 +51,9 @@ func (l *Layout) walk(w walker) {
 	for i := range l.Parts {
 		l.Parts[i].walk(w, "parts["+strconv.Itoa(i)+"].")
 	}
+	w.u32("hash_lookahead", &l.HashLookahead)
+	w.str("reshard_format", &l.ReshardFormat)
+	w.str("reshard_obstacle", &l.ReshardObstacle)
 }
 
 func (p *Part) walk(w walker, prefix string) {

@@ -148,6 +148,7 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcAddr net.
 		Insecure:           j.cfg.AllowsInsecure(config.PeerListener),
 		Capacity:           tiers.capacity(),
 		MaxClaims:          int64(j.cfg.MaxClaims),
+		Aliases:            tiers.aliases,
 		OnPull:             tiers.presence.Suspend,
 		MigrationBandwidth: int64(j.cfg.MigrationBandwidth),
 		ElectionTimeout:    j.cfg.ElectionTimeout,

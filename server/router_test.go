@@ -111,7 +111,7 @@ func TestRouterAPI(t *testing.T) {
 		tokens[i] = uint32(i * 7919)
 	}
 
-	hashes, err := paging.HashTokens(&layout.Layout, tokens)
+	hashes, err := paging.HashTokens(&layout.Layout, tokens, "")
 	if err != nil || len(hashes) != 6 {
 		t.Fatalf("HashTokens = %d hashes, %v; want 6", len(hashes), err)
 	}
@@ -252,17 +252,15 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		tokens[i] = uint32(i * 41)
 	}
 
-	// Store one block without a salt, two with the new encoding and three with the old one.
-	for i, salt := range [][]paging.ExtraKey{
-		nil, {paging.ExtraTagged("cache_salt", "new")}, {paging.ExtraText("old")},
-	} {
+	// Store one block without a salt, and two with one.
+	for i, salt := range []string{"", "new"} {
 		layout := testNamespace(10000, onePart)
 		layout.Layout.HashAlgorithm = paging.HashVLLMSHA256
 		ns, err := engine.RegisterNamespace(t.Context(), layout)
 		if err != nil {
 			t.Fatal(err)
 		}
-		hashes, err := paging.HashTokens(&layout.Layout, tokens, salt...)
+		hashes, err := paging.HashTokens(&layout.Layout, tokens, salt)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -278,7 +276,7 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	hashes, err := paging.HashTokens(&layout.Layout, tokens)
+	hashes, err := paging.HashTokens(&layout.Layout, tokens, "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -298,7 +296,6 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		0:  {"model": "m", "token_ids": tokens, "cache_salt": "another"},
 		16: {"model": "m", "token_ids": tokens},
 		32: {"model": "m", "token_ids": tokens, "cache_salt": "new"},
-		48: {"model": "m", "token_ids": tokens, "cache_salt": "old"},
 	} {
 		if _, reply := node.post(t, "/query", query, noToken); longestMatch(t, reply, "default", "n") != want {
 			t.Errorf("salt %v: %s, want %d tokens", query["cache_salt"], reply, want)

@@ -23,6 +23,7 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/node/disks"
@@ -342,6 +343,14 @@ func (s *Server) checkAdvertisedName(ctx context.Context) {
 	s.log.Warn(warning)
 }
 
+// onRegister tells local engines and the cluster about a namespace that an engine has registered.
+func (s *Server) onRegister(ns *paging.Namespace, prefillRate float64, isNew bool) {
+	if isNew && ns.Layout.ReshardFormat != "" {
+		s.tiers.presence.NamespacesChanged(ns.Tenant)
+	}
+	s.member.announceNamespace(ns, prefillRate)
+}
+
 // buildServices creates the APIs on top of the tiers and the cluster.
 func (s *Server) buildServices(version string, started time.Time) {
 	hier := s.tiers.hier
@@ -353,11 +362,13 @@ func (s *Server) buildServices(version string, started time.Time) {
 	s.reportAccessWarnings(&s.cfg)
 	denials := auth.NewDenials(s.log)
 	requestBytes := accounts.NewLimiter(int64(s.cfg.RequestBytes), "")
+	s.tiers.aliases = aliases.Open(s.cfg.Dir, s.log)
 	locator := &locate.Locator{
 		NodeID:       s.identity.Node,
 		NodeName:     s.cfg.NodeName(),
 		Hierarchy:    hier,
 		Cluster:      s.member.ref,
+		Aliases:      s.tiers.aliases,
 		QueryTimeout: s.cfg.PeerTimeout / 2,
 	}
 
@@ -441,7 +452,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		MaxCallsInFlight:  s.cfg.MaxCallsInFlight,
 		RequestBytes:      requestBytes,
 		Stats:             s.tracing.handler(),
-		OnRegister:        s.member.announceNamespace,
+		OnRegister:        s.onRegister,
 	})
 
 	s.monitor.RPC = s.rpc

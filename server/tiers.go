@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/changefeed"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/disks"
@@ -50,6 +51,7 @@ type tierSet struct {
 
 	changes  *changefeed.Feed // distributes the block changes of hier
 	presence *presence.Index  // set by Server.buildServices
+	aliases  *aliases.Table   // likewise
 }
 
 // open opens the memory tiers and the hierarchy, but does not start the disks. peers is nil on a

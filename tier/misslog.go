@@ -57,7 +57,7 @@ func (n *namespace) logMiss(req *FetchRequest, first paging.MissRange, now uint3
 }
 
 // RecentMisses returns up to limit misses of the selected namespaces, newest first.
-func (h *Hierarchy) RecentMisses(s paging.Selector, limit int) (misses []PromptMiss) {
+func (h *Hierarchy) RecentMisses(s paging.Selection, limit int) (misses []PromptMiss) {
 	keepNewest := func() {
 		slices.SortStableFunc(misses, func(a, b PromptMiss) int { return b.At.Compare(a.At) })
 		misses = misses[:min(len(misses), limit)]

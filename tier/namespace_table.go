@@ -214,7 +214,7 @@ func (h *Hierarchy) RegisterNamespace(ns *paging.Namespace) (paging.NamespaceID,
 	}
 	previous, err := h.namespaces.add(ns, id)
 	h.mu.Unlock()
-	if previous == nil {
+	if previous == nil || previous.spec.Family() == ns.Family() {
 		return id, err
 	}
 

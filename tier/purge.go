@@ -224,7 +224,7 @@ type NamespaceUsage struct {
 }
 
 // NamespaceUsage returns the usage of the selected namespaces, unordered. It scans the whole index.
-func (h *Hierarchy) NamespaceUsage(s paging.Selector) []NamespaceUsage {
+func (h *Hierarchy) NamespaceUsage(s paging.Selection) []NamespaceUsage {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 

@@ -107,7 +107,7 @@ func TestEachTokenCountsOnce(t *testing.T) {
 				}
 
 				// RecentMisses lists a miss if and only if the calls counted one.
-				logged := e.RecentMisses(paging.Selector{}, 10)
+				logged := e.RecentMisses(paging.Selection{{}}, 10)
 				if len(logged) != min(int(test.misses), 1) || (len(logged) > 0 && logged[0].Position != 4) {
 					t.Errorf("logged %+v; want block 4 if the calls count misses, and otherwise nothing", logged)
 				}

@@ -26,6 +26,7 @@ type ExplainRequest struct {
 	Namespace paging.NamespaceID // zero selects the namespace that has the first block
 	Hashes    []paging.BlockHash // in chain order
 	Tokens    []uint32
+	CacheSalt string // of the request that had the tokens
 }
 
 // Namespace resolves a hex prefix to a namespace ID. It returns ErrInvalid if the prefix is
@@ -58,7 +59,7 @@ func (c *Client) Namespace(ctx context.Context, digits string) (id paging.Namesp
 
 // Explain reports why blocks hit or miss the cache.
 func (c *Client) Explain(ctx context.Context, r ExplainRequest) (*kvtierv1.ExplainResponse, error) {
-	req := &kvtierv1.ExplainRequest{}
+	req := &kvtierv1.ExplainRequest{CacheSalt: r.CacheSalt}
 	if r.Namespace != (paging.NamespaceID{}) {
 		req.NamespaceId = r.Namespace[:]
 	}

@@ -39,7 +39,7 @@ func TestClusterCommands(t *testing.T) {
 	}
 
 	// The prompt has two blocks, of which only the first is stored.
-	hashes, err := paging.HashTokens(&layout, []uint32{1, 2, 3, 4})
+	hashes, err := paging.HashTokens(&layout, []uint32{1, 2, 3, 4}, "")
 	if err != nil {
 		t.Fatal(err)
 	}

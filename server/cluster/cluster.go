@@ -18,6 +18,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/transport"
+	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/changefeed"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
@@ -70,6 +71,8 @@ type Config struct {
 
 	// Gossip starts the gossip layer once the peer port is open. The Node closes the result.
 	Gossip func(peerAddress string) (Members, error)
+	// Aliases holds the names that are announced with each namespace.
+	Aliases *aliases.Table
 	// Capacity is the budget of each tier.
 	Capacity []*kvtierv1.TierCapacity
 

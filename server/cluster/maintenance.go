@@ -55,6 +55,25 @@ func (n *Node) Announce(ns *paging.Namespace) {
 	}
 }
 
+// Siblings returns the siblings of ns that the directory lists.
+func (n *Node) Siblings(ns *paging.Namespace) []*paging.Namespace {
+	if ns.Layout.ReshardFormat == "" {
+		return nil
+	}
+
+	var encoded [][]byte
+	family := ns.Family()
+	n.Directory().Read(func(s *dirstate.State) { encoded = s.Family(family) })
+
+	var candidates []*paging.Namespace
+	for _, b := range encoded {
+		if other, err := paging.DecodeNamespace(b); err == nil {
+			candidates = append(candidates, other)
+		}
+	}
+	return ns.Siblings(candidates)
+}
+
 // announceLoop announces namespaces until Close. There may be tens of thousands, so it is separate
 // from the leader's tasks.
 func (n *Node) announceLoop() {
@@ -119,7 +138,7 @@ func (n *Node) announce(ns *paging.Namespace) (err error) {
 
 	result := dirstate.Full
 	if admitted {
-		result, err = n.propose(dirstate.PutNamespaceCommand(ns))
+		result, err = n.propose(dirstate.PutNamespaceCommand(ns, n.cfg.Aliases.Of(ns)...))
 	}
 	if errors.Is(err, paging.ErrUnavailable) || errors.Is(err, paging.ErrClosed) {
 		return err

@@ -98,6 +98,12 @@ func (x *Index) Suspend(name string) (resume func()) {
 	return func() { t.update(func() { t.pulls-- }) }
 }
 
+// NamespacesChanged tells a tenant's engines to ask for their namespaces' siblings again.
+func (x *Index) NamespacesChanged(name string) {
+	t := x.tenantNamed(name)
+	t.update(func() { t.namespaces++ })
+}
+
 // tenantNamed returns the first tenant that had the tag of name.
 func (x *Index) tenantNamed(name string) *tenant {
 	x.mu.Lock()
@@ -141,8 +147,13 @@ func (x *Index) run(ctx context.Context) {
 
 		var toRebuild []*tenant
 		for _, t := range x.allTenants() {
+			announced := x.announcedNamespaces(t.name)
 			t.update(func() {
 				t.peers = peers
+				if announced != t.announced {
+					t.announced = announced
+					t.namespaces++
+				}
 				if t.state == complete && (recovering || !caughtUp || replaced) {
 					t.state = stale
 				}
@@ -185,6 +196,14 @@ func (x *Index) checkCluster() (peers peerState, caughtUp, replaced bool) {
 		}
 	}
 	return peersReachable, caughtUp, replaced
+}
+
+// announcedNamespaces returns a tenant's usage of namespaces in the directory.
+func (x *Index) announcedNamespaces(name string) (usage paging.NamespaceUsage) {
+	if node := x.cfg.Cluster.Node(); node != nil {
+		node.Directory().Read(func(s *dirstate.State) { usage = s.NamespaceUsage(name) })
+	}
+	return usage
 }
 
 // claimChanged is the dirstate.ClaimWatcher.

@@ -30,8 +30,9 @@ const (
 
 // Words of the header, which takes the place of the first bucket.
 const (
-	headerVersion = iota // 0 while the table may be wrong; changes whenever it may have been
-	headerPeers          // a peerState
+	headerVersion    = iota // 0 while the table may be wrong; changes whenever it may have been
+	headerPeers             // a peerState
+	headerNamespaces        // changes when one of the tenant's namespaces may have a new sibling
 )
 
 // peerState tells readers what the entries for peers are worth.

@@ -37,6 +37,9 @@ type tenant struct {
 	peers   peerState
 	pulls   int    // running transfers from peers, whose blocks may be in no claim
 	version uint64 // the last headerVersion
+
+	namespaces uint64                // headerNamespaces
+	announced  paging.NamespaceUsage // the tenant's namespaces in the directory, when last checked
 }
 
 // update runs change under the lock, and then brings the table's header up to date.
@@ -53,6 +56,7 @@ func (t *tenant) publishLocked() {
 	}
 
 	t.table.header[headerPeers].Store(uint64(t.peers))
+	t.table.header[headerNamespaces].Store(t.namespaces)
 	switch version := &t.table.header[headerVersion]; {
 	case t.state != complete || t.pulls > 0:
 		version.Store(0)

@@ -38,6 +38,7 @@ const (
 
 // batch is the blocks of one ReplicateTo call. The target is missing the same parts of each.
 type batch struct {
+	ns     *paging.Namespace
 	blocks []cluster.Block
 	parts  paging.PartSet
 	bytes  int64
@@ -45,13 +46,14 @@ type batch struct {
 
 // nextBatch takes a batch of at least one block from the front of rows (indexes into
 // missing.blocks), and returns the remaining rows. limit is in bytes.
-func (missing *missingBlocks) nextBatch(ns *paging.Namespace, rows []int, limit int64) (b batch, rest []int) {
-	b.parts = missing.parts[rows[0]]
+func (missing *missingBlocks) nextBatch(rows []int, limit int64) (b batch, rest []int) {
+	b.ns, b.parts = missing.sources[rows[0]], missing.parts[rows[0]]
 	for n, i := range rows {
-		size := int64(ns.Layout.BytesOf(missing.parts[i]))
+		size := int64(missing.sources[i].Layout.BytesOf(missing.parts[i]))
 
 		// The first block is always taken, even if it alone exceeds the limit.
-		if n > 0 && (missing.parts[i] != b.parts || b.bytes+size > limit || n == maxBatchBlocks) {
+		differs := missing.sources[i] != b.ns || missing.parts[i] != b.parts
+		if n > 0 && (differs || b.bytes+size > limit || n == maxBatchBlocks) {
 			return b, rows[n:]
 		}
 		b.blocks = append(b.blocks, missing.blocks[i])
@@ -127,14 +129,8 @@ func (mg *migration) replicate(
 	arrivedBytes *atomic.Int64,
 ) (sent int64, err error) {
 	migrator := mg.migrator
-	rec := migrator.records.get(mg.fullName)
-	if rec == nil {
+	if migrator.records.get(mg.fullName) == nil {
 		return 0, notFound(mg.fullName)
-	}
-
-	ns, err := migrator.namespace(namespaceOf(rec))
-	if err != nil {
-		return 0, err
 	}
 
 	// Without a requested tier, the blocks go to the target's RAM.
@@ -156,7 +152,7 @@ func (mg *migration) replicate(
 	for rows := missing.rows; len(rows) > 0 && permits.Acquire(sendCtx, 1) == nil; {
 		size := batchBytes.Load()
 		var next batch
-		next, rows = missing.nextBatch(ns, rows, min(mg.limiter.ChunkBytes(size), nodeLimiter.ChunkBytes(size)))
+		next, rows = missing.nextBatch(rows, min(mg.limiter.ChunkBytes(size), nodeLimiter.ChunkBytes(size)))
 		if mg.limiter.Wait(sendCtx, next.bytes) != nil || nodeLimiter.Wait(sendCtx, next.bytes) != nil {
 			break
 		}
@@ -168,7 +164,7 @@ func (mg *migration) replicate(
 			defer cancel()
 
 			start := time.Now()
-			bytes, reasons, err := migrator.cluster.ReplicateTo(ctx, mg.to, ns, next.blocks, next.parts, target)
+			bytes, reasons, err := migrator.cluster.ReplicateTo(ctx, mg.to, next.ns, next.blocks, next.parts, target)
 			arrivedBytes.Add(bytes)
 			total.Add(bytes)
 			for _, reason := range reasons {
@@ -207,18 +203,77 @@ func replicationError(r paging.Reason) error {
 
 // missingBlocks describes the blocks of a session that a target does not have.
 type missingBlocks struct {
-	blocks []cluster.Block  // the whole chain
-	rows   []int            // ascending indexes of the missing blocks that can be copied
-	parts  []paging.PartSet // per block of the chain: the parts to copy
-	bytes  int64            // total size of the parts to copy
-	pages  int              // blocks times parts of the whole chain
-	// unavailable counts the missing blocks that no node has.
-	unavailable int
+	blocks  []cluster.Block     // the whole chain
+	rows    []int               // ascending indexes of the missing blocks that can be copied
+	parts   []paging.PartSet    // per block of the chain: the parts to copy
+	sources []*paging.Namespace // per block of the chain: the namespace of those parts
+	bytes   int64               // total size of the parts to copy
+	pages   int                 // blocks times parts of the whole chain
+	// unavailable holds the ascending indexes of the missing blocks that no node has.
+	unavailable []int
 }
 
-// findMissing asks a node which blocks of a chain it needs. With skipUnreadable, local pages that
-// cannot be read count as absent.
+// findMissing asks a node which blocks of a session's chain it needs. With skipUnreadable, local
+// pages that cannot be read count as absent.
 func (m *migrator) findMissing(
+	ctx context.Context,
+	rec *dirstate.Session,
+	hashes []paging.BlockHash,
+	to ids.NodeID,
+	skipUnreadable bool,
+) (missing missingBlocks, err error) {
+	family, err := m.family(rec)
+	if err != nil {
+		return missing, err
+	}
+	if missing, err = m.findMissingIn(ctx, family[0], hashes, to, skipUnreadable); err != nil {
+		return missing, err
+	}
+
+	for _, sibling := range family[1:] {
+		other, err := m.findMissingIn(ctx, sibling, hashes, to, skipUnreadable)
+		if err != nil {
+			return missing, err
+		}
+		missing.merge(&other)
+	}
+
+	for _, i := range missing.rows {
+		missing.bytes += int64(missing.sources[i].Layout.BytesOf(missing.parts[i]))
+	}
+	return missing, nil
+}
+
+// merge adds what a sibling namespace has. The target needs each block in only one namespace.
+func (missing *missingBlocks) merge(sibling *missingBlocks) {
+	contains := func(indexes []int, i int) bool {
+		_, found := slices.BinarySearch(indexes, i)
+		return found
+	}
+	isWhole := func(m *missingBlocks, i int) bool {
+		return !contains(m.unavailable, i) && m.blocks[i].Parts == m.sources[i].Layout.AllParts()
+	}
+
+	var rows, unavailable []int
+	for i := range missing.blocks {
+		// Prefer a copy that has all parts, and of two such copies one that the target has.
+		from := missing
+		if isWhole(sibling, i) && (!isWhole(missing, i) || sibling.parts[i].IsEmpty()) {
+			from = sibling
+			missing.blocks[i], missing.parts[i], missing.sources[i] = from.blocks[i], from.parts[i], from.sources[i]
+		}
+
+		if contains(from.rows, i) {
+			rows = append(rows, i)
+		} else if contains(from.unavailable, i) {
+			unavailable = append(unavailable, i)
+		}
+	}
+	missing.rows, missing.unavailable = rows, unavailable
+}
+
+// findMissingIn is findMissing for one namespace. It does not count bytes.
+func (m *migrator) findMissingIn(
 	ctx context.Context,
 	ns *paging.Namespace,
 	hashes []paging.BlockHash,
@@ -229,6 +284,7 @@ func (m *migrator) findMissing(
 	missing.pages = len(hashes) * len(ns.Layout.Parts)
 	missing.blocks = make([]cluster.Block, len(hashes))
 	missing.parts = make([]paging.PartSet, len(hashes))
+	missing.sources = slices.Repeat([]*paging.Namespace{ns}, len(hashes))
 
 	// Offer the target the parts that this node stores of each block. It replies with those that it
 	// lacks.
@@ -277,7 +333,7 @@ func (m *migrator) findMissing(
 
 		missing.parts[i] = missing.parts[i].Intersect(elsewhere)
 		if missing.parts[i].IsEmpty() {
-			missing.unavailable++
+			missing.unavailable = append(missing.unavailable, i)
 		} else {
 			missing.rows = append(missing.rows, i)
 		}
@@ -286,10 +342,6 @@ func (m *migrator) findMissing(
 	// Restore chain order after appending the blocks that come from other peers.
 	if len(absent) > 0 {
 		slices.Sort(missing.rows)
-	}
-
-	for _, i := range missing.rows {
-		missing.bytes += int64(ns.Layout.BytesOf(missing.parts[i]))
 	}
 	return missing, nil
 }

@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -48,7 +49,8 @@ func TestCopyBatches(t *testing.T) {
 			paging.PartsOf(0),
 			paging.PartsOf(0),
 		},
-		rows: []int{0, 1, 2, 4, 5, 6, 7, 8},
+		sources: slices.Repeat([]*paging.Namespace{ns}, 9),
+		rows:    []int{0, 1, 2, 4, 5, 6, 7, 8},
 	}
 
 	for i := range missing.blocks {
@@ -59,7 +61,7 @@ func TestCopyBatches(t *testing.T) {
 	var sizes []int64
 	for rows := missing.rows; len(rows) > 0; {
 		var b batch
-		b, rows = missing.nextBatch(ns, rows, 220)
+		b, rows = missing.nextBatch(rows, 220)
 		for _, block := range b.blocks {
 			if int(block.Position) != missing.rows[next] || missing.parts[block.Position] != b.parts {
 				t.Errorf("block %d with parts %x, want block %d", block.Position, b.parts, missing.rows[next])
@@ -73,7 +75,7 @@ func TestCopyBatches(t *testing.T) {
 		t.Errorf("got %d blocks in batches of %v bytes, want 8 in 5 batches, starting with 200, 100 and 220", next,
 			sizes)
 	}
-	if b, rest := missing.nextBatch(ns, missing.rows, 1); len(b.blocks) != 1 || len(rest) != len(missing.rows)-1 {
+	if b, rest := missing.nextBatch(missing.rows, 1); len(b.blocks) != 1 || len(rest) != len(missing.rows)-1 {
 		t.Errorf("a batch with a tiny limit has %d blocks, want 1", len(b.blocks))
 	}
 }

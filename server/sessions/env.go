@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -71,6 +72,27 @@ func (e *env) namespace(id paging.NamespaceID) (*paging.Namespace, error) {
 		return nil, fmt.Errorf("namespace %s: %w", id.Short(), paging.ErrUnknownNamespace)
 	}
 	return paging.DecodeNamespace(encoded)
+}
+
+// family returns the namespaces that can hold a session's blocks: its own, and then the siblings of
+// that, because engines of several tensor-parallel sizes may take turns.
+func (e *env) family(rec *dirstate.Session) ([]*paging.Namespace, error) {
+	ns, err := e.namespace(namespaceOf(rec))
+	if err != nil {
+		return nil, err
+	}
+	return append([]*paging.Namespace{ns}, e.cluster.Siblings(ns)...), nil
+}
+
+// familyIDs is like family, but returns only the session's own namespace if that is unknown.
+func (e *env) familyIDs(rec *dirstate.Session) []paging.NamespaceID {
+	members := []paging.NamespaceID{namespaceOf(rec)}
+	if family, err := e.family(rec); err == nil {
+		for _, sibling := range family[1:] {
+			members = append(members, sibling.ID())
+		}
+	}
+	return members
 }
 
 // nodeRecord returns the directory's record of a node.
@@ -253,17 +275,22 @@ func (e *env) forwardError(owner ids.NodeID, fullName string, err error) error {
 	return fmt.Errorf("the owner of session %q, node %s, is unreachable: %w", fullName, node.Name, err)
 }
 
-// eachLocalBlock calls f with the local parts and tier of each block, in order.
-func (e *env) eachLocalBlock(
-	ns paging.NamespaceID,
-	hashes []paging.BlockHash,
-	f func(i int, parts paging.PartSet, kind paging.Tier),
-) {
-	eachStoredBlock(e.tier.StoredParts, ns, hashes, f)
+// localBlocks returns each block's fastest local tier, and its local bytes in all of family.
+func (e *env) localBlocks(family []*paging.Namespace, hashes []paging.BlockHash) (tiers []paging.Tier, bytes []uint64) {
+	tiers, bytes = make([]paging.Tier, len(hashes)), make([]uint64, len(hashes))
+	for _, ns := range family {
+		eachStoredBlock(e.tier.StoredParts, ns.ID(), hashes, func(i int, parts paging.PartSet, kind paging.Tier) {
+			if kind != paging.TierNone {
+				tiers[i] = min(cmp.Or(tiers[i], kind), kind)
+				bytes[i] += ns.Layout.BytesOf(parts)
+			}
+		})
+	}
+	return tiers, bytes
 }
 
-// eachStoredBlock is like eachLocalBlock with a custom lookup: Hierarchy.StoredParts or
-// Hierarchy.ReadableParts.
+// eachStoredBlock calls f with the local parts and tier of each block, in order. lookup is
+// Hierarchy.StoredParts or Hierarchy.ReadableParts.
 func eachStoredBlock(
 	lookup func(paging.NamespaceID, []paging.BlockHash, paging.PartSet) ([]paging.PartSet, []paging.Tier, error),
 	ns paging.NamespaceID,

@@ -363,7 +363,7 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 		event.Blocks = len(missing.rows)
 		event.Bytes = missing.bytes
 		event.Pages = missing.pages
-		event.UnavailableBlocks = missing.unavailable
+		event.UnavailableBlocks = len(missing.unavailable)
 	}
 	mg.sendEvent(event)
 }
@@ -392,15 +392,10 @@ func (mg *migration) syncTarget(
 		return missing, end, notFound(mg.fullName)
 	}
 
-	ns, err := m.namespace(namespaceOf(rec))
-	if err != nil {
-		return missing, end, err
-	}
-
 	mg.mu.Lock()
 	skipUnreadable := mg.skipUnreadable
 	mg.mu.Unlock()
-	missing, err = m.findMissing(ctx, ns, hashes, mg.to, skipUnreadable)
+	missing, err = m.findMissing(ctx, rec, hashes, mg.to, skipUnreadable)
 	return missing, end, err
 }
 

@@ -397,7 +397,7 @@ func (m *migrator) estimate(
 	}
 
 	// Only the blocks that the target lacks have to be copied, or else recomputed there.
-	missing, err := m.findMissing(ctx, ns, hashes, to, false /* skipUnreadable */)
+	missing, err := m.findMissing(ctx, rec, hashes, to, false /* skipUnreadable */)
 	if errors.Is(err, paging.ErrUnavailable) {
 		return nil, fmt.Errorf("%w: %w", errTargetUnresponsive, err)
 	} else if err != nil {
@@ -426,7 +426,7 @@ func (m *migrator) estimate(
 		MissingBlocks:      uint64(len(missing.rows)),
 		MissingBytes:       uint64(missing.bytes),
 		MissingTokens:      uint64(tokens),
-		LostBlocks:         uint64(missing.unavailable),
+		LostBlocks:         uint64(len(missing.unavailable)),
 		CopyTime:           durationpb.New(advice.Copy),
 		RecomputeTime:      durationpb.New(advice.Recompute),
 		RecomputeIsCheaper: advice.RecomputeIsCheaper,

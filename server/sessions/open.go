@@ -53,7 +53,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 				return nil, err
 			}
 			continue
-		case namespaceOf(rec) != ns:
+		case !s.canContinue(rec, ns):
 			return nil, fmt.Errorf(
 				"session %q uses a different layout or model (namespace %s); close it first or use another name: %w",
 				req.GetSession(), namespaceOf(rec).Short(), paging.ErrInvalid)
@@ -82,6 +82,16 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 			return nil, s.movedError(rec)
 		}
 	}
+}
+
+// canContinue reports whether an engine of the local namespace id can read a session's blocks.
+func (s *Service) canContinue(rec *dirstate.Session, id paging.NamespaceID) bool {
+	if namespaceOf(rec) == id {
+		return true
+	}
+	own, err := s.namespace(namespaceOf(rec))
+	ns, ok := s.tier.Namespace(id)
+	return err == nil && ok && own.Family() == ns.Family()
 }
 
 // awaitNewerOwner reports whether rec is out of date. If the session is migrating here, or its

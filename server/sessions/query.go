@@ -90,7 +90,7 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 	}
 
 	if req.GetUsage() && ownerOf(rec) == s.cfg.Self {
-		u := s.tierUsage(namespaceOf(rec), hashes)
+		u := s.tierUsage(rec, hashes)
 		out.Session.OwnerUsage = u.GetTiers()
 		out.Session.AbsentBlocks = u.GetAbsentBlocks()
 		out.Session.Migration = s.migrator.runningProgress(rec.GetSession())
@@ -151,19 +151,16 @@ func (s *Service) getFromOwner(
 const lookupChunkBlocks = 4096
 
 // tierUsage counts the given blocks and their bytes by local tier.
-func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *kvtierv1.SessionUsage {
+func (s *Service) tierUsage(rec *dirstate.Session, hashes []paging.BlockHash) *kvtierv1.SessionUsage {
 	u := &kvtierv1.SessionUsage{}
-	namespace, err := s.namespace(ns)
-	if err != nil {
-		u.AbsentBlocks = uint64(len(hashes))
-		return u
-	}
+	family, _ := s.family(rec) // an unknown namespace has no local blocks
+	tiers, sizes := s.localBlocks(family, hashes)
 
 	amounts := map[paging.Tier]*kvtierv1.TierUsage{}
-	s.eachLocalBlock(ns, hashes, func(_ int, parts paging.PartSet, kind paging.Tier) {
+	for i, kind := range tiers {
 		if kind == paging.TierNone {
 			u.AbsentBlocks++
-			return
+			continue
 		}
 		amount := amounts[kind]
 		if amount == nil {
@@ -171,8 +168,8 @@ func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *k
 			amounts[kind] = amount
 		}
 		amount.Blocks++
-		amount.Bytes += namespace.Layout.BytesOf(parts)
-	})
+		amount.Bytes += sizes[i]
+	}
 
 	for _, kind := range []paging.Tier{paging.TierHBM, paging.TierRAM, paging.TierNVMe} {
 		if amount := amounts[kind]; amount != nil {
@@ -184,7 +181,6 @@ func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *k
 
 // placementRuns groups a session's blocks into runs that are stored in the same places.
 func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash) (out []*kvtierv1.BlockRange) {
-	ns := namespaceOf(rec)
 	nodeNames := map[ids.NodeID]string{}
 	s.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
@@ -194,19 +190,22 @@ func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash
 
 	// The directory records which nodes store a block but not in which tier, so only local copies
 	// are labelled with one.
-	localTiers := make([]paging.Tier, len(hashes))
-	s.eachLocalBlock(ns, hashes, func(i int, _ paging.PartSet, kind paging.Tier) { localTiers[i] = kind })
-	var locations []string
-	s.cluster.Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
-		locations = locations[:0]
+	family, _ := s.family(rec) // an unknown namespace has no local blocks
+	localTiers, _ := s.localBlocks(family, hashes)
+	peers := make([][]string, len(hashes))
+	for _, ns := range s.familyIDs(rec) {
+		s.cluster.Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
+			for _, h := range holders {
+				if h.Node != s.cfg.Self && !slices.Contains(peers[i], nodeNames[h.Node]) {
+					peers[i] = append(peers[i], nodeNames[h.Node])
+				}
+			}
+		})
+	}
+
+	for i, locations := range peers {
 		if localTiers[i] != paging.TierNone {
 			locations = append(locations, nodeNames[s.cfg.Self]+" "+strings.ToUpper(localTiers[i].String()))
-		}
-
-		for _, h := range holders {
-			if h.Node != s.cfg.Self {
-				locations = append(locations, nodeNames[h.Node])
-			}
 		}
 
 		// Sort the locations so that equal sets compare equal. A block with the same set as its
@@ -214,10 +213,10 @@ func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash
 		slices.Sort(locations)
 		if n := len(out); n > 0 && slices.Equal(out[n-1].GetLocations(), locations) {
 			out[n-1].Blocks++
-			return
+			continue
 		}
-		out = append(out, &kvtierv1.BlockRange{FirstBlock: uint64(i), Blocks: 1, Locations: slices.Clone(locations)})
-	})
+		out = append(out, &kvtierv1.BlockRange{FirstBlock: uint64(i), Blocks: 1, Locations: locations})
+	}
 	return out
 }
 
@@ -468,7 +467,7 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 		}
 
 		ns := namespaceOf(rec)
-		namespace, err := s.namespace(ns)
+		family, err := s.family(rec)
 		var hashes []paging.BlockHash
 		if err == nil && ctx.Err() == nil {
 			hashes, err = s.hashes.readAll(ctx, rec)
@@ -487,11 +486,12 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 
 		// Chains.Add calls the function to get the size of a range of the session's blocks.
 		out.Add(fullName, ns, hashes, func(from, to int) (b placement.TierBytes) {
-			s.eachLocalBlock(ns, hashes[from:to], func(_ int, parts paging.PartSet, kind paging.Tier) {
+			tiers, sizes := s.localBlocks(family, hashes[from:to])
+			for i, kind := range tiers {
 				if kind != paging.TierNone {
-					b[kind-paging.TierHBM] += int64(namespace.Layout.BytesOf(parts))
+					b[kind-paging.TierHBM] += int64(sizes[i])
 				}
-			})
+			}
 			return b
 		})
 	}
@@ -511,7 +511,7 @@ func (s *Service) localUsage(ctx context.Context, fullName string) *kvtierv1.Ses
 		return nil
 	}
 
-	u := s.tierUsage(namespaceOf(rec), hashes)
+	u := s.tierUsage(rec, hashes)
 	u.Known = true
 	u.Migration = s.migrator.runningProgress(fullName)
 	return u

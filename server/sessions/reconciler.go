@@ -189,7 +189,9 @@ func (r *reconciler) onArrival(rec *dirstate.Session) {
 	for i := range hashes {
 		settings[i] = tier.BlockSettings{Hash: hashes[i], Retention: toTierRetention(rec.GetRetention())}
 	}
-	_, _ = r.tier.MergeSettings(namespaceOf(rec), settings) // fails only if no block is here
+	for _, ns := range r.familyIDs(rec) {
+		_, _ = r.tier.MergeSettings(ns, settings) // fails only if no block is here
+	}
 }
 
 // onDeparture passes the settings of a session's blocks to its new owner, and lets the session's
@@ -202,12 +204,14 @@ func (r *reconciler) onDeparture(rec *dirstate.Session) {
 	}
 
 	// The new owner applies the session's own retention itself.
-	settings, _ := r.tier.Settings(namespaceOf(rec), hashes) // fails only if no block is here
-	settings = slices.DeleteFunc(settings, func(s tier.BlockSettings) bool {
-		return s.Pin == 0 && uint32(s.Retention.Priority) <= rec.GetRetention().GetPriority()
-	})
-	if len(settings) > 0 {
-		r.migrator.copySettings(rec, settings)
+	for _, ns := range r.familyIDs(rec) {
+		settings, _ := r.tier.Settings(ns, hashes) // fails only if no block is here
+		settings = slices.DeleteFunc(settings, func(s tier.BlockSettings) bool {
+			return s.Pin == 0 && uint32(s.Retention.Priority) <= rec.GetRetention().GetPriority()
+		})
+		if len(settings) > 0 {
+			r.migrator.copySettings(rec, ns, settings)
+		}
 	}
 
 	if residual := residualRetention(rec.GetRetention()); residual != nil {

@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -45,7 +46,10 @@ func newBlockPuller(e *env) *blockPuller {
 // pull copies a session's blocks, starting at position first, from source. It returns at once if the
 // queue is full. A failure only causes misses, so it is logged and not retried.
 func (p *blockPuller) pull(rec *dirstate.Session, source ids.NodeID, first uint64, hashes []paging.BlockHash) {
-	err := p.tryPull(namespaceOf(rec), source, first, hashes)
+	var err error
+	for _, ns := range p.familyIDs(rec) {
+		err = cmp.Or(err, p.tryPull(ns, source, first, hashes))
+	}
 
 	// Apply the retention even after a failure, because some of the blocks may have arrived.
 	p.retainBlocks(rec, hashes)

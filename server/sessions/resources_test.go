@@ -60,7 +60,8 @@ func TestMigrationToASmallTarget(t *testing.T) {
 
 		tc.awaitOwner("s", target)
 		storedBlocks := 0
-		target.svc.eachLocalBlock(
+		eachStoredBlock(
+			target.svc.tier.StoredParts,
 			tc.NamespaceID,
 			chain(chainA, 0, n),
 			func(_ int, parts paging.PartSet, _ paging.Tier) {

@@ -86,9 +86,11 @@ func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 
 // applyRetention sets the retention of a session's local blocks.
 func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, hashes []paging.BlockHash) {
-	for chunk := range slices.Chunk(hashes, retainChunkBlocks) {
-		// This fails only for an unknown namespace, which has no local blocks.
-		_, _ = e.tier.Retain(namespaceOf(rec), chunk, toTierRetention(r))
+	for _, ns := range e.familyIDs(rec) {
+		for chunk := range slices.Chunk(hashes, retainChunkBlocks) {
+			// This fails only for an unknown namespace, which has no local blocks.
+			_, _ = e.tier.Retain(ns, chunk, toTierRetention(r))
+		}
 	}
 }
 
@@ -181,8 +183,8 @@ func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessio
 
 // copySettings passes the priorities and pins of blocks to a session's new owner, and logs and
 // audits any that the owner did not apply.
-func (m *migrator) copySettings(rec *dirstate.Session, settings []tier.BlockSettings) {
-	failedBlocks := len(m.cluster.CopySettings(m.ctx, ids.NodeID(rec.GetOwner()), namespaceOf(rec), settings))
+func (m *migrator) copySettings(rec *dirstate.Session, ns paging.NamespaceID, settings []tier.BlockSettings) {
+	failedBlocks := len(m.cluster.CopySettings(m.ctx, ids.NodeID(rec.GetOwner()), ns, settings))
 	if failedBlocks == 0 || m.ctx.Err() != nil {
 		return
 	}

@@ -2922,7 +2922,9 @@ type ExplainRequest struct {
 	Tokens []byte `protobuf:"bytes,3,opt,name=tokens,proto3" json:"tokens,omitempty"`
 	// When the blocks missed. If set, the response also explains that miss: an engine usually stores
 	// what it has missed, so the blocks may hit by now.
-	MissedAt      *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=missed_at,json=missedAt,proto3" json:"missed_at,omitempty"`
+	MissedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=missed_at,json=missedAt,proto3" json:"missed_at,omitempty"`
+	// The request's cache salt, which is hashed with the tokens. Empty: none.
+	CacheSalt     string `protobuf:"bytes,5,opt,name=cache_salt,json=cacheSalt,proto3" json:"cache_salt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2983,6 +2985,13 @@ func (x *ExplainRequest) GetMissedAt() *timestamppb.Timestamp {
 		return x.MissedAt
 	}
 	return nil
+}
+
+func (x *ExplainRequest) GetCacheSalt() string {
+	if x != nil {
+		return x.CacheSalt
+	}
+	return ""
 }
 
 // ExplainResponse is the response of Explain.
@@ -5530,7 +5539,11 @@ type NamespaceStatus struct {
 	// Bytes of all pages of a block.
 	BlockBytes uint64 `protobuf:"varint,5,opt,name=block_bytes,json=blockBytes,proto3" json:"block_bytes,omitempty"`
 	// What is stored.
-	Usage         *StorageUsage `protobuf:"bytes,6,opt,name=usage,proto3" json:"usage,omitempty"`
+	Usage *StorageUsage `protobuf:"bytes,6,opt,name=usage,proto3" json:"usage,omitempty"`
+	// Other names of the model.
+	Aliases []string `protobuf:"bytes,7,rep,name=aliases,proto3" json:"aliases,omitempty"`
+	// Equal for siblings, whose engines read each other's pages. 32 bytes.
+	Family        []byte `protobuf:"bytes,8,opt,name=family,proto3" json:"family,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5603,6 +5616,20 @@ func (x *NamespaceStatus) GetBlockBytes() uint64 {
 func (x *NamespaceStatus) GetUsage() *StorageUsage {
 	if x != nil {
 		return x.Usage
+	}
+	return nil
+}
+
+func (x *NamespaceStatus) GetAliases() []string {
+	if x != nil {
+		return x.Aliases
+	}
+	return nil
+}
+
+func (x *NamespaceStatus) GetFamily() []byte {
+	if x != nil {
+		return x.Family
 	}
 	return nil
 }
@@ -6453,12 +6480,14 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05queue\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05queue\x12-\n" +
 	"\x04disk\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x04disk\x123\n" +
 	"\anetwork\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\anetwork\x121\n" +
-	"\x06device\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06device\"\xa7\x01\n" +
+	"\x06device\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06device\"\xc6\x01\n" +
 	"\x0eExplainRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x16\n" +
 	"\x06tokens\x18\x03 \x01(\fR\x06tokens\x127\n" +
-	"\tmissed_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\bmissedAt\"\xbc\x01\n" +
+	"\tmissed_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\bmissedAt\x12\x1d\n" +
+	"\n" +
+	"cache_salt\x18\x05 \x01(\tR\tcacheSalt\"\xbc\x01\n" +
 	"\x0fExplainResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x14\n" +
@@ -6622,7 +6651,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\tram_bytes\x18\x03 \x01(\x04R\bramBytes\x12\x1d\n" +
 	"\n" +
 	"nvme_bytes\x18\x04 \x01(\x04R\tnvmeBytes\x12\x1a\n" +
-	"\bsessions\x18\x05 \x01(\x04R\bsessions\"\xd5\x01\n" +
+	"\bsessions\x18\x05 \x01(\x04R\bsessions\"\x87\x02\n" +
 	"\x0fNamespaceStatus\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x14\n" +
@@ -6630,7 +6659,9 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\fblock_tokens\x18\x04 \x01(\rR\vblockTokens\x12\x1f\n" +
 	"\vblock_bytes\x18\x05 \x01(\x04R\n" +
 	"blockBytes\x12-\n" +
-	"\x05usage\x18\x06 \x01(\v2\x17.kvtier.v1.StorageUsageR\x05usage\"\x14\n" +
+	"\x05usage\x18\x06 \x01(\v2\x17.kvtier.v1.StorageUsageR\x05usage\x12\x18\n" +
+	"\aaliases\x18\a \x03(\tR\aaliases\x12\x16\n" +
+	"\x06family\x18\b \x01(\fR\x06family\"\x14\n" +
 	"\x12ListTenantsRequest\"\xac\x01\n" +
 	"\x13ListTenantsResponse\x121\n" +
 	"\atenants\x18\x01 \x03(\v2\x17.kvtier.v1.TenantStatusR\atenants\x12+\n" +

@@ -1312,7 +1312,9 @@ func (x *RemoveNode) GetIncarnation() uint64 {
 type PutNamespace struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Canonical encoding (docs/reference/formats.md).
-	Namespace     []byte `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Namespace []byte `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	// Other names of its model, which are added to the known ones.
+	Aliases       []string `protobuf:"bytes,2,rep,name=aliases,proto3" json:"aliases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1350,6 +1352,13 @@ func (*PutNamespace) Descriptor() ([]byte, []int) {
 func (x *PutNamespace) GetNamespace() []byte {
 	if x != nil {
 		return x.Namespace
+	}
+	return nil
+}
+
+func (x *PutNamespace) GetAliases() []string {
+	if x != nil {
+		return x.Aliases
 	}
 	return nil
 }
@@ -4333,7 +4342,9 @@ type NamespaceRecord struct {
 	// Canonical encoding.
 	Namespace []byte `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	// Time of its last PutNamespace, to the hour, in Unix milliseconds.
-	SinceUnixMs   int64 `protobuf:"varint,2,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	SinceUnixMs int64 `protobuf:"varint,2,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	// The last 16 aliases of its model, oldest first.
+	Aliases       []string `protobuf:"bytes,3,rep,name=aliases,proto3" json:"aliases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4380,6 +4391,13 @@ func (x *NamespaceRecord) GetSinceUnixMs() int64 {
 		return x.SinceUnixMs
 	}
 	return 0
+}
+
+func (x *NamespaceRecord) GetAliases() []string {
+	if x != nil {
+		return x.Aliases
+	}
+	return nil
 }
 
 // ClaimsRecord holds claims of one shard.
@@ -4776,9 +4794,10 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"RemoveNode\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x1c\n" +
 	"\trequester\x18\x02 \x01(\tR\trequester\x12 \n" +
-	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\",\n" +
+	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"F\n" +
 	"\fPutNamespace\x12\x1c\n" +
-	"\tnamespace\x18\x01 \x01(\fR\tnamespace\"a\n" +
+	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\x18\n" +
+	"\aaliases\x18\x02 \x03(\tR\aaliases\"a\n" +
 	"\x0fRemoveNamespace\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12+\n" +
 	"\x12put_before_unix_ms\x18\x02 \x01(\x03R\x0fputBeforeUnixMs\"x\n" +
@@ -5007,10 +5026,11 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06number\x18\x06 \x01(\rR\x06number\x12)\n" +
 	"\x06cordon\x18\a \x01(\x0e2\x11.kvtier.v1.CordonR\x06cordon\x12\x18\n" +
 	"\aremoved\x18\b \x01(\bR\aremoved\x12\x1c\n" +
-	"\tsuccessor\x18\t \x01(\fR\tsuccessor\"S\n" +
+	"\tsuccessor\x18\t \x01(\fR\tsuccessor\"m\n" +
 	"\x0fNamespaceRecord\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\"\n" +
-	"\rsince_unix_ms\x18\x02 \x01(\x03R\vsinceUnixMs\"<\n" +
+	"\rsince_unix_ms\x18\x02 \x01(\x03R\vsinceUnixMs\x12\x18\n" +
+	"\aaliases\x18\x03 \x03(\tR\aaliases\"<\n" +
 	"\fClaimsRecord\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06claims\x18\x02 \x01(\fR\x06claims\"K\n" +

@@ -1308,7 +1308,10 @@ type RegisterNamespaceRequest struct {
 	// Attachment that keeps the namespace registered (up to 1,024 each). Its staging grows to fit
 	// four pages of the largest part. Empty: a namespace without pages expires after a day without
 	// use.
-	Attachment    []byte `protobuf:"bytes,4,opt,name=attachment,proto3" json:"attachment,omitempty"`
+	Attachment []byte `protobuf:"bytes,4,opt,name=attachment,proto3" json:"attachment,omitempty"`
+	// Other names of the model, which commands and routers then accept within this tenant: at most
+	// 16, of up to 256 bytes each. They are not part of the namespace.
+	Aliases       []string `protobuf:"bytes,5,rep,name=aliases,proto3" json:"aliases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1371,11 +1374,20 @@ func (x *RegisterNamespaceRequest) GetAttachment() []byte {
 	return nil
 }
 
+func (x *RegisterNamespaceRequest) GetAliases() []string {
+	if x != nil {
+		return x.Aliases
+	}
+	return nil
+}
+
 // RegisterNamespaceResponse is the response of RegisterNamespace.
 type RegisterNamespaceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
-	NamespaceId   []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	// Tensor-parallel sizes of the namespace's siblings in the cluster, ascending, at most 8.
+	SiblingSizes  []uint32 `protobuf:"varint,2,rep,packed,name=sibling_sizes,json=siblingSizes,proto3" json:"sibling_sizes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1413,6 +1425,13 @@ func (*RegisterNamespaceResponse) Descriptor() ([]byte, []int) {
 func (x *RegisterNamespaceResponse) GetNamespaceId() []byte {
 	if x != nil {
 		return x.NamespaceId
+	}
+	return nil
+}
+
+func (x *RegisterNamespaceResponse) GetSiblingSizes() []uint32 {
+	if x != nil {
+		return x.SiblingSizes
 	}
 	return nil
 }
@@ -4458,16 +4477,18 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\bStopping\x123\n" +
 	"\atimeout\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\r\n" +
 	"\vPingRequest\"\x0e\n" +
-	"\fPingResponse\"\xb4\x01\n" +
+	"\fPingResponse\"\xce\x01\n" +
 	"\x18RegisterNamespaceRequest\x12)\n" +
 	"\x06layout\x18\x01 \x01(\v2\x11.kvtier.v1.LayoutR\x06layout\x12\x12\n" +
 	"\x04salt\x18\x02 \x01(\fR\x04salt\x129\n" +
 	"\x19prefill_tokens_per_second\x18\x03 \x01(\x01R\x16prefillTokensPerSecond\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x04 \x01(\fR\n" +
-	"attachment\">\n" +
+	"attachment\x12\x18\n" +
+	"\aaliases\x18\x05 \x03(\tR\aaliases\"c\n" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\"\xd8\x01\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12#\n" +
+	"\rsibling_sizes\x18\x02 \x03(\rR\fsiblingSizes\"\xd8\x01\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +

@@ -405,9 +405,17 @@ type Layout struct {
 	// Tokens per block (the hash unit), 1 to 65,536.
 	BlockTokens uint32 `protobuf:"varint,17,opt,name=block_tokens,json=blockTokens,proto3" json:"block_tokens,omitempty"`
 	// The parts, 1 to 256. The index in this list is the part number.
-	Parts         []*Part `protobuf:"bytes,18,rep,name=parts,proto3" json:"parts,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Parts []*Part `protobuf:"bytes,18,rep,name=parts,proto3" json:"parts,omitempty"`
+	// Tokens after a block that its hash covers too, as with vLLM's EAGLE and MTP. At most 65,536.
+	HashLookahead uint32 `protobuf:"varint,19,opt,name=hash_lookahead,json=hashLookahead,proto3" json:"hash_lookahead,omitempty"`
+	// Identifies the contents of a block independently of tensor_parallel. Namespaces with the same
+	// value that differ only in tensor_parallel and parts are siblings: their engines read each
+	// other's pages. Empty: the namespace has no siblings.
+	ReshardFormat string `protobuf:"bytes,20,opt,name=reshard_format,json=reshardFormat,proto3" json:"reshard_format,omitempty"`
+	// Why reshard_format is empty, for operators. Optional.
+	ReshardObstacle string `protobuf:"bytes,21,opt,name=reshard_obstacle,json=reshardObstacle,proto3" json:"reshard_obstacle,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Layout) Reset() {
@@ -566,6 +574,27 @@ func (x *Layout) GetParts() []*Part {
 	return nil
 }
 
+func (x *Layout) GetHashLookahead() uint32 {
+	if x != nil {
+		return x.HashLookahead
+	}
+	return 0
+}
+
+func (x *Layout) GetReshardFormat() string {
+	if x != nil {
+		return x.ReshardFormat
+	}
+	return ""
+}
+
+func (x *Layout) GetReshardObstacle() string {
+	if x != nil {
+		return x.ReshardObstacle
+	}
+	return ""
+}
+
 // Part is a slice of a block that is stored as its own page, such as one tensor-parallel shard.
 type Part struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -673,7 +702,9 @@ type EngineInstance struct {
 	// Address for replaying KV events.
 	ReplayEndpoint string `protobuf:"bytes,10,opt,name=replay_endpoint,json=replayEndpoint,proto3" json:"replay_endpoint,omitempty"`
 	// Base URL of its HTTP API, "http[s]://host[:port]". Empty: route lookups do not return it.
-	Url           string `protobuf:"bytes,11,opt,name=url,proto3" json:"url,omitempty"`
+	Url string `protobuf:"bytes,11,opt,name=url,proto3" json:"url,omitempty"`
+	// Other names under which it serves the model: at most 16, of up to 256 bytes each.
+	Aliases       []string `protobuf:"bytes,12,rep,name=aliases,proto3" json:"aliases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -785,6 +816,13 @@ func (x *EngineInstance) GetUrl() string {
 	return ""
 }
 
+func (x *EngineInstance) GetAliases() []string {
+	if x != nil {
+		return x.Aliases
+	}
+	return nil
+}
+
 var File_kvtier_v1_types_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_types_proto_rawDesc = "" +
@@ -794,7 +832,7 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\x04code\x18\x01 \x01(\x0e2\x14.kvtier.v1.ErrorCodeR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12:\n" +
 	"\vretry_after\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"retryAfter\"\xc0\x04\n" +
+	"retryAfter\"\xb9\x05\n" +
 	"\x06Layout\x12\x14\n" +
 	"\x05model\x18\x01 \x01(\tR\x05model\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\tR\brevision\x12\x14\n" +
@@ -814,7 +852,10 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\x0ehash_algorithm\x18\x0f \x01(\tR\rhashAlgorithm\x12\x1b\n" +
 	"\thash_seed\x18\x10 \x01(\tR\bhashSeed\x12!\n" +
 	"\fblock_tokens\x18\x11 \x01(\rR\vblockTokens\x12%\n" +
-	"\x05parts\x18\x12 \x03(\v2\x0f.kvtier.v1.PartR\x05parts\"\x98\x01\n" +
+	"\x05parts\x18\x12 \x03(\v2\x0f.kvtier.v1.PartR\x05parts\x12%\n" +
+	"\x0ehash_lookahead\x18\x13 \x01(\rR\rhashLookahead\x12%\n" +
+	"\x0ereshard_format\x18\x14 \x01(\tR\rreshardFormat\x12)\n" +
+	"\x10reshard_obstacle\x18\x15 \x01(\tR\x0freshardObstacle\"\x98\x01\n" +
 	"\x04Part\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -822,7 +863,7 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\x0fblocks_per_page\x18\x03 \x01(\rR\rblocksPerPage\x12\x1f\n" +
 	"\vlast_blocks\x18\x04 \x01(\rR\n" +
 	"lastBlocks\x12\x14\n" +
-	"\x05ranks\x18\x05 \x03(\rR\x05ranks\"\xaa\x02\n" +
+	"\x05ranks\x18\x05 \x03(\rR\x05ranks\"\xc4\x02\n" +
 	"\x0eEngineInstance\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05model\x18\x02 \x01(\tR\x05model\x12\x12\n" +
@@ -836,7 +877,8 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\bendpoint\x18\t \x01(\tR\bendpoint\x12'\n" +
 	"\x0freplay_endpoint\x18\n" +
 	" \x01(\tR\x0ereplayEndpoint\x12\x10\n" +
-	"\x03url\x18\v \x01(\tR\x03urlB\n" +
+	"\x03url\x18\v \x01(\tR\x03url\x12\x18\n" +
+	"\aaliases\x18\f \x03(\tR\aaliasesB\n" +
 	"\n" +
 	"\b_dp_rank*X\n" +
 	"\x04Tier\x12\x14\n" +

@@ -108,7 +108,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 	packed := req.GetBlockHashes()
 	if len(req.GetTokens()) > 0 {
 		var err error
-		if packed, err = s.hashTokens(id, req.GetTokens()); err != nil {
+		if packed, err = s.hashTokens(id, req.GetTokens(), req.GetCacheSalt()); err != nil {
 			return nil, err
 		}
 	}
@@ -129,6 +129,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 		evidence.missedAt = req.GetMissedAt().AsTime()
 	}
 	evidence.collect(ctx)
+	evidence.collectResharded(ctx)
 	evidence.searchOtherNamespaces(ctx)
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -207,7 +208,7 @@ func (s *Service) isClaimed(id paging.NamespaceID, hash paging.BlockHash) (claim
 }
 
 // hashTokens returns the packed block hashes of little-endian uint32 tokens.
-func (s *Service) hashTokens(id, tokens []byte) ([]byte, error) {
+func (s *Service) hashTokens(id, tokens []byte, salt string) ([]byte, error) {
 	if len(id) != len(paging.NamespaceID{}) {
 		return nil, invalid("tokens require a namespace_id, which determines the hash algorithm")
 	}
@@ -225,12 +226,16 @@ func (s *Service) hashTokens(id, tokens []byte) ([]byte, error) {
 		list[i] = binary.LittleEndian.Uint32(tokens[4*i:])
 	}
 
-	hashes, err := paging.HashTokens(&ns.Layout, list)
+	hashes, err := paging.HashTokens(&ns.Layout, list, salt)
 	if err != nil {
 		return nil, err
 	}
 	if len(hashes) == 0 {
-		return nil, invalid("%d tokens do not fill one block of %d", len(list), ns.Layout.BlockTokens)
+		return nil, invalid(
+			"%d tokens do not fill one block of %d",
+			len(list),
+			ns.Layout.BlockTokens+ns.Layout.HashLookahead,
+		)
 	}
 	return paging.PackHashes(hashes[:min(len(hashes), maxExplainBlocks)]), nil
 }
@@ -254,6 +259,7 @@ type blockEvidence struct {
 	unclaimed           []unclaimedCopy          // parts on peers that the directory does not list
 	removals            []*kvtierv1.BlockHistory // the most recent removal on any node
 	removedOn           []string                 // the node of that removal
+	reshardedFrom       []uint32                 // the tensor-parallel size of the sibling that serves the block, or 0
 
 	// These describe the call as a whole.
 	since           time.Time                 // all nodes' histories go back to this time
@@ -318,6 +324,26 @@ func (e *blockEvidence) collect(ctx context.Context) {
 	}
 }
 
+// collectResharded adds the blocks that only a sibling namespace can serve.
+func (e *blockEvidence) collectResharded(ctx context.Context) {
+	all := e.ns.Layout.AllParts()
+	e.reshardedFrom = make([]uint32, len(e.hashes))
+	for _, sibling := range e.svc.Locator.Siblings(e.ns) {
+		for _, h := range e.svc.Locator.AddResharded(ctx, nil, e.ns, sibling, e.hashes, false /* claimsOnly */) {
+			for i, parts := range h.Parts {
+				if parts.IsEmpty() || e.reachable[i].Contains(all) {
+					continue
+				}
+				e.reachable[i], e.reshardedFrom[i] = all, sibling.Layout.TP
+				e.holders[i] = []string{h.Node.Name}
+				if h.Node.ID == e.svc.Identity.Node {
+					e.local[i], e.tiers[i] = all, h.Tiers[i]
+				}
+			}
+		}
+	}
+}
+
 // searchOtherNamespaces looks for otherwise unknown blocks in other namespaces, which points to a
 // layout or tenant mismatch.
 func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
@@ -339,18 +365,20 @@ func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
 
 	e.otherNamespaces = map[int]*paging.Namespace{}
 
-	// Check each other namespace locally and in the directory, until every block is accounted for.
+	family := e.ns.Family()
+
+	// Check each other namespace locally and in the directory.
 	for id, ns := range e.svc.Locator.Namespaces() {
-		if len(e.otherNamespaces) == len(hashes) || ctx.Err() != nil {
+		if ctx.Err() != nil {
 			return
 		}
-		if id == e.id {
+		if ns.Family() == family {
 			continue
 		}
 		if held, _, err := e.svc.Hierarchy.StoredParts(id, hashes, paging.PartSet{}); err == nil {
 			for i, parts := range held {
 				if !parts.IsEmpty() {
-					e.otherNamespaces[indexes[i]] = ns
+					e.recordOther(indexes[i], ns)
 				}
 			}
 		}
@@ -358,10 +386,18 @@ func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
 		if e.svc.Cluster.Node() != nil {
 			e.svc.Cluster.Node().Holders(id, hashes, func(i int, holders []dirstate.Holder) {
 				if len(holders) > 0 {
-					e.otherNamespaces[indexes[i]] = ns
+					e.recordOther(indexes[i], ns)
 				}
 			})
 		}
+	}
+}
+
+// recordOther records that ns has block i. Unrelated models have the same hashes for the same
+// tokens, so a namespace of the same model takes precedence.
+func (e *blockEvidence) recordOther(i int, ns *paging.Namespace) {
+	if known := e.otherNamespaces[i]; known == nil || known.Layout.Model != e.ns.Layout.Model {
+		e.otherNamespaces[i] = ns
 	}
 }
 
@@ -506,6 +542,9 @@ func (e *blockEvidence) verdict(i int) *kvtierv1.BlockExplanation {
 	result := func(v kvtierv1.Verdict, format string, args ...any) *kvtierv1.BlockExplanation {
 		b.Verdict = v
 		b.Text = fmt.Sprintf(format, args...)
+		if e.reshardedFrom[i] != 0 {
+			b.Text += fmt.Sprintf(", resharded from tensor-parallel size %d", e.reshardedFrom[i])
+		}
 		return b
 	}
 
@@ -600,6 +639,11 @@ func (e *blockEvidence) explainAbsent(
 		differs := paging.DiffLayouts(&e.ns.Layout, &other.Layout)
 		if differs == "" {
 			differs = "the cache salt"
+		}
+		obstacle := cmp.Or(e.ns.Layout.ReshardObstacle, other.Layout.ReshardObstacle)
+		if obstacle != "" &&
+			(e.ns.Layout.TP != other.Layout.TP || e.ns.Layout.ReshardFormat != other.Layout.ReshardFormat) {
+			differs += "; pages are not resharded because " + obstacle
 		}
 
 		return result(kvtierv1.Verdict_VERDICT_LAYOUT_DIFFERS, "stored in namespace %s, which differs: %s",

@@ -7,7 +7,6 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 )
 
 // maxListedMisses limits the misses in one response.
@@ -23,14 +22,14 @@ func newestMisses(all []*kvtierv1.PromptMiss) []*kvtierv1.PromptMiss {
 
 // ListLocalMisses lists the recent misses of the selected namespaces on this node only.
 func (s *Service) ListLocalMisses(req *kvtierv1.ListMissesRequest) (*kvtierv1.ListMissesResponse, error) {
-	selector, err := dirstate.DecodeSelector(req.GetSelector())
+	selection, err := s.decodeSelection(req.GetSelector())
 	if err != nil {
 		return nil, err
 	}
 
 	node := s.Locator.Self().Name
 	var all []*kvtierv1.PromptMiss
-	for _, m := range s.Hierarchy.RecentMisses(selector, maxListedMisses) {
+	for _, m := range s.Hierarchy.RecentMisses(selection, maxListedMisses) {
 		all = append(all, &kvtierv1.PromptMiss{
 			At:           timestamppb.New(m.At),
 			Node:         node,

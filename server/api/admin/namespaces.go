@@ -84,6 +84,15 @@ func (s *Service) awaitCaughtUp(ctx context.Context) error {
 	return nil
 }
 
+// decodeSelection decodes a selector, whose model may be an alias.
+func (s *Service) decodeSelection(m *kvtierv1.NamespaceSelector) (paging.Selection, error) {
+	selector, err := dirstate.DecodeSelector(m)
+	if err != nil {
+		return nil, err
+	}
+	return s.Locator.Resolve(selector), nil
+}
+
 // addUsage adds u to total.
 func addUsage(total, u *kvtierv1.StorageUsage) {
 	total.Blocks += u.GetBlocks()
@@ -94,9 +103,12 @@ func addUsage(total, u *kvtierv1.StorageUsage) {
 }
 
 // describeNamespace returns the status of a namespace, with zero usage.
-func describeNamespace(id paging.NamespaceID, ns *paging.Namespace) *kvtierv1.NamespaceStatus {
+func (s *Service) describeNamespace(id paging.NamespaceID, ns *paging.Namespace) *kvtierv1.NamespaceStatus {
+	family := ns.Family()
 	return &kvtierv1.NamespaceStatus{
 		NamespaceId: id[:],
+		Family:      family[:],
+		Aliases:     s.Locator.AliasesOf(id, ns),
 		Tenant:      ns.Tenant,
 		Model:       ns.Layout.Model,
 		BlockTokens: ns.Layout.BlockTokens,
@@ -106,9 +118,9 @@ func describeNamespace(id paging.NamespaceID, ns *paging.Namespace) *kvtierv1.Na
 }
 
 // localNamespaces returns this node's usage of the selected namespaces.
-func (s *Service) localNamespaces(selector paging.Selector) (all []*kvtierv1.NamespaceStatus) {
-	for _, u := range s.Hierarchy.NamespaceUsage(selector) {
-		status := describeNamespace(u.ID, u.Namespace)
+func (s *Service) localNamespaces(selection paging.Selection) (all []*kvtierv1.NamespaceStatus) {
+	for _, u := range s.Hierarchy.NamespaceUsage(selection) {
+		status := s.describeNamespace(u.ID, u.Namespace)
 		status.Usage = &kvtierv1.StorageUsage{
 			Blocks:    uint64(u.Blocks),
 			HbmBytes:  uint64(u.Bytes[paging.TierHBM]),
@@ -140,13 +152,13 @@ func setLargestNamespaces(out *kvtierv1.ListNamespacesResponse, all []*kvtierv1.
 // ListLocalNamespaces lists the selected namespaces with their usage on this node only. It does not
 // count sessions.
 func (s *Service) ListLocalNamespaces(req *kvtierv1.ListNamespacesRequest) (*kvtierv1.ListNamespacesResponse, error) {
-	selector, err := dirstate.DecodeSelector(req.GetSelector())
+	selection, err := s.decodeSelection(req.GetSelector())
 	if err != nil {
 		return nil, err
 	}
 
 	out := &kvtierv1.ListNamespacesResponse{}
-	setLargestNamespaces(out, s.localNamespaces(selector))
+	setLargestNamespaces(out, s.localNamespaces(selection))
 	return out, nil
 }
 
@@ -155,11 +167,11 @@ func (s *Service) ListNamespaces(
 	ctx context.Context,
 	req *kvtierv1.ListNamespacesRequest,
 ) (*kvtierv1.ListNamespacesResponse, error) {
-	selector, err := dirstate.DecodeSelector(req.GetSelector())
-	if err != nil {
+	if err := s.awaitCaughtUp(ctx); err != nil {
 		return nil, err
 	}
-	if err := s.awaitCaughtUp(ctx); err != nil {
+	selection, err := s.decodeSelection(req.GetSelector())
+	if err != nil {
 		return nil, err
 	}
 
@@ -167,8 +179,8 @@ func (s *Service) ListNamespaces(
 	// down.
 	byID := map[string]*kvtierv1.NamespaceStatus{}
 	for id, ns := range s.Locator.Namespaces() {
-		if selector.Matches(id, ns) {
-			byID[string(id[:])] = describeNamespace(id, ns)
+		if selection.Matches(id, ns) {
+			byID[string(id[:])] = s.describeNamespace(id, ns)
 		}
 	}
 	merge := func(namespaces []*kvtierv1.NamespaceStatus) {
@@ -183,7 +195,7 @@ func (s *Service) ListNamespaces(
 
 	// Add the usage of this node and of each peer.
 	out := &kvtierv1.ListNamespacesResponse{}
-	merge(s.localNamespaces(selector))
+	merge(s.localNamespaces(selection))
 	list := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.ListNamespacesResponse, error) {
 		return peer.ListLocalNamespaces(ctx, req)
 	}
@@ -238,7 +250,7 @@ func (t tenantTotals) sorted() []*kvtierv1.TenantStatus {
 // localTenants returns each tenant's usage on this node.
 func (s *Service) localTenants() tenantTotals {
 	totals := tenantTotals{}
-	for _, ns := range s.localNamespaces(paging.Selector{}) {
+	for _, ns := range s.localNamespaces(paging.Selection{{}}) {
 		addUsage(totals.get(ns.GetTenant()).GetUsage(), ns.GetUsage())
 	}
 	return totals

@@ -31,6 +31,7 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 	}
 
 	// A purge that matches nothing is probably a typo, so report it instead of succeeding.
+	selectors := []paging.Selector{selector}
 	if !req.GetAll() {
 		matches, err := s.ListNamespaces(ctx, &kvtierv1.ListNamespacesRequest{Selector: req.GetSelector()})
 		if err != nil {
@@ -39,10 +40,36 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 		if len(matches.GetNamespaces()) == 0 {
 			return nil, fmt.Errorf("nothing matches %v; see kvtier namespaces: %w", selector, paging.ErrNotFound)
 		}
+		if matches.GetTruncated() {
+			selectors = s.Locator.Resolve(selector)
+		} else {
+			selectors = purgeSelectors(selector, matches.GetNamespaces())
+		}
 	}
 
-	generation, err := s.Purges.Purge(ctx, selector, auth.CallerFrom(ctx).String())
-	return &kvtierv1.PurgeResponse{Generation: generation}, err
+	// Generations ascend, so a node that has reached the last one has applied them all.
+	resp := &kvtierv1.PurgeResponse{}
+	for _, selector := range selectors {
+		if resp.Generation, err = s.Purges.Purge(ctx, selector, auth.CallerFrom(ctx).String()); err != nil {
+			return nil, err
+		}
+	}
+	return resp, nil
+}
+
+// purgeSelectors returns selectors that cover the namespaces that matched requested. They name no
+// alias, because what a recorded purge selects must never change.
+func purgeSelectors(requested paging.Selector, matches []*kvtierv1.NamespaceStatus) (selectors []paging.Selector) {
+	for _, ns := range matches {
+		selector := requested
+		if requested.Model != "" && requested.Model != ns.GetModel() {
+			selector.Tenant, selector.Model = ns.GetTenant(), ns.GetModel()
+		}
+		if !slices.Contains(selectors, selector) {
+			selectors = append(selectors, selector)
+		}
+	}
+	return selectors
 }
 
 // GetPurgeStatus returns every node's progress in carrying out a purge.

@@ -4,19 +4,18 @@ import (
 	"context"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/node/tracerecord"
 )
 
 // RecordTrace streams an anonymized trace of the prompts that engines look up on this node.
 func (s *Service) RecordTrace(req *kvtierv1.RecordTraceRequest, stream kvtierv1.AdminService_RecordTraceServer) error {
-	selector, err := dirstate.DecodeSelector(req.GetSelector())
+	selection, err := s.decodeSelection(req.GetSelector())
 	if err != nil {
 		return err
 	}
 
 	opts := tracerecord.Options{
-		Selector:    selector,
+		Selection:   selection,
 		Duration:    req.GetDuration().AsDuration(),
 		MaxRequests: req.GetMaxRequests(),
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -28,6 +29,7 @@ type Locator struct {
 	NodeName  string
 	Hierarchy *tier.Hierarchy
 	Cluster   *cluster.Ref // nil on a standalone node
+	Aliases   *aliases.Table
 
 	// QueryTimeout limits a query to peers on behalf of a waiting client. Slower peers are omitted.
 	QueryTimeout time.Duration
@@ -95,7 +97,8 @@ func (l *Locator) Namespaces() map[paging.NamespaceID]*paging.Namespace {
 }
 
 // Locate returns the prefix of hashes that each reachable node holds, longest first. An empty parts
-// set means all parts. With claimsOnly, it trusts the directory instead of querying the peers.
+// set means all parts. Blocks in the namespace's siblings count too. With claimsOnly, it trusts the
+// directory instead of querying the peers.
 func (l *Locator) Locate(
 	ctx context.Context,
 	caller auth.Caller,
@@ -122,10 +125,15 @@ func (l *Locator) Locate(
 		return ns.Layout.UsablePrefix(0, len(hashes), parts, func(i int) paging.PartSet { return held[i] })
 	}
 
+	holdings := l.findHoldings(ctx, id, hashes, claimsOnly)
+	for _, sibling := range l.Siblings(ns) {
+		holdings = l.AddResharded(ctx, holdings, ns, sibling, hashes, claimsOnly)
+	}
+
 	// A fetch can combine several nodes, so the overall prefix may be longer than any single one.
 	resp := &kvtierv1.LocateResponse{}
 	union := make([]paging.PartSet, len(hashes))
-	for _, h := range l.findHoldings(ctx, id, hashes, claimsOnly) {
+	for _, h := range holdings {
 		blocks := prefixLen(h.Parts)
 		prefix := &kvtierv1.NodePrefix{
 			Node:         h.Node.ID[:],

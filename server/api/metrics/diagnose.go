@@ -161,13 +161,15 @@ func compareLayouts(l *paging.Layout, others []*paging.Layout) (conflict, varian
 		}
 	}
 
+	family := func(l *paging.Layout) paging.NamespaceID { return (&paging.Namespace{Layout: *l}).Family() }
+
 	var conflicts, variants []string
 	for _, other := range others {
 		// Layouts with the same EngineLayout describe the same rank and pool, so any difference
 		// between them is a conflict too.
 		settingDiff := paging.DiffLayouts(engineSettings(l), engineSettings(other))
 		switch fullDiff := paging.DiffLayouts(l, other); {
-		case fullDiff == "":
+		case fullDiff == "" || family(l) == family(other):
 		case settingDiff != "" || l.EngineLayout == other.EngineLayout:
 			conflicts = append(conflicts, cmp.Or(settingDiff, fullDiff))
 		default:

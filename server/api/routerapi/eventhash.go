@@ -229,9 +229,17 @@ func (api *API) ResolveEventHashes(
 
 // resolveChain translates event hashes to block hashes using all nodes. The result ends before the
 // first hash that no node knows.
-func (api *API) resolveChain(ctx context.Context, id paging.NamespaceID, hashes []uint64) []paging.BlockHash {
-	blocks := api.eventHashes.lookup(id, hashes)
-	api.resolveOnPeers(ctx, id, hashes, blocks)
+func (api *API) resolveChain(ctx context.Context, ns *paging.Namespace, hashes []uint64) []paging.BlockHash {
+	// Siblings have the same block hashes, and each may store a part of the chain.
+	blocks := make([]paging.BlockHash, len(hashes))
+	for _, member := range append([]*paging.Namespace{ns}, api.locator.Siblings(ns)...) {
+		id := member.ID()
+		for i, block := range api.eventHashes.lookup(id, hashes) {
+			blocks[i] = cmp.Or(blocks[i], block)
+		}
+		api.resolveOnPeers(ctx, id, hashes, blocks)
+	}
+
 	for i, block := range blocks {
 		if block == (paging.BlockHash{}) {
 			return blocks[:i]

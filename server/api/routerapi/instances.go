@@ -181,7 +181,9 @@ func (api *API) EngineURLs() (urls []*kvtierv1.EngineURL) {
 // ListInstances returns this node's instances of one tenant and model.
 func (api *API) ListInstances(req *kvtierv1.ListInstancesRequest) *kvtierv1.ListInstancesResponse {
 	all := append(api.instances.list(req.GetTenant()), api.attachments.Instances(req.GetTenant())...)
-	all = slices.DeleteFunc(all, func(inst *instance) bool { return inst.GetModel() != req.GetModel() })
+	all = slices.DeleteFunc(all, func(inst *instance) bool {
+		return inst.GetModel() != req.GetModel() && !slices.Contains(inst.GetAliases(), req.GetModel())
+	})
 	slices.SortFunc(all, func(a, b *instance) int { return cmp.Compare(a.GetId(), b.GetId()) })
 	return &kvtierv1.ListInstancesResponse{Instances: all[:min(len(all), maxInstances)]}
 }

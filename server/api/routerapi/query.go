@@ -198,29 +198,34 @@ func (api *API) longestPrefixes(
 
 	// A model may have several namespaces, one per layout and salt, and the router does not know
 	// which one an engine uses. Query them all and keep each node's best result.
+	selection := api.locator.Resolve(paging.Selector{Tenant: q.Tenant, Model: q.Model})
 	for id, ns := range api.locator.Namespaces() {
 		blockSizeMatches := q.BlockSize == 0 || q.BlockSize == ns.Layout.BlockTokens
-		if ns.Tenant != q.Tenant || ns.Layout.Model != q.Model || !blockSizeMatches {
+		saltMatches := len(ns.Salt) == 0 || string(ns.Salt) == q.Salt
+		if q.Model == "" || !selection.Matches(id, ns) || !blockSizeMatches || !saltMatches {
 			continue
 		}
 
-		chains, err := api.candidateChains(ctx, id, ns, q, byHash)
+		blocks, err := api.promptBlocks(ctx, ns, q, byHash)
 		if err != nil {
 			hashErr = err
 			continue
 		}
 
 		queried = true
-		for _, blocks := range chains {
-			caller := auth.Caller{Tenant: ns.Tenant, Admin: c.Admin}
-			res, err := api.locator.Locate(ctx, caller, id, blocks, paging.PartSet{}, false /* claimsOnly */)
-			if err != nil {
-				return nil, err
-			}
-			for _, p := range res.Nodes {
-				if node := ids.NodeID(p.GetNode()); p.GetUsableTokens() > byNode[node].GetUsableTokens() {
-					byNode[node] = p
-				}
+		if len(blocks) == 0 {
+			continue
+		}
+
+		caller := auth.Caller{Tenant: ns.Tenant, Admin: c.Admin}
+		blocks = blocks[:min(len(blocks), maxQueryBlocks)]
+		res, err := api.locator.Locate(ctx, caller, id, blocks, paging.PartSet{}, false /* claimsOnly */)
+		if err != nil {
+			return nil, err
+		}
+		for _, p := range res.Nodes {
+			if node := ids.NodeID(p.GetNode()); p.GetUsableTokens() > byNode[node].GetUsableTokens() {
+				byNode[node] = p
 			}
 		}
 	}
@@ -231,53 +236,22 @@ func (api *API) longestPrefixes(
 	return byNode, hashErr
 }
 
-// candidateChains returns the block hash chains that the prompt could have in a namespace.
-func (api *API) candidateChains(
+// promptBlocks returns the block hashes that the prompt has in a namespace.
+func (api *API) promptBlocks(
 	ctx context.Context,
-	id paging.NamespaceID,
 	ns *paging.Namespace,
 	q *routerQuery,
 	byHash bool,
-) (chains [][]paging.BlockHash, err error) {
-	// A cache salt is either part of the namespace or, with vLLM, mixed into the first block's
-	// hash.
-	saltInHash := q.Salt != "" && len(ns.Salt) == 0 && ns.Layout.HashAlgorithm != paging.HashSGLang
-	if string(ns.Salt) != q.Salt && !saltInHash {
-		return nil, nil
+) ([]paging.BlockHash, error) {
+	switch {
+	case byHash && len(q.SeqHashes) > 0:
+		return api.resolveChain(ctx, ns, q.SeqHashes), nil
+	case byHash:
+		return api.resolveChain(ctx, ns, q.OldHashes), nil
+	case q.LoRA != "":
+		return nil, invalid("cannot hash tokens for LoRA adapter %q, because the hashes depend on its files", q.LoRA)
+	case len(ns.Salt) > 0: // the salt is part of the namespace, not of the hashes
+		return paging.HashTokens(&ns.Layout, q.TokenIDs, "")
 	}
-
-	addChain := func(blocks []paging.BlockHash) {
-		blocks = blocks[:min(len(blocks), maxQueryBlocks)]
-		if len(blocks) > 0 {
-			chains = append(chains, blocks)
-		}
-	}
-
-	if byHash {
-		hashes := q.SeqHashes
-		if len(hashes) == 0 {
-			hashes = q.OldHashes
-		}
-		addChain(api.resolveChain(ctx, id, hashes))
-		return chains, nil
-	}
-
-	if q.LoRA != "" {
-		return nil, nil // the hashes depend on the adapter's path, which routers do not send
-	}
-
-	// vLLM versions encode the salt in two different ways, so try both.
-	saltVariants := [][]paging.ExtraKey{nil}
-	if saltInHash {
-		saltVariants = [][]paging.ExtraKey{{paging.ExtraTagged("cache_salt", q.Salt)}, {paging.ExtraText(q.Salt)}}
-	}
-
-	for _, firstBlockKeys := range saltVariants {
-		blocks, err := paging.HashTokens(&ns.Layout, q.TokenIDs, firstBlockKeys...)
-		if err != nil {
-			return nil, err
-		}
-		addChain(blocks)
-	}
-	return chains, nil
+	return paging.HashTokens(&ns.Layout, q.TokenIDs, q.Salt)
 }

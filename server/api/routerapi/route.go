@@ -142,8 +142,9 @@ func (api *API) findOwner(tenant, model, session string) (owner *sessionOwner, e
 	}
 
 	if rec != nil {
-		ns, err := api.locator.Namespace(paging.NamespaceID(rec.GetNamespaceId()))
-		if err == nil && ns.Tenant == tenant && ns.Layout.Model == model {
+		nsID := paging.NamespaceID(rec.GetNamespaceId())
+		ns, err := api.locator.Namespace(nsID)
+		if err == nil && ns.Tenant == tenant && api.locator.HasName(nsID, ns, model) {
 			id := ids.NodeID(rec.GetOwner())
 			owner = &sessionOwner{id: id, Node: api.nodeRecord(id).Name, Epoch: rec.GetEpoch(), Pinned: rec.GetPinned()}
 		}

@@ -193,7 +193,9 @@ func decodeLayout(l *kvtierv1.Layout) paging.Layout {
 		EngineLayout: l.GetEngineLayout(), EngineEpoch: l.GetEngineEpoch(),
 		TP: l.GetTensorParallel(), PP: l.GetPipelineParallel(), CP: l.GetContextParallel(),
 		ISA: l.GetIsa(), HashAlgorithm: l.GetHashAlgorithm(), HashSeed: l.GetHashSeed(),
-		BlockTokens: l.GetBlockTokens(),
+		BlockTokens:   l.GetBlockTokens(),
+		HashLookahead: l.GetHashLookahead(), ReshardFormat: l.GetReshardFormat(),
+		ReshardObstacle: l.GetReshardObstacle(),
 	}
 
 	for _, p := range l.GetParts() {

@@ -58,18 +58,23 @@ func (p *pagesService) RegisterNamespace(
 		return nil, err
 	}
 
+	if err := paging.ValidateAliases(m.GetAliases()); err != nil {
+		return nil, err
+	}
 	if err := p.Attachments.CheckServing(); err != nil {
 		return nil, err
 	}
 
 	// The tenant is part of the namespace ID, so identical layouts of two tenants never collide.
 	ns := &paging.Namespace{Tenant: caller.Tenant, Layout: decodeLayout(m.GetLayout()), Salt: m.GetSalt()}
+	_, known := p.Hierarchy.Namespace(ns.ID())
 	nsID, err := p.Hierarchy.RegisterNamespace(ns)
 	if err != nil {
 		return nil, err
 	}
+	p.Locator.Aliases.Add(ns, m.GetAliases())
 	if p.OnRegister != nil {
-		p.OnRegister(ns, rate)
+		p.OnRegister(ns, rate, !known)
 	}
 
 	// If the request names an attachment, its staging memory may have to grow to fit the new pages.
@@ -78,7 +83,12 @@ func (p *pagesService) RegisterNamespace(
 			return nil, err
 		}
 	}
-	return &kvtierv1.RegisterNamespaceResponse{NamespaceId: nsID[:]}, nil
+
+	resp := &kvtierv1.RegisterNamespaceResponse{NamespaceId: nsID[:]}
+	for _, sibling := range p.Locator.Siblings(ns) {
+		resp.SiblingSizes = append(resp.SiblingSizes, sibling.Layout.TP)
+	}
+	return resp, nil
 }
 
 // chain is a decoded list of consecutive blocks in a namespace that belongs to the caller.

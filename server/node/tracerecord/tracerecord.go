@@ -35,7 +35,7 @@ const (
 
 // Options limits a recording.
 type Options struct {
-	Selector    paging.Selector
+	Selection   paging.Selection
 	Duration    time.Duration
 	MaxRequests uint64
 }
@@ -63,7 +63,7 @@ func Record(
 
 	// The observer runs inside the engines' calls, so it only queues the prompt.
 	stop, ok := h.ObservePrompts(func(id paging.NamespaceID, ns *paging.Namespace, hashes []paging.BlockHash) {
-		if !opts.Selector.Matches(id, ns) {
+		if !opts.Selection.Matches(id, ns) {
 			return
 		}
 		if queuedBlocks.Load() > maxQueuedBlocks {

@@ -362,15 +362,34 @@ class Client:
         Raises:
             BadLayoutError: The node rejected the layout.
         """
-        ns = self._register(self._connection(), layout, salt)
+        ns = Namespace(self._register(self._connection(), layout, salt).namespace_id, layout, salt)
         with self._lock:
             self._namespaces[ns.id] = ns
         return ns
 
-    def _register(self, conn: Connection, layout: Layout, salt: bytes) -> Namespace:
+    def sibling_sizes(self, ns: Namespace) -> tuple[int, ...]:
+        """Ask the node for the tensor-parallel sizes of a namespace's siblings in the cluster.
+
+        Args:
+            ns: A registered namespace. It has no siblings unless its layout has a reshard_format.
+
+        Returns:
+            The sizes, in ascending order. They stay valid as long as `namespace_version` does not change.
+        """
+        return tuple(self._register(self._connection(), ns.layout, ns.salt).sibling_sizes)
+
+    @property
+    def namespace_version(self) -> tuple[bytes, int] | None:
+        """A value that changes when a namespace may have a new sibling; None if that cannot be known."""
+        conn = self._reconnector.conn
+        table = conn.extents.presence if conn is not None and conn.extents is not None else None
+        return (conn.attachment, table.namespace_version) if conn is not None and table is not None else None
+
+    def _register(self, conn: Connection, layout: Layout, salt: bytes) -> pb.RegisterNamespaceResponse:
         request = pb.RegisterNamespaceRequest(
             layout=layout.to_proto(),
             salt=salt,
+            aliases=layout.aliases,
             attachment=conn.attachment,
             prefill_tokens_per_second=self._prefill_rate,
         )
@@ -379,7 +398,7 @@ class Client:
         )
         if len(response.namespace_id) != 32:
             raise InvalidError(f"register namespace: got an ID of {len(response.namespace_id)} bytes, want 32")
-        return Namespace(response.namespace_id, layout, salt)
+        return response
 
     # Reading.
 

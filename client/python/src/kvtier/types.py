@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 import numpy as np
@@ -20,6 +20,8 @@ MAX_CALL_BLOCKS = 1 << 20
 MAX_CALL_PAGES = 1 << 24  # blocks times parts
 MAX_MESSAGE_BYTES = 37 << 20
 MAX_PARTS = 256
+MAX_ALIASES = 16
+MAX_ALIAS_BYTES = 256
 UNIT_BYTES = 4096  # alignment of pages in the node's memory
 MAX_CHUNK_BYTES = 1 << 20  # page data per streamed message
 MAX_STREAM_TIMEOUT = 600.0  # seconds
@@ -128,7 +130,7 @@ class Part:
 
 @dataclass(frozen=True)
 class Layout:
-    """Describes the contents of pages. Layouts that differ in any field never share pages."""
+    """Describes the contents of pages. Layouts that differ in any field but aliases are separate namespaces."""
 
     model: str
     kv_dtype: str
@@ -148,6 +150,10 @@ class Layout:
     context_parallel: int = 1
     isa: str = ""
     hash_seed: str = ""
+    hash_lookahead: int = 0  # tokens after a block that its hash covers too
+    reshard_format: str = ""  # if set, layouts that differ only in tensor_parallel and parts are siblings
+    reshard_obstacle: str = ""  # why reshard_format is empty
+    aliases: tuple[str, ...] = field(default=(), compare=False, repr=False)  # other names of the model
 
     @property
     def all_parts(self) -> int:
@@ -221,6 +227,9 @@ class Layout:
             hash_algorithm=self.hash_algorithm,
             hash_seed=self.hash_seed,
             block_tokens=self.block_tokens,
+            hash_lookahead=self.hash_lookahead,
+            reshard_format=self.reshard_format,
+            reshard_obstacle=self.reshard_obstacle,
         )
 
         for part in self.parts:
@@ -393,6 +402,7 @@ class EngineInstance:
     url: str  # http://host:port or https://host:port
     block_size: int = 0  # in tokens; 0 matches any
     dp_rank: int = 0
+    aliases: tuple[str, ...] = ()  # other names under which it serves the model
 
     def to_proto(self) -> types_pb2.EngineInstance:
         """Return the protobuf form."""

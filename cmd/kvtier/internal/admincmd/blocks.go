@@ -1,10 +1,12 @@
 package admincmd
 
 import (
+	"bytes"
 	"context"
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -76,17 +78,20 @@ func findNamespace(ctx context.Context, a *admin.Client, text string) (paging.Na
 		return paging.NamespaceID{}, nil
 	}
 	id, err := a.Namespace(ctx, hexArgument(text))
-	if !errors.Is(err, paging.ErrInvalid) {
+	if !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrUnknownNamespace) {
 		return id, err
 	}
 
-	// text is not an ID prefix, or is ambiguous. Accept it as a model name if that model has exactly
-	// one namespace.
+	// text is not an ID prefix, or is ambiguous. Accept it as a model name if that model has only one
+	// namespace, or only siblings.
 	list, listErr := a.Namespaces(ctx, paging.Selector{Model: text})
+	isUnrelated := func(ns *kvtierv1.NamespaceStatus) bool { return !bytes.Equal(ns.Family, list.Namespaces[0].Family) }
 	switch {
+	case len(list.GetNamespaces()) == 0 && errors.Is(err, paging.ErrUnknownNamespace):
+		return id, err
 	case listErr != nil || len(list.Namespaces) == 0:
 		return id, cli.Usagef("--namespace: %w", err)
-	case len(list.Namespaces) > 1:
+	case slices.ContainsFunc(list.Namespaces, isUnrelated):
 		return id, cli.Usagef(
 			"--namespace: model %s has %d namespaces; choose an ID from kvtier namespaces --model %[1]s",
 			text,

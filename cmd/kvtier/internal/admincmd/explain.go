@@ -23,7 +23,7 @@ import (
 // newExplain returns the "explain" command, which accepts a block hash or a file of token IDs.
 func newExplain(out *cli.Output) *cobra.Command {
 	var target cli.Target
-	var namespace string
+	var namespace, salt string
 	cmd := &cobra.Command{
 		Use:   "explain BLOCK|FILE",
 		Short: "Explain why blocks hit or miss the cache",
@@ -40,6 +40,7 @@ requires --namespace, which determines the hash algorithm.`,
 
 	cmd.Flags().StringVar(&namespace, "namespace", "",
 		"namespace `id`, a unique prefix of it, or a model name (default: the one that contains the block)")
+	cmd.Flags().StringVar(&salt, "cache-salt", "", "the request's cache `salt`, which is hashed with a file's tokens")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		// The argument is a token file if such a file exists, and otherwise a block hash.
 		var req admin.ExplainRequest
@@ -51,7 +52,7 @@ requires --namespace, which determines the hash algorithm.`,
 			return cli.Usagef("%s is a token file, which requires --namespace", args[0])
 		}
 
-		req.Tokens = tokens
+		req.Tokens, req.CacheSalt = tokens, salt
 		block := hexArgument(args[0])
 		if !isFile && strings.Trim(block, "0123456789abcdefABCDEF/") != "" {
 			return cli.Usagef("%s is neither a file nor a hexadecimal block hash", args[0])

@@ -92,10 +92,11 @@ func usageCells(u *kvtierv1.StorageUsage) []string {
 func printNamespaces(out *cli.Output, stderr io.Writer, list *kvtierv1.ListNamespacesResponse) error {
 	var rows [][]string
 	for _, ns := range list.Namespaces {
-		rows = append(
-			rows,
-			append([]string{shortHex(ns.NamespaceId, 16), ns.Tenant, ns.Model}, usageCells(ns.Usage)...),
-		)
+		model := ns.Model
+		if len(ns.Aliases) > 0 {
+			model += " (" + strings.Join(ns.Aliases, ", ") + ")"
+		}
+		rows = append(rows, append([]string{shortHex(ns.NamespaceId, 16), ns.Tenant, model}, usageCells(ns.Usage)...))
 	}
 	err := out.Table(append([]string{"namespace", "tenant", "model"}, usageHeader...), rows)
 

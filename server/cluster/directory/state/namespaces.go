@@ -1,6 +1,7 @@
 package state
 
 import (
+	"bytes"
 	"slices"
 	"time"
 
@@ -12,19 +13,34 @@ import (
 // is renewed at most once per namespaceRenewInterval.
 const namespaceRenewInterval = time.Hour
 
-// namespaceTotals tracks the number and size of namespaces, for enforcing each tenant's share. It
-// is derived from the namespace records, so snapshots omit it.
+// namespaceTotals tracks the number and size of namespaces, for enforcing each tenant's share, and
+// which of them are siblings. It is derived from the namespace records, so snapshots omit it.
 type namespaceTotals struct {
 	all      paging.NamespaceUsage
 	byTenant map[string]paging.NamespaceUsage
+	families map[paging.NamespaceID][][]byte // the members' encodings, by paging.Namespace.Family
 }
 
-// add counts n more namespaces of a tenant. n may be negative.
-func (t *namespaceTotals) add(tenant string, n int64, encoded []byte) {
+// add counts a namespace if n is 1, and removes it if n is -1.
+func (t *namespaceTotals) add(ns *paging.Namespace, n int64, encoded []byte) {
 	if t.byTenant == nil {
 		t.byTenant = map[string]paging.NamespaceUsage{}
+		t.families = map[paging.NamespaceID][][]byte{}
 	}
 
+	if ns.Layout.ReshardFormat != "" {
+		family := ns.Family()
+		members := slices.DeleteFunc(t.families[family], func(b []byte) bool { return bytes.Equal(b, encoded) })
+		if n > 0 {
+			members = append(members, encoded)
+		}
+		t.families[family] = members
+		if len(members) == 0 {
+			delete(t.families, family)
+		}
+	}
+
+	tenant := ns.Tenant
 	own := t.byTenant[tenant]
 	own.Add(n, int64(len(encoded)))
 	t.all.Add(n, int64(len(encoded)))
@@ -41,10 +57,24 @@ func (t *namespaceTotals) admits(tenant string, encoded []byte) bool {
 
 // PutNamespaceCommand returns the command that announces ns. Its result is Full if the tenant has
 // used up its share of the directory's namespaces.
-func PutNamespaceCommand(ns *paging.Namespace) *kvtierv1.DirectoryCommand {
+func PutNamespaceCommand(ns *paging.Namespace, aliases ...string) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_PutNamespace{
-		PutNamespace: &kvtierv1.PutNamespace{Namespace: paging.EncodeNamespace(ns)},
+		PutNamespace: &kvtierv1.PutNamespace{Namespace: paging.EncodeNamespace(ns), Aliases: aliases},
 	}}
+}
+
+// Aliases returns the other names of a namespace's model. The caller must not modify them.
+func (s *State) Aliases(id paging.NamespaceID) []string { return s.namespaces[id].GetAliases() }
+
+// Family returns the encodings of a family's first namespaces. The caller must not modify them.
+func (s *State) Family(family paging.NamespaceID) [][]byte {
+	members := s.namespaceTotals.families[family]
+	return slices.Clone(members[:min(len(members), 1+paging.MaxSiblings)])
+}
+
+// NamespaceUsage returns the number and size of a tenant's namespaces.
+func (s *State) NamespaceUsage(tenant string) paging.NamespaceUsage {
+	return s.namespaceTotals.byTenant[tenant]
 }
 
 // AdmitsNamespace reports whether announcing ns would succeed.
@@ -53,17 +83,23 @@ func (s *State) AdmitsNamespace(ns *paging.Namespace) bool {
 	return known || s.namespaceTotals.admits(ns.Tenant, paging.EncodeNamespace(ns))
 }
 
-// putNamespace adds a namespace, or renews the announcement time of a known one.
+// putNamespace adds a namespace, or renews the announcement time and the aliases of a known one.
 func (s *State) putNamespace(c *kvtierv1.PutNamespace) Result {
 	ns, err := paging.DecodeNamespace(c.GetNamespace())
-	if err != nil || len(c.GetNamespace()) > paging.MaxNamespaceBytes {
+	if err != nil || len(c.GetNamespace()) > paging.MaxNamespaceBytes || paging.ValidateAliases(c.GetAliases()) != nil {
 		return Invalid
 	}
 
 	id := ns.ID()
 	if rec, known := s.namespaces[id]; known {
-		if s.nowMillis-rec.GetSinceUnixMs() >= namespaceRenewInterval.Milliseconds() {
-			s.namespaces[id] = &kvtierv1.NamespaceRecord{Namespace: rec.GetNamespace(), SinceUnixMs: s.nowMillis}
+		since := rec.GetSinceUnixMs()
+		if s.nowMillis-since >= namespaceRenewInterval.Milliseconds() {
+			since = s.nowMillis
+		}
+		s.namespaces[id] = &kvtierv1.NamespaceRecord{
+			Namespace:   rec.GetNamespace(),
+			SinceUnixMs: since,
+			Aliases:     paging.MergeAliases(rec.GetAliases(), c.GetAliases()),
 		}
 		return OK
 	}
@@ -71,8 +107,13 @@ func (s *State) putNamespace(c *kvtierv1.PutNamespace) Result {
 		return Full
 	}
 
-	s.namespaces[id] = &kvtierv1.NamespaceRecord{Namespace: slices.Clone(c.GetNamespace()), SinceUnixMs: s.nowMillis}
-	s.namespaceTotals.add(ns.Tenant, 1, c.GetNamespace())
+	encoded := slices.Clone(c.GetNamespace())
+	s.namespaces[id] = &kvtierv1.NamespaceRecord{
+		Namespace:   encoded,
+		SinceUnixMs: s.nowMillis,
+		Aliases:     paging.MergeAliases(nil, c.GetAliases()),
+	}
+	s.namespaceTotals.add(ns, 1, encoded)
 	return OK
 }
 
@@ -94,7 +135,7 @@ func (s *State) removeNamespace(c *kvtierv1.RemoveNamespace) Result {
 
 	delete(s.namespaces, id)
 	if ns, err := paging.DecodeNamespace(rec.GetNamespace()); err == nil { // it was decoded when it was added
-		s.namespaceTotals.add(ns.Tenant, -1, rec.GetNamespace())
+		s.namespaceTotals.add(ns, -1, rec.GetNamespace())
 	}
 	return OK
 }

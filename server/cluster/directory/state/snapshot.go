@@ -357,7 +357,7 @@ func (s *State) restoreRecord(_ int, record *kvtierv1.DirectoryRecord) error {
 			return err
 		}
 		s.namespaces[ns.ID()] = r.Namespace
-		s.namespaceTotals.add(ns.Tenant, 1, r.Namespace.GetNamespace())
+		s.namespaceTotals.add(ns, 1, r.Namespace.GetNamespace())
 		return nil
 	case *kvtierv1.DirectoryRecord_Requests:
 		return s.restoreRequests(r.Requests)

@@ -1,4 +1,4 @@
-"""Fingerprints a checkpoint by sampling every tensor in its files.
+"""Names a checkpoint, and fingerprints it by sampling every tensor in its files.
 
 A retrained model often keeps its name or path, and merging an adapter changes only some tensors, so
 each tensor is sampled. A change to just a few embedding rows can go undetected.
@@ -8,13 +8,19 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
+import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import repeat
 from pathlib import Path
 
 import blake3
+
+from kvtier.types import MAX_ALIAS_BYTES, MAX_ALIASES
+
+log = logging.getLogger("kvtier")
 
 _WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 _CONFIG_FILES = (
@@ -35,6 +41,23 @@ class _TensorIndex:
 
     header: bytes
     tensors: list[tuple[int, int]]
+
+
+def model_aliases(model: str, *names: str | None) -> tuple[str, ...]:
+    """Return the other names by which users know a model, within the node's limits.
+
+    Args:
+        model: The checkpoint's name or path. An offline engine replaces a hub name with the path of
+            its snapshot in the hub's cache, from which the name is recovered.
+        names: Such as the served names. Empty ones are ignored.
+    """
+    snapshot = re.search(r"/models--([^/]+)/snapshots/[^/]+/?$", model)
+    hub_name = snapshot[1].replace("--", "/") if snapshot else None
+    wanted = [name for name in dict.fromkeys((hub_name, *names)) if name and name != model]
+    aliases = [name for name in wanted if name.isprintable() and len(name.encode()) <= MAX_ALIAS_BYTES][:MAX_ALIASES]
+    if dropped := [name for name in wanted if name not in aliases]:
+        log.warning("model %s has too many or too long names; commands and routers do not know %s", model, dropped)
+    return tuple(aliases)
 
 
 def checkpoint_digest(path: str) -> str:

@@ -39,7 +39,7 @@ _MAX_VALUE = np.array(_VALUE_MASK, np.uint64)
 _FINGERPRINT_MASK = np.array(_WORD_MASK - _VALUE_MASK, np.uint64)
 
 # Words of the header, and the values of the second one.
-_VERSION, _PEERS = 0, 1
+_VERSION, _PEERS, _NAMESPACES = 0, 1, 2
 _NO_PEERS, _PEER_UNREACHABLE = 0, 2
 
 
@@ -98,6 +98,11 @@ class PresenceTable:
         self._buckets = words[_BUCKET_SLOTS:].reshape(-1, _BUCKET_SLOTS)
         self._bucket_count = np.array([len(self._buckets)], np.uint64)
         self._bucket_bytes = memory[_BUCKET.size :].data
+
+    @property
+    def namespace_version(self) -> int:
+        """A counter that changes when one of the tenant's namespaces may have a new sibling."""
+        return self._header[_NAMESPACES]
 
     def lookup(self, query: Query, hashes: bytes, first: int, prefix_only: bool) -> tuple[int, bytes] | None:
         """Return the usable prefix and each block's tier, or None if the table may be wrong.

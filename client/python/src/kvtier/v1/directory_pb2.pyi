@@ -223,10 +223,12 @@ class RemoveNode(_message.Message):
     def __init__(self, node: _Optional[bytes] = ..., requester: _Optional[str] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class PutNamespace(_message.Message):
-    __slots__ = ("namespace",)
+    __slots__ = ("namespace", "aliases")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    ALIASES_FIELD_NUMBER: _ClassVar[int]
     namespace: bytes
-    def __init__(self, namespace: _Optional[bytes] = ...) -> None: ...
+    aliases: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, namespace: _Optional[bytes] = ..., aliases: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RemoveNamespace(_message.Message):
     __slots__ = ("namespace_id", "put_before_unix_ms")
@@ -708,12 +710,14 @@ class NodeRecord(_message.Message):
     def __init__(self, joined: _Optional[_Union[JoinNode, _Mapping]] = ..., state: _Optional[_Union[NodeState, str]] = ..., since_unix_ms: _Optional[int] = ..., sequence: _Optional[int] = ..., gap: bool = ..., number: _Optional[int] = ..., cordon: _Optional[_Union[Cordon, str]] = ..., removed: bool = ..., successor: _Optional[bytes] = ...) -> None: ...
 
 class NamespaceRecord(_message.Message):
-    __slots__ = ("namespace", "since_unix_ms")
+    __slots__ = ("namespace", "since_unix_ms", "aliases")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     SINCE_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
+    ALIASES_FIELD_NUMBER: _ClassVar[int]
     namespace: bytes
     since_unix_ms: int
-    def __init__(self, namespace: _Optional[bytes] = ..., since_unix_ms: _Optional[int] = ...) -> None: ...
+    aliases: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, namespace: _Optional[bytes] = ..., since_unix_ms: _Optional[int] = ..., aliases: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ClaimsRecord(_message.Message):
     __slots__ = ("shard", "claims")

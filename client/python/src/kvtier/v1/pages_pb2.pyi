@@ -215,22 +215,26 @@ class PingResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class RegisterNamespaceRequest(_message.Message):
-    __slots__ = ("layout", "salt", "prefill_tokens_per_second", "attachment")
+    __slots__ = ("layout", "salt", "prefill_tokens_per_second", "attachment", "aliases")
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     SALT_FIELD_NUMBER: _ClassVar[int]
     PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    ALIASES_FIELD_NUMBER: _ClassVar[int]
     layout: _types_pb2.Layout
     salt: bytes
     prefill_tokens_per_second: float
     attachment: bytes
-    def __init__(self, layout: _Optional[_Union[_types_pb2.Layout, _Mapping]] = ..., salt: _Optional[bytes] = ..., prefill_tokens_per_second: _Optional[float] = ..., attachment: _Optional[bytes] = ...) -> None: ...
+    aliases: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, layout: _Optional[_Union[_types_pb2.Layout, _Mapping]] = ..., salt: _Optional[bytes] = ..., prefill_tokens_per_second: _Optional[float] = ..., attachment: _Optional[bytes] = ..., aliases: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RegisterNamespaceResponse(_message.Message):
-    __slots__ = ("namespace_id",)
+    __slots__ = ("namespace_id", "sibling_sizes")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    SIBLING_SIZES_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
-    def __init__(self, namespace_id: _Optional[bytes] = ...) -> None: ...
+    sibling_sizes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, namespace_id: _Optional[bytes] = ..., sibling_sizes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LookupRequest(_message.Message):
     __slots__ = ("namespace_id", "block_hashes", "parts", "first_block", "mode", "uncounted")

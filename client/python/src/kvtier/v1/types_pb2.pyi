@@ -108,7 +108,7 @@ class ErrorDetail(_message.Message):
     def __init__(self, code: _Optional[_Union[ErrorCode, str]] = ..., message: _Optional[str] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class Layout(_message.Message):
-    __slots__ = ("model", "revision", "dtype", "kv_dtype", "attention", "layers", "kv_heads", "head_dim", "engine_layout", "engine_epoch", "tensor_parallel", "pipeline_parallel", "context_parallel", "isa", "hash_algorithm", "hash_seed", "block_tokens", "parts")
+    __slots__ = ("model", "revision", "dtype", "kv_dtype", "attention", "layers", "kv_heads", "head_dim", "engine_layout", "engine_epoch", "tensor_parallel", "pipeline_parallel", "context_parallel", "isa", "hash_algorithm", "hash_seed", "block_tokens", "parts", "hash_lookahead", "reshard_format", "reshard_obstacle")
     MODEL_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     DTYPE_FIELD_NUMBER: _ClassVar[int]
@@ -127,6 +127,9 @@ class Layout(_message.Message):
     HASH_SEED_FIELD_NUMBER: _ClassVar[int]
     BLOCK_TOKENS_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
+    HASH_LOOKAHEAD_FIELD_NUMBER: _ClassVar[int]
+    RESHARD_FORMAT_FIELD_NUMBER: _ClassVar[int]
+    RESHARD_OBSTACLE_FIELD_NUMBER: _ClassVar[int]
     model: str
     revision: str
     dtype: str
@@ -145,7 +148,10 @@ class Layout(_message.Message):
     hash_seed: str
     block_tokens: int
     parts: _containers.RepeatedCompositeFieldContainer[Part]
-    def __init__(self, model: _Optional[str] = ..., revision: _Optional[str] = ..., dtype: _Optional[str] = ..., kv_dtype: _Optional[str] = ..., attention: _Optional[str] = ..., layers: _Optional[int] = ..., kv_heads: _Optional[int] = ..., head_dim: _Optional[int] = ..., engine_layout: _Optional[str] = ..., engine_epoch: _Optional[int] = ..., tensor_parallel: _Optional[int] = ..., pipeline_parallel: _Optional[int] = ..., context_parallel: _Optional[int] = ..., isa: _Optional[str] = ..., hash_algorithm: _Optional[str] = ..., hash_seed: _Optional[str] = ..., block_tokens: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ...) -> None: ...
+    hash_lookahead: int
+    reshard_format: str
+    reshard_obstacle: str
+    def __init__(self, model: _Optional[str] = ..., revision: _Optional[str] = ..., dtype: _Optional[str] = ..., kv_dtype: _Optional[str] = ..., attention: _Optional[str] = ..., layers: _Optional[int] = ..., kv_heads: _Optional[int] = ..., head_dim: _Optional[int] = ..., engine_layout: _Optional[str] = ..., engine_epoch: _Optional[int] = ..., tensor_parallel: _Optional[int] = ..., pipeline_parallel: _Optional[int] = ..., context_parallel: _Optional[int] = ..., isa: _Optional[str] = ..., hash_algorithm: _Optional[str] = ..., hash_seed: _Optional[str] = ..., block_tokens: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ..., hash_lookahead: _Optional[int] = ..., reshard_format: _Optional[str] = ..., reshard_obstacle: _Optional[str] = ...) -> None: ...
 
 class Part(_message.Message):
     __slots__ = ("name", "page_bytes", "blocks_per_page", "last_blocks", "ranks")
@@ -162,7 +168,7 @@ class Part(_message.Message):
     def __init__(self, name: _Optional[str] = ..., page_bytes: _Optional[int] = ..., blocks_per_page: _Optional[int] = ..., last_blocks: _Optional[int] = ..., ranks: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class EngineInstance(_message.Message):
-    __slots__ = ("id", "model", "lora", "tenant", "block_size", "dp_rank", "salt", "type", "endpoint", "replay_endpoint", "url")
+    __slots__ = ("id", "model", "lora", "tenant", "block_size", "dp_rank", "salt", "type", "endpoint", "replay_endpoint", "url", "aliases")
     ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     LORA_FIELD_NUMBER: _ClassVar[int]
@@ -174,6 +180,7 @@ class EngineInstance(_message.Message):
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
+    ALIASES_FIELD_NUMBER: _ClassVar[int]
     id: str
     model: str
     lora: str
@@ -185,4 +192,5 @@ class EngineInstance(_message.Message):
     endpoint: str
     replay_endpoint: str
     url: str
-    def __init__(self, id: _Optional[str] = ..., model: _Optional[str] = ..., lora: _Optional[str] = ..., tenant: _Optional[str] = ..., block_size: _Optional[int] = ..., dp_rank: _Optional[int] = ..., salt: _Optional[str] = ..., type: _Optional[str] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., url: _Optional[str] = ...) -> None: ...
+    aliases: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, id: _Optional[str] = ..., model: _Optional[str] = ..., lora: _Optional[str] = ..., tenant: _Optional[str] = ..., block_size: _Optional[int] = ..., dp_rank: _Optional[int] = ..., salt: _Optional[str] = ..., type: _Optional[str] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., url: _Optional[str] = ..., aliases: _Optional[_Iterable[str]] = ...) -> None: ...

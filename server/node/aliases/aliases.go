@@ -1,0 +1,94 @@
+// Package aliases remembers the other names that local engines have given their models. The names
+// are saved, because an operator may purge a model long after its engines have stopped.
+package aliases
+
+import (
+	"errors"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/kvtier/kvtier/internal/atomicfile"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/node/datadir"
+)
+
+// maxModels limits the models with aliases per tenant. The one that changed longest ago is forgotten.
+const maxModels = 128
+
+// model is the JSON form of one model's aliases.
+type model struct {
+	Model   string   `json:"model"`
+	Aliases []string `json:"aliases"`
+}
+
+// Table holds the aliases of all tenants. It is safe for concurrent use. A nil Table has none.
+type Table struct {
+	path string
+	log  *slog.Logger
+
+	writeMu  sync.Mutex
+	byTenant atomic.Pointer[map[string][]model] // immutable, so that readers never wait for the disk
+}
+
+// Open loads the table from a data directory. If dir is empty, nothing is saved.
+func Open(dir string, log *slog.Logger) *Table {
+	t := &Table{log: log}
+	byTenant := map[string][]model{}
+	if dir != "" {
+		t.path = filepath.Join(dir, datadir.AliasFile)
+		if err := atomicfile.ReadJSON(t.path, &byTenant); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			log.Warn("cannot read the aliases of models; use their checkpoints' names until their engines attach",
+				"error", err)
+		}
+	}
+
+	t.byTenant.Store(&byTenant)
+	return t
+}
+
+// Of returns the aliases of a namespace's model. The caller must not modify them.
+func (t *Table) Of(ns *paging.Namespace) []string {
+	if t == nil {
+		return nil
+	}
+	for _, m := range (*t.byTenant.Load())[ns.Tenant] {
+		if m.Model == ns.Layout.Model {
+			return m.Aliases
+		}
+	}
+	return nil
+}
+
+// Add records further aliases of a namespace's model, and saves the table if any is new.
+func (t *Table) Add(ns *paging.Namespace, aliases []string) {
+	if len(aliases) == 0 {
+		return
+	}
+
+	t.writeMu.Lock()
+	defer t.writeMu.Unlock()
+
+	known := t.Of(ns)
+	merged := paging.MergeAliases(known, aliases)
+	if slices.Equal(merged, known) {
+		return
+	}
+
+	next := map[string][]model{}
+	maps.Copy(next, *t.byTenant.Load())
+	models := slices.DeleteFunc(slices.Clone(next[ns.Tenant]), func(m model) bool { return m.Model == ns.Layout.Model })
+	models = append(models, model{Model: ns.Layout.Model, Aliases: merged})
+	next[ns.Tenant] = models[max(len(models)-maxModels, 0):]
+	t.byTenant.Store(&next)
+
+	if t.path != "" {
+		if err := atomicfile.WriteJSON(t.path, next); err != nil {
+			t.log.Warn("cannot save the aliases of models, so a restart forgets the new ones", "error", err)
+		}
+	}
+}
