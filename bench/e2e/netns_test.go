@@ -64,6 +64,25 @@ func (n *testNet) tc(format string, args ...any) {
 	n.run(n.hub(), "tc "+fmt.Sprintf(format, args...))
 }
 
+// drop discards the packets from one node to another that satisfy an nftables expression, until heal.
+func (n *testNet) drop(from, to int, match string) {
+	n.t.Helper()
+	n.run(n.namespace(to), "nft add table inet faults")
+	n.run(n.namespace(to), "nft add chain inet faults input { type filter hook input priority 0 ; }")
+	n.run(n.namespace(to), fmt.Sprintf("nft add rule inet faults input ip saddr %s %s drop", n.address(from), match))
+}
+
+// heal removes the rules that drop has added for a node.
+func (n *testNet) heal(node int) {
+	n.t.Helper()
+	n.run(n.namespace(node), "nft flush ruleset")
+}
+
+// canDrop reports whether drop works here. It needs namespaces and nftables.
+func (n *testNet) canDrop() bool {
+	return n != nil && exec.Command("ip", "netns", "exec", n.hub(), "nft", "list", "ruleset").Run() == nil
+}
+
 // run runs a space-separated command line in a namespace, and fails the test on error.
 func (n *testNet) run(netns, command string) {
 	n.t.Helper()

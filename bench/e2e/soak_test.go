@@ -42,12 +42,22 @@ func (c *faultCluster) resourceUse(node int) resourceUse {
 	}
 }
 
-// injectRandomFault kills, pauses or partitions a node, undoes that, and describes what it did.
+// injectRandomFault kills, pauses or partitions a node, fully or in part. It undoes that, and
+// describes what it did.
 func (c *faultCluster) injectRandomFault(random *rand.Rand, victim int) string {
 	n := c.Fleet.Nodes[victim]
 	duration := time.Duration(1+random.IntN(12)) * time.Second
 
-	switch kind := random.IntN(4); {
+	switch kind := random.IntN(4 + len(partialFaults)); {
+	case kind >= 4 && c.net.canDrop():
+		// The cluster needs about 20 s to work around such a fault, so repair it before or after that.
+		f := partialFaults[kind-4]
+		duration *= 3
+		f.inject(c.net, victim)
+		c.sleep(duration)
+		c.healPartialFaults()
+		return fmt.Sprint(f.name, " ", duration)
+
 	case kind == 0 && victim != survivorNode:
 		c.killAndRestart(victim)
 		return "kill"
@@ -91,6 +101,7 @@ func (c *faultCluster) soakRound(random *rand.Rand, round int) (fault string) {
 
 	fault = c.injectRandomFault(random, victim) + " of " + harness.NodeName(victim)
 	c.must(c.Fleet.AwaitStable(ctx))
+	c.awaitHealthy(ctx)
 	c.checkSessionUsable(ctx, c.awaitOwner(ctx, name), name, hashes)
 	return fault
 }

@@ -26,6 +26,7 @@ type Client struct {
 	cc      *grpc.ClientConn
 	service kvtierv1.AdminServiceClient
 	timeout time.Duration
+	stale   *staleWatcher
 }
 
 // Open creates a client, which connects on its first call. It uses only the Socket, Address,
@@ -46,7 +47,8 @@ func Open(cfg client.Config) (*Client, error) {
 		return nil, fmt.Errorf("client config: timeouts must not be negative: %w", paging.ErrInvalid)
 	}
 
-	cc, err := endpoint.Dial()
+	stale := &staleWatcher{}
+	cc, err := endpoint.Dial(grpc.WithUnaryInterceptor(stale.watchUnary), grpc.WithStreamInterceptor(stale.watchStream))
 	if err != nil {
 		return nil, err
 	}
@@ -57,6 +59,7 @@ func Open(cfg client.Config) (*Client, error) {
 		cc:           cc,
 		service:      kvtierv1.NewAdminServiceClient(cc),
 		timeout:      timeout,
+		stale:        stale,
 	}, nil
 }
 

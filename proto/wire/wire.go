@@ -49,6 +49,10 @@ const (
 // AuthorizationKey is the metadata key that carries "Bearer <token>".
 const AuthorizationKey = "authorization"
 
+// StaleKey is the key of the response header with which a node says that it is cut off from its
+// cluster or behind it. The value is the reason.
+const StaleKey = "kvtier-stale"
+
 // Keepalive settings. A client pings after KeepaliveTime of inactivity and disconnects
 // KeepaliveTimeout later. Servers accept pings as often as minPingInterval, which leaves a margin for
 // jitter.

@@ -139,6 +139,7 @@ type Node struct {
 	claimer            atomic.Pointer[directory.Claimer] // set by Start; peers may request pages earlier
 	claims             *claimPublisher                   // set by Start
 	hints              *hints
+	links              *linkMonitor
 	pullSources        pullSources
 	limiter            *RateLimiter
 	migrationBandwidth atomic.Int64 // bytes per second
@@ -185,6 +186,7 @@ func New(cfg Config) (_ *Node, err error) {
 		return nil, err
 	}
 
+	n.links = newLinkMonitor(n.mux, cfg.PeerTimeout, n.log)
 	if n.members, err = cfg.Gossip(n.PeerAddress()); err != nil {
 		return nil, err
 	}
@@ -262,6 +264,7 @@ func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 		defer stopPublishing()
 		n.claims.maintain(n.ctx)
 	})
+	n.loops.Go(func() { n.links.run(n.ctx, n.probeTargets) })
 	n.loops.Go(n.verifyLoop)
 	n.loops.Go(n.maintenanceLoop)
 	n.loops.Go(n.announceLoop)
@@ -424,4 +427,4 @@ func (p *directoryPeers) ReplicaStatus(
 }
 
 // Members implements directory.Peers.
-func (p *directoryPeers) Members() []placement.Member { return p.members.View().Members(time.Now()) }
+func (p *directoryPeers) Members() []placement.Member { return (*Node)(p).membersWithLinks() }

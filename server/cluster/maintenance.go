@@ -27,6 +27,10 @@ const (
 	shardsPerDrop         = 16             // claim shards per DropClaims command, to keep each Apply short
 	maxPendingNamespaces  = 1024
 	maxRemovalsPerScan    = 1024
+
+	// cutOffTimeout is how long a node's link to the leader must fail before the node is marked down. It
+	// leaves the leader time to hand over to a voter that the node can reach.
+	cutOffTimeout = 15 * time.Second
 )
 
 // announcer schedules namespace announcements. Every node periodically renews its namespaces in the
@@ -208,7 +212,12 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		GracePeriod: n.cfg.GracePeriod,
 		ForgetAfter: nodeRecordTTL,
 	}
-	members, uptime := n.members.View().Members(now), now.Sub(n.opened)
+
+	// If most voters cannot talk to this leader, the fault is its own, and the others stay up.
+	if !n.Directory().CutOffFromMostVoters() {
+		timeouts.CutOffAfter = cutOffTimeout
+	}
+	members, uptime := n.membersWithLinks(), now.Sub(n.opened)
 	for _, action := range placement.NextNodeActions(records, members, n.cfg.ID, uptime, timeouts) {
 		if !n.applyNodeAction(action) {
 			return

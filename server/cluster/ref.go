@@ -52,3 +52,15 @@ func (r *Ref) Require() (*Node, error) {
 	}
 	return r.Node(), nil
 }
+
+// StaleReason returns why this node's view of the cluster may be wrong, or "" if it is current or the
+// process is standalone.
+func (r *Ref) StaleReason() string {
+	if node := r.Node(); node != nil {
+		return node.Directory().StaleReason()
+	}
+	if r != nil {
+		return "it has not joined a cluster yet"
+	}
+	return ""
+}

@@ -40,9 +40,9 @@ func (r *reachabilityCache) isReachablePeer(id ids.NodeID) bool {
 	return ok
 }
 
-// Reachable reports whether a node is alive according to both gossip and the transport.
+// Reachable reports whether a node is alive according to gossip, the transport and the link probes.
 func (n *Node) Reachable(id ids.NodeID) bool {
-	if !n.pages.Reachable(id) {
+	if !n.pages.Reachable(id) || n.links.state(id).BrokenOutbound() {
 		return false
 	}
 	info, known := n.members.View().Find(id)

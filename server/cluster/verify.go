@@ -95,7 +95,12 @@ func (p *claimPublisher) flush(ctx context.Context) error {
 
 	ctx, cancel := context.WithTimeout(ctx, claimFlushTimeout)
 	defer cancel()
-	return p.claimer.Flush(ctx)
+	if err := p.claimer.Flush(ctx); err != nil {
+		return err
+	}
+
+	// With nothing to send, Flush succeeds even on a replica that is cut off.
+	return p.directory.Barrier(ctx)
 }
 
 // findSuspects scans the tiers and then the directory. Both change meanwhile, so the discrepancies

@@ -53,7 +53,7 @@ func (e Endpoint) Validate() error {
 }
 
 // Dial creates a gRPC client, which connects on first use. Proxy settings are ignored.
-func (e Endpoint) Dial() (*grpc.ClientConn, error) {
+func (e Endpoint) Dial(extra ...grpc.DialOption) (*grpc.ClientConn, error) {
 	opts := []grpc.DialOption{
 		grpc.WithKeepaliveParams(wire.ClientKeepalive()),
 		grpc.WithDisableServiceConfig(),
@@ -97,7 +97,7 @@ func (e Endpoint) Dial() (*grpc.ClientConn, error) {
 			return dial(ctx, network, address)
 		}))
 
-	cc, err := grpc.NewClient(target, opts...)
+	cc, err := grpc.NewClient(target, append(opts, extra...)...)
 	if err != nil {
 		return nil, fmt.Errorf("connect: %w (%w)", err, paging.ErrInvalid)
 	}

@@ -2286,7 +2286,11 @@ type NodeStatus struct {
 	// Why its readiness probe fails. Empty: it is ready, or did not respond in time.
 	NotReady string `protobuf:"bytes,30,opt,name=not_ready,json=notReady,proto3" json:"not_ready,omitempty"`
 	// Whether its drain has finished.
-	Drained       bool `protobuf:"varint,31,opt,name=drained,proto3" json:"drained,omitempty"`
+	Drained bool `protobuf:"varint,31,opt,name=drained,proto3" json:"drained,omitempty"`
+	// One line per broken link between it and a live node, according to its recent probes.
+	BrokenLinks []string `protobuf:"bytes,19,rep,name=broken_links,json=brokenLinks,proto3" json:"broken_links,omitempty"`
+	// Why its view of the cluster may be out of date. Empty: it is current, or did not respond in time.
+	StaleReason   string `protobuf:"bytes,20,opt,name=stale_reason,json=staleReason,proto3" json:"stale_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2459,6 +2463,20 @@ func (x *NodeStatus) GetDrained() bool {
 		return x.Drained
 	}
 	return false
+}
+
+func (x *NodeStatus) GetBrokenLinks() []string {
+	if x != nil {
+		return x.BrokenLinks
+	}
+	return nil
+}
+
+func (x *NodeStatus) GetStaleReason() string {
+	if x != nil {
+		return x.StaleReason
+	}
+	return ""
 }
 
 // NodeTraffic holds a node's current load and its counters since startup.
@@ -3880,7 +3898,9 @@ type PlanStatus struct {
 	// Progress from the leader. Absent: not running, or no response.
 	Live *PlanProgress `protobuf:"bytes,2,opt,name=live,proto3" json:"live,omitempty"`
 	// Drain only: the node's name.
-	NodeName      string `protobuf:"bytes,3,opt,name=node_name,json=nodeName,proto3" json:"node_name,omitempty"`
+	NodeName string `protobuf:"bytes,3,opt,name=node_name,json=nodeName,proto3" json:"node_name,omitempty"`
+	// Why the responding node is cut off or behind, so that the record may be out of date.
+	StaleReason   string `protobuf:"bytes,4,opt,name=stale_reason,json=staleReason,proto3" json:"stale_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3932,6 +3952,13 @@ func (x *PlanStatus) GetLive() *PlanProgress {
 func (x *PlanStatus) GetNodeName() string {
 	if x != nil {
 		return x.NodeName
+	}
+	return ""
+}
+
+func (x *PlanStatus) GetStaleReason() string {
+	if x != nil {
+		return x.StaleReason
 	}
 	return ""
 }
@@ -6412,7 +6439,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\ahealthy\x18\b \x01(\bR\ahealthy\"\x12\n" +
 	"\x10ListNodesRequest\"@\n" +
 	"\x11ListNodesResponse\x12+\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xfd\x04\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xc3\x05\n" +
 	"\n" +
 	"NodeStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
@@ -6437,7 +6464,9 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05voter\x18\x11 \x01(\bR\x05voter\x12\x18\n" +
 	"\aversion\x18\x12 \x01(\tR\aversion\x12\x1b\n" +
 	"\tnot_ready\x18\x1e \x01(\tR\bnotReady\x12\x18\n" +
-	"\adrained\x18\x1f \x01(\bR\adrained\"\xef\x02\n" +
+	"\adrained\x18\x1f \x01(\bR\adrained\x12!\n" +
+	"\fbroken_links\x18\x13 \x03(\tR\vbrokenLinks\x12!\n" +
+	"\fstale_reason\x18\x14 \x01(\tR\vstaleReason\"\xef\x02\n" +
 	"\vNodeTraffic\x12 \n" +
 	"\vattachments\x18\x01 \x01(\rR\vattachments\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\x04R\x06leases\x12\x18\n" +
@@ -6549,12 +6578,13 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"done_bytes\x18\x02 \x01(\x04R\tdoneBytes\x12(\n" +
 	"\x10bytes_per_second\x18\x03 \x01(\x04R\x0ebytesPerSecond\x12@\n" +
 	"\x0etime_remaining\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\rtimeRemaining\x12\x1a\n" +
-	"\bactivity\x18\x05 \x01(\tR\bactivity\"\x85\x01\n" +
+	"\bactivity\x18\x05 \x01(\tR\bactivity\"\xa8\x01\n" +
 	"\n" +
 	"PlanStatus\x12-\n" +
 	"\x06record\x18\x01 \x01(\v2\x15.kvtier.v1.PlanRecordR\x06record\x12+\n" +
 	"\x04live\x18\x02 \x01(\v2\x17.kvtier.v1.PlanProgressR\x04live\x12\x1b\n" +
-	"\tnode_name\x18\x03 \x01(\tR\bnodeName\"q\n" +
+	"\tnode_name\x18\x03 \x01(\tR\bnodeName\x12!\n" +
+	"\fstale_reason\x18\x04 \x01(\tR\vstaleReason\"q\n" +
 	"\x10DrainNodeRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x120\n" +

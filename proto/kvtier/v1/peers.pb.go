@@ -174,7 +174,9 @@ type GetReplicaStatusResponse struct {
 	// A log index that covers everything committed before the call. 0: no quorum was confirmed.
 	ConfirmedIndex uint64 `protobuf:"varint,4,opt,name=confirmed_index,json=confirmedIndex,proto3" json:"confirmed_index,omitempty"`
 	// The replica takes no part in Raft for now, because its disk hangs or fails.
-	Isolated      bool `protobuf:"varint,10,opt,name=isolated,proto3" json:"isolated,omitempty"`
+	Isolated bool `protobuf:"varint,10,opt,name=isolated,proto3" json:"isolated,omitempty"`
+	// IDs of the nodes to which the receiver's links work in both directions.
+	LinkedNodes   [][]byte `protobuf:"bytes,5,rep,name=linked_nodes,json=linkedNodes,proto3" json:"linked_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -242,6 +244,13 @@ func (x *GetReplicaStatusResponse) GetIsolated() bool {
 		return x.Isolated
 	}
 	return false
+}
+
+func (x *GetReplicaStatusResponse) GetLinkedNodes() [][]byte {
+	if x != nil {
+		return x.LinkedNodes
+	}
+	return nil
 }
 
 // StateDigest summarizes a replica's state. Two digests are comparable if their indexes and
@@ -2445,14 +2454,15 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0fProposeResponse\x12\x16\n" +
 	"\x06result\x18\x01 \x01(\rR\x06result\"@\n" +
 	"\x17GetReplicaStatusRequest\x12%\n" +
-	"\x0econfirm_quorum\x18\x01 \x01(\bR\rconfirmQuorum\"\xc9\x01\n" +
+	"\x0econfirm_quorum\x18\x01 \x01(\bR\rconfirmQuorum\"\xec\x01\n" +
 	"\x18GetReplicaStatusResponse\x12\x1a\n" +
 	"\binstance\x18\x01 \x01(\x06R\binstance\x120\n" +
 	"\adigests\x18\x02 \x03(\v2\x16.kvtier.v1.StateDigestR\adigests\x12\x1a\n" +
 	"\bdisputed\x18\x03 \x01(\bR\bdisputed\x12'\n" +
 	"\x0fconfirmed_index\x18\x04 \x01(\x04R\x0econfirmedIndex\x12\x1a\n" +
 	"\bisolated\x18\n" +
-	" \x01(\bR\bisolated\"Q\n" +
+	" \x01(\bR\bisolated\x12!\n" +
+	"\flinked_nodes\x18\x05 \x03(\fR\vlinkedNodes\"Q\n" +
 	"\vStateDigest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x12\n" +

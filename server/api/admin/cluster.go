@@ -93,8 +93,8 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		out.FailureTolerance = uint32(max(0, voters.Tolerance()))
 	}
 
-	// List the other problems: unhealthy voters, nodes that are not ready, and sessions without
-	// a backup.
+	// List the other problems: unhealthy voters, nodes that are not ready, broken links, and sessions
+	// without a backup.
 	for _, id := range voters.Unhealthy {
 		out.Problems = append(out.Problems, fmt.Sprintf("voter %s (%s) is not working", dir.NodeName(id), id.Short()))
 	}
@@ -102,6 +102,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		out.Problems = append(out.Problems, change)
 	}
 	addNodeHealth(out, nodes)
+	out.Problems = append(out.Problems, brokenLinks(nodes)...)
 	if n := len(s.Sessions.SingleCopySessions()); n > 0 {
 		out.Problems = append(out.Problems,
 			fmt.Sprintf("the block hashes of %s have only one copy", units.Count(n, "session")))
@@ -126,6 +127,16 @@ func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtier
 				"for good, run kvtier nodes remove %[1]s", n.GetName()))
 		case n.GetNotReady() != "":
 			problems = append(problems, fmt.Sprintf("node %s is not ready: %s", n.GetName(), n.GetNotReady()))
+		case n.GetStaleReason() != "" && out.GetQuorum():
+			problems = append(
+				problems,
+				fmt.Sprintf("node %s is cut off or behind: %s", n.GetName(), n.GetStaleReason()),
+			)
+		case n.GetState() == "down":
+			problems = append(
+				problems,
+				fmt.Sprintf("node %s is running, but the leader has marked it down", n.GetName()),
+			)
 		default:
 			out.ReadyNodes++
 		}
@@ -134,4 +145,23 @@ func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtier
 
 	slices.Sort(problems)
 	out.Problems = append(out.Problems, problems...)
+}
+
+// maxReportedLinks limits the broken links that GetHealth lists. A fault of the whole network breaks
+// thousands.
+const maxReportedLinks = 32
+
+// brokenLinks lists the broken links that the nodes have reported.
+func brokenLinks(nodes map[ids.NodeID]*kvtierv1.NodeStatus) (problems []string) {
+	for _, n := range nodes {
+		for _, link := range n.GetBrokenLinks() {
+			problems = append(problems, "network: "+link)
+		}
+	}
+
+	slices.Sort(problems)
+	if omitted := len(problems) - maxReportedLinks; omitted > 0 {
+		problems = append(problems[:maxReportedLinks], "network: "+units.Count(omitted, "more broken link"))
+	}
+	return problems
 }

@@ -167,6 +167,10 @@ func (s *Service) FillUsage(status *kvtierv1.NodeStatus) {
 	status.Tiers = s.tierStatus(&snapshot)
 	_, status.Problems = s.Monitor.Health()
 	status.Traffic = s.nodeTraffic(&snapshot)
+	if node := s.Cluster.Node(); node != nil {
+		status.BrokenLinks = node.BrokenLinks()
+		status.StaleReason = node.Directory().StaleReason()
+	}
 }
 
 // collectUsage fills in the usage of every node that responds in time.
@@ -197,6 +201,8 @@ func (s *Service) collectUsage(
 				node.Traffic = resp.GetTraffic()
 				node.Problems = resp.GetProblems()
 				node.NotReady = resp.GetNotReady()
+				node.BrokenLinks = resp.GetBrokenLinks()
+				node.StaleReason = resp.GetStaleReason()
 			}
 		})
 	}

@@ -82,6 +82,18 @@ func (s *Service) GetPurgeStatus(
 		return nil, err
 	}
 
+	// Only a node that is current knows which purge is the latest.
+	if node := s.Cluster.Node(); node != nil && req.GetGeneration() == 0 {
+		ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
+		defer cancel()
+		if err := node.Directory().Barrier(ctx); err != nil {
+			return nil, fmt.Errorf("this node is cut off or behind and may not know the latest purge; "+
+				"ask another node: %w", err)
+		}
+	} else if reason := s.Cluster.WaitReason(); reason != "" {
+		return nil, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
+	}
+
 	list, local := s.Purges.Status()
 	local.Node, local.Name = s.Identity.Node[:], s.Locator.Self().Name
 	out := &kvtierv1.GetPurgeStatusResponse{Generation: list.Latest(), Nodes: []*kvtierv1.NodePurgeStatus{local}}

@@ -143,7 +143,7 @@ func (m *Monitor) certificateProblems() (out []string) {
 	return out
 }
 
-// clusterProblems reports problems with joining, the directory replica, its quorum and gossip.
+// clusterProblems reports problems with joining, the directory replica, its quorum, links and gossip.
 func (m *Monitor) clusterProblems() (out []string) {
 	if reason := m.Cluster.WaitReason(); reason != "" {
 		return []string{"cluster: " + reason}
@@ -182,6 +182,13 @@ func (m *Monitor) clusterProblems() (out []string) {
 			names, healthy, status.Voters, units.Count(failuresToLoseQuorum, "more failure")))
 	}
 
+	if stale := dir.StaleReason(); stale != "" && status.HasLeader && status.StallReason == "" && !status.Rebuilding {
+		out = append(out, "directory: this node is cut off or behind: "+stale)
+	}
+
+	for _, link := range m.Cluster.Node().BrokenLinks() {
+		out = append(out, "network: "+link)
+	}
 	if m.Cluster.Node().Members().GossipBlocked() {
 		out = append(out, "gossip: peers are reachable but do not gossip; "+
 			"check that gossip-key matches and that the gossip-listen port is open for UDP and TCP")

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/api/rpc"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
@@ -160,13 +161,14 @@ func (m *Monitor) clusterSnapshot() *ClusterSnapshot {
 	healthyVoters := snapshot.Directory.Voters - len(m.unreachableVoters(snapshot.Directory.VoterIDs))
 	snapshot.FailureTolerance = healthyVoters - (snapshot.Directory.Voters/2 + 1)
 
-	// Count the nodes that should be running but that gossip does not see. A drained node may have
-	// been stopped on purpose.
+	// Count the nodes that should be running but that gossip does not see or that are cut off from the
+	// leader. A drained node may have been stopped on purpose.
 	view := clusterNode.Members().View()
 	clusterNode.Directory().Read(func(state *dirstate.State) {
 		snapshot.DirectoryClaims, snapshot.MaxClaims = state.Claims(), state.MaxClaims()
 		for _, node := range state.Nodes() {
-			if info, _ := view.Find(node.ID); !info.Seen && !node.Drained() {
+			info, _ := view.Find(node.ID)
+			if isDown := !info.Seen || node.State == kvtierv1.NodeState_NODE_STATE_DOWN; isDown && !node.Drained() {
 				snapshot.NodesDown++
 			}
 		}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 )
@@ -87,11 +88,14 @@ func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*
 
 	// Try the session's owner, then nodes that are not draining, then the rest. The owner comes
 	// first even while it drains: an engine elsewhere would migrate the session itself, outside the
-	// drain's order and bandwidth limits.
+	// drain's order and bandwidth limits. A node that is marked down may still respond, but it is cut
+	// off from the leader and cannot record sessions, so it comes last.
+	isDown := func(id ids.NodeID) bool { return api.nodeRecord(id).State == kvtierv1.NodeState_NODE_STATE_DOWN }
 	preferences := []func(ids.NodeID) bool{
-		owner.is,
-		func(id ids.NodeID) bool { return !owner.is(id) && !api.isDraining(id) },
-		func(id ids.NodeID) bool { return !owner.is(id) && api.isDraining(id) },
+		func(id ids.NodeID) bool { return !isDown(id) && owner.is(id) },
+		func(id ids.NodeID) bool { return !isDown(id) && !owner.is(id) && !api.isDraining(id) },
+		func(id ids.NodeID) bool { return !isDown(id) && !owner.is(id) && api.isDraining(id) },
+		isDown,
 	}
 	for _, include := range preferences {
 		node, inst := chooseEngine(api.instancesByNode(ctx, tenant, model, include), cmp.Or(session, rand.Text()))

@@ -13,12 +13,14 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/api/locate"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
@@ -188,6 +190,7 @@ func (g *guard) protectUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 
 		err = g.run(ctx, c, func() (err error) {
 			resp, err = handler(srv, ctx, func(m any) error { return g.receive(ctx, c, recv, m) }, nil)
+			g.reportIfStale(ctx, c)
 			if err != nil {
 				return err
 			}
@@ -218,7 +221,25 @@ func (g *guard) protectStream(handler grpc.StreamHandler, clientStreaming bool) 
 		ctx := stream.Context()
 		c := callFrom(ctx)
 		c.clientStreaming = clientStreaming
-		return g.run(ctx, c, func() error { return handler(srv, &guardedStream{stream, g, c}) })
+		return g.run(ctx, c, func() error {
+			g.reportIfStale(ctx, c)
+			return handler(srv, &guardedStream{stream, g, c})
+		})
+	}
+}
+
+// reportIfStale adds wire.StaleKey to the response header if this node is cut off or behind. It covers
+// every method that inspects or operates the cluster, so that none can omit the warning.
+func (g *guard) reportIfStale(ctx context.Context, c *call) {
+	p := c.rule.permission
+	concernsCluster := p == auth.ReadAdmin || p == auth.WriteAdmin || p == auth.ReadTenant
+
+	// A cluster that has just been created has no leader yet, which is no cause for a warning.
+	if !concernsCluster || c.method == kvtierv1.AdminService_InitCluster_FullMethodName {
+		return
+	}
+	if reason := g.locator.Cluster.StaleReason(); reason != "" {
+		_ = grpc.SetHeader(ctx, metadata.Pairs(wire.StaleKey, reason)) // fails only if the call has ended
 	}
 }
 

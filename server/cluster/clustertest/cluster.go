@@ -97,6 +97,9 @@ func (c *Cluster[N]) WaitReady() {
 	if len(c.Nodes) >= 3 {
 		voters = 3
 	}
+	if len(c.Nodes) >= 7 {
+		voters = 5
+	}
 
 	c.Eventually(30*time.Second, "the cluster to converge", func() bool {
 		for _, n := range c.Nodes {

@@ -20,6 +20,8 @@ type Fabric struct {
 	listeners map[string]*listener
 	cut       map[[2]int]bool // by {from, to} node index, like delays
 	delays    map[[2]int]time.Duration
+	blocked   map[[2]int]bool // by {dialer, listener}; see BlockPort
+	smallMTU  map[int]bool    // by node index; see DropLargePackets
 	flows     map[*flow]struct{}
 	changed   chan struct{} // closed and replaced when a cut changes
 }
@@ -27,12 +29,15 @@ type Fabric struct {
 const (
 	baseDelay = 200 * time.Microsecond
 	flowBytes = 256 << 10 // buffer size per direction of a connection
+
+	maxSmallPacket = 1400
 )
 
 // NewFabric returns a fully connected network.
 func NewFabric() *Fabric {
 	return &Fabric{
 		listeners: map[string]*listener{}, cut: map[[2]int]bool{}, delays: map[[2]int]time.Duration{},
+		blocked: map[[2]int]bool{}, smallMTU: map[int]bool{},
 		flows: map[*flow]struct{}{}, changed: make(chan struct{}),
 	}
 }
@@ -47,6 +52,22 @@ func (f *Fabric) SetCut(from, to int, cut bool) {
 	f.wakeLocked()
 }
 
+// BlockPort drops the traffic of all connections that one node dials to another, as a firewall on the
+// peer port would. Gossip and connections in the other direction still work.
+func (f *Fabric) BlockPort(dialer, listener int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.blocked[[2]int{dialer, listener}] = true
+}
+
+// DropLargePackets makes a node's links an MTU black hole: a connection stalls at its first write of
+// more than maxSmallPacket bytes.
+func (f *Fabric) DropLargePackets(node int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.smallMTU[node] = true
+}
+
 // Isolate cuts or restores all links of a node in a cluster of the given number of nodes.
 func (f *Fabric) Isolate(node, nodes int, cut bool) {
 	for i := range nodes {
@@ -57,11 +78,13 @@ func (f *Fabric) Isolate(node, nodes int, cut bool) {
 	}
 }
 
-// Heal removes all cuts and added delays.
+// Heal removes all faults and added delays.
 func (f *Fabric) Heal() {
 	f.mu.Lock()
 	clear(f.cut)
 	clear(f.delays)
+	clear(f.blocked)
+	clear(f.smallMTU)
 	close(f.changed)
 	f.changed = make(chan struct{})
 	f.wakeLocked()
@@ -147,7 +170,7 @@ func (p port) Dial(ctx context.Context, address string) (net.Conn, error) {
 			f.mu.Unlock()
 			return nil, errors.New("connection refused")
 		}
-		if !f.cut[[2]int{p.self, l.p.self}] && !f.cut[[2]int{l.p.self, p.self}] {
+		if link := [2]int{p.self, l.p.self}; !f.cut[link] && !f.cut[[2]int{l.p.self, p.self}] && !f.blocked[link] {
 			client, server := f.connectLocked(p.self, l.p.self, address)
 			f.mu.Unlock()
 			select {
@@ -172,6 +195,7 @@ func (p port) Dial(ctx context.Context, address string) (net.Conn, error) {
 func (f *Fabric) connectLocked(from, to int, address string) (client, server *fabricConn) {
 	out := f.newFlowLocked(from, to)
 	in := f.newFlowLocked(to, from)
+	out.dialed, in.dialed = [2]int{from, to}, [2]int{from, to}
 	return &fabricConn{address: address, in: in, out: out}, &fabricConn{address: address, in: out, out: in}
 }
 
@@ -211,6 +235,7 @@ func (l *listener) Close() error {
 type flow struct {
 	f             *Fabric
 	from, to      int
+	dialed        [2]int // the connection's dialer and listener
 	changed       *sync.Cond
 	queue         []packet
 	queuedBytes   int
@@ -268,7 +293,9 @@ func (fl *flow) read(b []byte) (int, error) {
 
 	for {
 		now := time.Now()
-		cut := fl.f.cut[[2]int{fl.from, fl.to}]
+		tooLarge := len(fl.queue) > 0 && len(fl.queue[0].data) > maxSmallPacket
+		cut := fl.f.cut[[2]int{fl.from, fl.to}] || fl.f.blocked[fl.dialed] ||
+			(tooLarge && (fl.f.smallMTU[fl.from] || fl.f.smallMTU[fl.to]))
 		var nextArrival time.Time
 		switch {
 		case fl.readClosed:

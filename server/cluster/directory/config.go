@@ -30,7 +30,7 @@ type Peers interface {
 	Forward(ctx context.Context, leader ids.NodeID, command []byte) (dirstate.Result, error)
 	// ReplicaStatus calls ReplicaStatus on another node.
 	ReplicaStatus(ctx context.Context, node ids.NodeID, confirmQuorum bool) (*ReplicaStatus, error)
-	// Members returns the nodes known to gossip, including this one.
+	// Members returns the nodes known to gossip, including this one, and this node's links to them.
 	Members() []placement.Member
 }
 

@@ -50,6 +50,9 @@ type Directory struct {
 	damage      atomic.Pointer[damage] // set from detection until the new replica has caught up
 	rebuilds    atomic.Int64
 
+	freshness   freshness
+	hadLeaderAt atomic.Pointer[time.Time] // when a leader was last known
+
 	clock      clock
 	retiring   retiringVoters
 	feed       *SessionFeed

@@ -7,7 +7,9 @@
 //     Raft. ReadLatest is linearizable and works only on the leader.
 //   - Directory.Propose forwards a command to the leader and retries until its outcome is known.
 //   - Claimer keeps this node's claims in sync with what it holds.
-//   - The leader manages the set of voters (leader.go).
+//   - The leader manages the set of voters (leader.go), and hands over to a voter that more nodes can
+//     reach (partition.go).
+//   - StaleReason reports that the replica is cut off or behind (freshness.go).
 //   - A replica whose disk hangs or fails isolates itself and restarts Raft when the disk recovers
 //     (diskmonitor.go).
 //   - Stored data is verified (stores.go), and replicas compare digests of their state (digest.go).

@@ -60,6 +60,10 @@ func (d *Directory) leaderLoop() {
 			continue
 		}
 
+		if d.handOverIfCutOff(r, &leader) {
+			continue
+		}
+
 		running := d.runningInstances(r)
 		for range maxChangesPerTick {
 			if !d.reconfigure(r, &leader, running) {
@@ -77,6 +81,7 @@ type leaderState struct {
 	previousIndex uint64                  // at the tick before; a follower that has it is caught up
 	caughtUpAt    map[replicaID]time.Time // when each replica was last caught up
 	lastDigest    time.Time
+	cutOffSince   time.Time // since when this node has had a broken link; zero if it has none
 }
 
 // advance records the log's last index on each tick, and resets the state in a new term.
@@ -163,7 +168,7 @@ func (d *Directory) commitTick(r *replica, digest bool) bool {
 	busy := len(r.restoring) > 0 || r.fsm.reachedIndex.Load() != reached
 	timedOut := err != nil && d.ctx.Err() == nil && ctx.Err() != nil
 	if timedOut && r.raft.State() == raft.Leader && !busy {
-		d.isolate(fmt.Sprintf("stalled disk: the leader could not commit within %v", d.cfg.StallTimeout))
+		d.isolate(fmt.Sprintf("stalled disk or network: the leader could not commit within %v", d.cfg.StallTimeout))
 	}
 	return err == nil
 }
@@ -218,6 +223,13 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 		d.retiring.markRetired(replicas, d.cfg.ID)
 		return false
 	}
+
+	// After a leadership transfer, further changes are up to the new leader.
+	return d.makeChange(r, index, change) && change.Kind != placement.TransferLeadership
+}
+
+// makeChange applies and logs a change, and reports whether it succeeded.
+func (d *Directory) makeChange(r *replica, index uint64, change placement.Change) bool {
 	if err := d.applyChange(r, change, index); err != nil {
 		d.log.Warn("failed to change the directory configuration",
 			"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(), "error", err)
@@ -227,9 +239,7 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 	d.log.Info("directory configuration changed",
 		"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(),
 		"instance", fmt.Sprintf("%016x", change.Instance), "reason", change.Reason)
-
-	// After a leadership transfer, further changes are up to the new leader.
-	return change.Kind != placement.TransferLeadership
+	return true
 }
 
 // applyChange makes a change, provided that the configuration is still at index.

@@ -19,6 +19,7 @@ func (d *Directory) Barrier(ctx context.Context) error {
 	defer cancel()
 
 	// Commit an empty command, and wait until its request ID appears in the local replica.
+	start := time.Now()
 	var id dirstate.RequestID
 	_, _ = rand.Read(id[:]) // never fails
 	tick := tickCommand(false)
@@ -31,6 +32,7 @@ func (d *Directory) Barrier(ctx context.Context) error {
 		var applied bool
 		d.Read(func(s *dirstate.State) { applied = s.HasApplied(id) })
 		if applied {
+			d.freshness.advance(start)
 			return nil
 		}
 

@@ -156,7 +156,7 @@ func (d *Directory) openOnStores(st *Stores, bootstrap bool) (*replica, error) {
 	r := &replica{
 		id:        id,
 		stores:    st,
-		transport: newRaftTransport(d.cfg.Peers, id),
+		transport: newRaftTransport(d.cfg.Peers, id, d.refusesCandidate),
 		openedAt:  time.Now(),
 		restoring: make(chan struct{}, 1),
 	}
@@ -290,6 +290,7 @@ func (d *Directory) watchdogLoop() {
 		d.finishRebuild(r)
 		d.syncClock(r)
 		leaderChanges.observe(d, r)
+		d.observeFreshness(r)
 		if err := r.limitLogBytes(d.cfg.snapshotBytes); err != nil {
 			d.log.Error("failed to update the snapshot threshold", "error", err)
 		}

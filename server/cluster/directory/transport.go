@@ -20,6 +20,9 @@ import (
 // errIsolated fails all RPCs to and from an isolated replica.
 var errIsolated = errors.New("replica is isolated because its storage is hung, failing or damaged")
 
+// errLinkBroken refuses a pre-vote; see Directory.refusesCandidate.
+var errLinkBroken = errors.New("the link to the candidate is broken")
+
 // raftTransport is a Raft transport that can be switched off. A leader with a hung disk keeps
 // sending heartbeats and so prevents an election (hashicorp/raft#503). Isolating it lets the others
 // elect a new one.
@@ -31,6 +34,9 @@ type raftTransport struct {
 	consumer chan raft.RPC
 	done     chan struct{}
 	receiver sync.WaitGroup
+
+	refusesCandidate func(raft.ServerID) bool
+	lastNotice       atomic.Pointer[commitNotice] // the latest commit index that a leader has announced
 }
 
 // contact records a follower's latest AppendEntries response.
@@ -39,7 +45,7 @@ type contact struct {
 	matchIndex atomic.Uint64 // last log entry that the follower is known to have
 }
 
-func newRaftTransport(peers Peers, self replicaID) *raftTransport {
+func newRaftTransport(peers Peers, self replicaID, refusesCandidate func(raft.ServerID) bool) *raftTransport {
 	ctx, cancel := context.WithCancel(context.Background())
 	layer := &streamLayer{peers: peers, ctx: ctx, cancel: cancel, self: self, dialed: map[*dialedConn]struct{}{}}
 	t := &raftTransport{
@@ -47,10 +53,12 @@ func newRaftTransport(peers Peers, self replicaID) *raftTransport {
 			ServerAddressProvider: idAddressProvider{}, Logger: hclog.NewNullLogger(), Stream: layer,
 			MaxPool: connPoolSize, MaxRPCsInFlight: rpcsInFlight, Timeout: rpcTimeout,
 		}),
-		start:    time.Now(),
-		consumer: make(chan raft.RPC),
-		done:     make(chan struct{}),
+		start:            time.Now(),
+		consumer:         make(chan raft.RPC),
+		done:             make(chan struct{}),
+		refusesCandidate: refusesCandidate,
 	}
+	t.lastNotice.Store(&commitNotice{})
 	t.receiver.Go(t.receiveLoop)
 	return t
 }
@@ -74,6 +82,16 @@ func (t *raftTransport) receiveLoop() {
 
 // dispatch passes an RPC to Raft and relays the response.
 func (t *raftTransport) dispatch(rpc raft.RPC, deliver func(raft.RPC)) {
+	switch request := rpc.Command.(type) {
+	case *raft.RequestPreVoteRequest:
+		if t.refusesCandidate(raft.ServerID(request.ID)) {
+			rpc.Respond(nil, errLinkBroken)
+			return
+		}
+	case *raft.AppendEntriesRequest:
+		t.noteCommit(request.LeaderCommitIndex)
+	}
+
 	// Intercept the response, so that it can be withheld if the replica is isolated in the
 	// meantime.
 	respond := rpc.RespChan
@@ -93,6 +111,14 @@ func (t *raftTransport) dispatch(rpc raft.RPC, deliver func(raft.RPC)) {
 		resp = raft.RPCResponse{Error: errIsolated}
 	}
 	respond <- resp
+}
+
+// noteCommit records a leader's commit index. A leader that cannot commit repeats its index, which
+// says nothing new.
+func (t *raftTransport) noteCommit(index uint64) {
+	if index > t.lastNotice.Load().index {
+		t.lastNotice.Store(&commitNotice{index: index, at: time.Now()})
+	}
 }
 
 // Consumer implements raft.Transport.

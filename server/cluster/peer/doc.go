@@ -9,7 +9,8 @@
 // start with a hello is counted and closed after a few bytes.
 //
 // The Mux then dispatches the connection by kind: Raft connections go to the directory, control
-// and bulk connections to package transport, and RPC connections to Server.
+// and bulk connections to package transport, RPC connections to Server, and probes to the link
+// monitor of package cluster.
 //
 // # RPC
 //

@@ -32,6 +32,7 @@ const (
 	Bulk     Kind = 3 // page bytes
 	discover Kind = 4 // a joining node asks for the cluster ID
 	RPC      Kind = 5 // the gRPC PeerService
+	Probe    Kind = 6 // a test of the link
 )
 
 // String returns the kind's metric label.
@@ -45,6 +46,8 @@ func (k Kind) String() string {
 		return "bulk"
 	case RPC:
 		return "rpc"
+	case Probe:
+		return "probe"
 	case discover:
 		return "discover"
 	}

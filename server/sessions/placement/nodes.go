@@ -35,6 +35,7 @@ type NodeRecord struct {
 // NodeTimeouts determines when the leader acts on a failed node.
 type NodeTimeouts struct {
 	DownAfter   time.Duration // time unreachable before it is marked down
+	CutOffAfter time.Duration // the same for a live node whose link to the leader is broken; 0 means never
 	GracePeriod time.Duration // time down before its claims are dropped
 	ForgetAfter time.Duration // time down before its record is removed
 }
@@ -115,8 +116,9 @@ func keepCordonedRecords(actions []NodeAction) (out []NodeAction) {
 // directory's record, m is gossip's view, and self reports that the node is the leader.
 func nextNodeAction(r *NodeRecord, m Member, self bool, timeouts NodeTimeouts) NodeActionKind {
 	// A node that answers Raft is alive even if gossip has lost it, unless it announced its
-	// departure.
-	alive := self || (!m.Left && (m.Seen || r.Responsive))
+	// departure. One that is cut off from the leader cannot use its sessions, so it does not count.
+	alive := self || (!m.Left && (m.Seen || r.Responsive) && !m.Link.Broken())
+	cutOff := m.Link.Broken() && timeouts.CutOffAfter > 0 && m.Link.FailingFor >= timeouts.CutOffAfter
 	inService := r.Status == Up || r.Status == Draining
 	switch {
 	case r.Removed && r.Claims > 0:
@@ -131,9 +133,9 @@ func nextNodeAction(r *NodeRecord, m Member, self bool, timeouts NodeTimeouts) N
 		return 0
 	case inService && m.Left:
 		return MarkDeparted
-	case inService && m.AbsentFor >= timeouts.DownAfter:
+	case inService && (cutOff || (m.AbsentFor >= timeouts.DownAfter && !r.Responsive)):
 		return MarkDown
-	case inService || (!m.Left && m.AbsentFor < timeouts.DownAfter):
+	case inService || (!m.Left && (m.AbsentFor < timeouts.DownAfter || r.Responsive)):
 		// The node may have just returned, or a new leader may not have heard from it yet.
 		return 0
 	// The node has been away for a while. Its claims are dropped first, and its record only after

@@ -17,6 +17,7 @@ type Member struct {
 	Seen      bool          // currently alive
 	AbsentFor time.Duration // downtime; 0 while Seen
 	Left      bool          // announced its departure
+	Link      Link          // the local node's link to it
 
 	Instance uint64 // identifies the replica that the node runs; see Replica
 }

@@ -405,7 +405,7 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 	}
 
 	var p *dirstate.Plan
-	out := &kvtierv1.PlanStatus{}
+	out := &kvtierv1.PlanStatus{StaleReason: r.directory().StaleReason()}
 	r.directory().Read(func(s *dirstate.State) {
 		if len(id) > 0 {
 			p, _ = s.Plan(id)

@@ -174,6 +174,9 @@ func drain(
 	nodes, _ := a.Nodes(ctx) // a connection error is reported by the next call
 	for _, n := range nodes {
 		if n.State == "left" && (n.Name == node || hex.EncodeToString(n.Node) == node) {
+			if err := cli.RequireCurrent(a); err != nil { // it may have been undrained since
+				return err
+			}
 			if out.IsJSON() {
 				return out.JSON(drainOutput(nil, nil))
 			}
@@ -336,6 +339,9 @@ func formatPlanProgress(p *kvtierv1.PlanStatus) string {
 	}
 	if note := cmp.Or(p.Live.GetActivity(), p.Record.Reason); note != "" {
 		line += "; " + note
+	}
+	if p.StaleReason != "" {
+		line += "; as seen by a node that is cut off or behind"
 	}
 	return line
 }

@@ -23,8 +23,8 @@ func newStatus(out *cli.Output) *cobra.Command {
 		Long: `Show a node's health, tiers and attached engines. The state is ready, degraded, joining (it
 has no cluster yet), draining, drained or stopping.
 
-The exit code is 1 if the node does not respond, or if its cluster has no leader, as without a
-quorum. To check the whole cluster, use "kvtier health".`,
+The exit code is 1 if the node does not respond, or if it is cut off from its cluster or behind
+it, as without a quorum. To check the whole cluster, use "kvtier health".`,
 		Example: "  kvtier status\n  kvtier status -o json",
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -43,7 +43,13 @@ quorum. To check the whole cluster, use "kvtier health".`,
 				// The status is printed even without a leader. Only the exit code reports the
 				// failure.
 				if err == nil && lacksLeader(s) {
-					return errors.New("the directory has no leader; see kvtier health")
+					return errors.Join(
+						errors.New("the directory has no leader; see kvtier health"),
+						cli.RequireCurrent(a),
+					)
+				}
+				if err == nil && s.Cluster != nil {
+					return cli.RequireCurrent(a)
 				}
 				return err
 			})
@@ -62,11 +68,11 @@ func lacksLeader(s *kvtierv1.GetStatusResponse) bool {
 }
 
 // statusWithLeader returns the node's status, after waiting up to electionWait for a leader to be
-// elected.
+// elected and for the node to catch up with it.
 func statusWithLeader(ctx context.Context, a *admin.Client) (*kvtierv1.GetStatusResponse, error) {
 	for deadline := time.Now().Add(electionWait); ; time.Sleep(electionWait / 20) {
 		s, err := a.Status(ctx)
-		if err != nil || !lacksLeader(s) || time.Now().After(deadline) {
+		if err != nil || s.Cluster == nil || a.StaleReason() == "" || time.Now().After(deadline) {
 			return s, err
 		}
 	}

@@ -64,6 +64,11 @@ discrepancy remains or a node could not be verified.`,
 					return err
 				}
 
+				// A node that is behind may not know all nodes.
+				if err := cli.RequireCurrent(a); err != nil {
+					return err
+				}
+
 				verifyNodes(ctx, a, rows, options, newStatusLine(stderr))
 				if err := printVerification(out, rows, options); err != nil {
 					return err

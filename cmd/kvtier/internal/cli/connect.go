@@ -205,10 +205,12 @@ func (c connection) tlsConfig(address string) (*tls.Config, error) {
 type Target struct {
 	flags   connection
 	context string
+	cmd     *cobra.Command // receives warnings; set by Bind
 }
 
 // Bind adds the connection flags to cmd and its subcommands.
 func (t *Target) Bind(cmd *cobra.Command) {
+	t.cmd = cmd
 	t.flags.bind(cmd.PersistentFlags())
 	cmd.PersistentFlags().StringVar(&t.context, "context", "",
 		"use the saved connection with this `name` (env KVTIER_CONTEXT)")
@@ -248,11 +250,33 @@ func (t *Target) resolve() (connection, error) {
 }
 
 // Run connects to the node and calls do. If the node is unreachable, the error includes a
-// diagnosis.
+// diagnosis. If the node is cut off from its cluster or behind it, Run prints a warning afterwards.
+func (t *Target) Run(ctx context.Context, do func(context.Context, *admin.Client) error) error {
+	return t.run(ctx, func(ctx context.Context, a *admin.Client) error {
+		err := do(ctx, a)
+		if stale := RequireCurrent(a); stale != nil && t.cmd != nil && !errors.Is(err, errStale) {
+			fmt.Fprintln(t.cmd.ErrOrStderr(), "warning:", stale)
+		}
+		return err
+	})
+}
+
+var errStale = errors.New("the node that answered is cut off or behind")
+
+// RequireCurrent returns an error if the node was cut off or behind when it answered the latest call.
+// A command whose exit code is a verdict must not succeed on such an answer.
+func RequireCurrent(a *admin.Client) error {
+	if reason := a.StaleReason(); reason != "" {
+		return fmt.Errorf("%w: %s; its answer may be out of date, so ask another node", errStale, reason)
+	}
+	return nil
+}
+
+// run is Run without the warning.
 //
 // Among several endpoints, it uses the first that responds. do runs at most once, because it may not
 // be safe to repeat.
-func (t *Target) Run(ctx context.Context, do func(context.Context, *admin.Client) error) error {
+func (t *Target) run(ctx context.Context, do func(context.Context, *admin.Client) error) error {
 	c, err := t.resolve()
 	if err != nil {
 		return err
@@ -319,7 +343,7 @@ func (t *Target) CompleteNodes(cmd *cobra.Command, _ []string, _ string) (names 
 	defer cancel()
 
 	// If no node responds, there are no suggestions.
-	_ = t.Run(ctx, func(ctx context.Context, a *admin.Client) error {
+	_ = t.run(ctx, func(ctx context.Context, a *admin.Client) error {
 		nodes, err := a.Nodes(ctx)
 		for _, n := range nodes {
 			names = append(names, n.Name)

@@ -15,7 +15,7 @@ import (
 
 // RunUntil is like Run, but repeats do until it succeeds or ctx ends, even while no node responds.
 // It returns immediately on errors that a retry cannot fix. Whenever the error changes, it is
-// printed to progress.
+// printed to progress. It prints no warning, so do itself must fail on a node that is cut off.
 func (t *Target) RunUntil(
 	ctx context.Context,
 	progress io.Writer,
@@ -31,7 +31,7 @@ func (t *Target) RunUntil(
 
 	var lastErr error
 	for {
-		err := t.Run(ctx, do)
+		err := t.run(ctx, do)
 		if err == nil || isPermanent(err) {
 			return err
 		}

@@ -1,0 +1,255 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+)
+
+const (
+	// linkProbeBytes is far above any MTU, so that a path that loses large packets fails the probe.
+	linkProbeBytes = 64 << 10
+
+	linkProbeInterval = 5 * time.Second
+	linkRetryInterval = time.Second // for a link that is failing
+	minLinkTimeout    = 3 * time.Second
+
+	// At most maxProbesPerTick probes start per tick, which limits the traffic in a large cluster.
+	linkTickInterval = 250 * time.Millisecond
+	maxProbesPerTick = 2
+)
+
+// linkMonitor tests this node's link to each live peer. Gossip cannot do that: it uses another port,
+// sends only small packets, and routes around a broken link.
+//
+// A probe opens a new connection to the peer port, and sends linkProbeBytes each way. The first byte
+// of the reply says how often the peer's own probes of this node have failed, so both ends learn of
+// a fault that affects only one direction. It is safe for concurrent use.
+type linkMonitor struct {
+	mux     *peer.Mux
+	timeout time.Duration // for one probe
+	log     *slog.Logger
+
+	mu    sync.Mutex
+	links map[ids.NodeID]*link
+}
+
+// link is the state of the link to one peer. Guarded by linkMonitor.mu.
+type link struct {
+	placement.Link
+	peer         probeTarget
+	probing      bool
+	probedAt     time.Time // when the latest probe ended
+	failingSince time.Time
+	lastErr      error
+}
+
+// probeTarget is a node that gossip knows.
+type probeTarget struct {
+	placement.NodeInfo
+	alive   bool // only live nodes are probed
+	suspect bool // other traffic to it has just failed
+}
+
+// newLinkMonitor starts answering the probes of other nodes.
+func newLinkMonitor(mux *peer.Mux, peerTimeout time.Duration, log *slog.Logger) *linkMonitor {
+	m := &linkMonitor{mux: mux, timeout: max(minLinkTimeout, peerTimeout), log: log, links: map[ids.NodeID]*link{}}
+	mux.Handle(peer.Probe, m.answerProbe)
+	return m
+}
+
+// run probes the nodes that targets returns until ctx ends.
+func (m *linkMonitor) run(ctx context.Context, targets func() []probeTarget) {
+	tick := time.NewTicker(linkTickInterval)
+	defer tick.Stop()
+
+	var probes sync.WaitGroup
+	defer probes.Wait()
+
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+
+		for id, l := range m.startDueProbes(targets(), time.Now()) {
+			probes.Go(func() {
+				if peerFailures, err := m.probe(ctx, id); ctx.Err() == nil {
+					m.recordProbe(l, peerFailures, err)
+				}
+			})
+		}
+	}
+}
+
+// startDueProbes updates the set of peers, and returns the links that the caller must probe now.
+func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[ids.NodeID]*link {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	// A link keeps its state while gossip loses sight of the peer, so that unsteady gossip cannot make
+	// it appear to work. Only a restart of the peer resets it.
+	links := make(map[ids.NodeID]*link, len(targets))
+	var due []*link
+	for _, target := range targets {
+		l := m.links[target.ID]
+		if l == nil || l.peer.Incarnation != target.Incarnation {
+			l = &link{}
+		}
+		l.peer = target
+		links[target.ID] = l
+
+		interval := linkProbeInterval
+		if l.Failing() || target.suspect {
+			interval = linkRetryInterval
+		}
+		if target.alive && !l.probing && now.Sub(l.probedAt) >= interval {
+			due = append(due, l)
+		}
+	}
+	m.links = links
+
+	slices.SortFunc(due, func(a, b *link) int { return a.probedAt.Compare(b.probedAt) })
+	started := map[ids.NodeID]*link{}
+	for _, l := range due[:min(len(due), maxProbesPerTick)] {
+		l.probing = true
+		started[l.peer.ID] = l
+	}
+	return started
+}
+
+// probe tests the link to a peer, and returns the peer's count of its own failed probes.
+func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (peerFailures int, err error) {
+	ctx, cancel := context.WithTimeout(ctx, m.timeout)
+	defer cancel()
+
+	conn, err := m.mux.DialKind(ctx, id, peer.Probe)
+	if err != nil {
+		return 0, errNoConnection
+	}
+	context.AfterFunc(ctx, func() { _ = conn.Close() })
+
+	payload := make([]byte, linkProbeBytes)
+	if _, err = conn.Write(payload); err == nil {
+		_, err = io.ReadFull(conn, payload)
+	}
+	if err != nil {
+		return 0, errNoTransfer
+	}
+	return int(payload[0]), nil
+}
+
+// The two ways in which a probe can fail. With TLS, the handshake itself has large packets.
+var (
+	errNoConnection = errors.New("connections to its peer port fail; check firewalls, routes and the MTU")
+	errNoTransfer   = errors.New("it accepts connections, but a 64 KiB transfer fails; check the MTU")
+)
+
+// answerProbe is the receiving side of probe.
+func (m *linkMonitor) answerProbe(conn *peer.Conn) {
+	payload := make([]byte, linkProbeBytes)
+	if conn.SetDeadline(time.Now().Add(m.timeout)) != nil {
+		return
+	}
+	if _, err := io.ReadFull(conn, payload); err != nil {
+		return
+	}
+
+	m.mu.Lock()
+	if l := m.links[conn.Node]; l != nil {
+		payload[0] = byte(min(l.Failures, math.MaxUint8))
+	}
+	m.mu.Unlock()
+	_, _ = conn.Write(payload) // the prober notices a failure
+}
+
+// recordProbe updates a link with the result of a probe.
+func (m *linkMonitor) recordProbe(l *link, peerFailures int, err error) {
+	m.mu.Lock()
+	before, now := l.Link, time.Now()
+	l.Tested, l.probing, l.probedAt, l.lastErr = true, false, now, err
+	l.PeerFailures = peerFailures
+	l.Failures++
+	if err == nil {
+		l.Failures = 0
+	}
+
+	if !before.Failing() || !l.Failing() {
+		l.failingSince = now
+	}
+	l.FailingFor = now.Sub(l.failingSince)
+	after, name := l.Link, l.peer.Name
+	m.mu.Unlock()
+
+	switch {
+	case after.BrokenOutbound() && !before.BrokenOutbound():
+		m.log.Warn("cannot reach a node that gossip sees", "name", name, "error", err)
+	case before.BrokenOutbound() && !after.BrokenOutbound():
+		m.log.Info("can reach a node again", "name", name)
+	}
+}
+
+// state returns the state of the link to a live peer, and the zero value for any other node.
+func (m *linkMonitor) state(id ids.NodeID) placement.Link {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if l := m.links[id]; l != nil && l.peer.alive {
+		return l.Link
+	}
+	return placement.Link{}
+}
+
+// brokenLinks describes each broken direction of a link to a live peer. self is this node's name.
+func (m *linkMonitor) brokenLinks(self string) (problems []string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	for _, l := range m.links {
+		switch {
+		case !l.peer.alive:
+		case l.BrokenOutbound():
+			problems = append(problems,
+				fmt.Sprintf("%s cannot reach %s at %s: %v", self, l.peer.Name, l.peer.PeerAddress, l.lastErr))
+		case l.BrokenInbound():
+			problems = append(problems, fmt.Sprintf("%s cannot reach %s, although %s can reach %s; "+
+				"check the firewall of the peer port", l.peer.Name, self, self, l.peer.Name))
+		}
+	}
+	slices.Sort(problems)
+	return problems
+}
+
+// BrokenLinks describes this node's broken links to live nodes, one line each.
+func (n *Node) BrokenLinks() []string { return n.links.brokenLinks(n.Directory().NodeName(n.cfg.ID)) }
+
+// probeTargets lists the other nodes for the linkMonitor.
+func (n *Node) probeTargets() (targets []probeTarget) {
+	for _, info := range n.members.View().Nodes {
+		if info.ID == n.cfg.ID || info.Left {
+			continue
+		}
+		alive := info.Seen || time.Since(n.Directory().LastContact(info.ID)) < n.cfg.DownAfter
+		targets = append(targets, probeTarget{NodeInfo: info, alive: alive, suspect: !n.pages.Reachable(info.ID)})
+	}
+	return targets
+}
+
+// membersWithLinks returns the nodes that gossip knows, with the state of this node's links to them.
+func (n *Node) membersWithLinks() []placement.Member {
+	members := n.members.View().Members(time.Now())
+	for i := range members {
+		members[i].Link = n.links.state(members[i].ID)
+	}
+	return members
+}
