@@ -147,11 +147,11 @@ func (x *Index) run(ctx context.Context) {
 
 		var toRebuild []*tenant
 		for _, t := range x.allTenants() {
-			announced := x.announcedNamespaces(t.name)
+			changes := x.familyChanges(t.name)
 			t.update(func() {
 				t.peers = peers
-				if announced != t.announced {
-					t.announced = announced
+				if changes != t.familyChanges {
+					t.familyChanges = changes
 					t.namespaces++
 				}
 				if t.state == complete && (recovering || !caughtUp || replaced) {
@@ -198,12 +198,12 @@ func (x *Index) checkCluster() (peers peerState, caughtUp, replaced bool) {
 	return peersReachable, caughtUp, replaced
 }
 
-// announcedNamespaces returns a tenant's usage of namespaces in the directory.
-func (x *Index) announcedNamespaces(name string) (usage paging.NamespaceUsage) {
+// familyChanges returns the directory's count of changes to a tenant's sibling namespaces.
+func (x *Index) familyChanges(name string) (changes uint64) {
 	if node := x.cfg.Cluster.Node(); node != nil {
-		node.Directory().Read(func(s *dirstate.State) { usage = s.NamespaceUsage(name) })
+		node.Directory().Read(func(s *dirstate.State) { changes = s.FamilyChanges(name) })
 	}
-	return usage
+	return changes
 }
 
 // claimChanged is the dirstate.ClaimWatcher.

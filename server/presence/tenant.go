@@ -38,8 +38,8 @@ type tenant struct {
 	pulls   int    // running transfers from peers, whose blocks may be in no claim
 	version uint64 // the last headerVersion
 
-	namespaces uint64                // headerNamespaces
-	announced  paging.NamespaceUsage // the tenant's namespaces in the directory, when last checked
+	namespaces    uint64 // headerNamespaces
+	familyChanges uint64 // in the directory, when last checked
 }
 
 // update runs change under the lock, and then brings the table's header up to date.

@@ -16,9 +16,10 @@ const namespaceRenewInterval = time.Hour
 // namespaceTotals tracks the number and size of namespaces, for enforcing each tenant's share, and
 // which of them are siblings. It is derived from the namespace records, so snapshots omit it.
 type namespaceTotals struct {
-	all      paging.NamespaceUsage
-	byTenant map[string]paging.NamespaceUsage
-	families map[paging.NamespaceID][][]byte // the members' encodings, by paging.Namespace.Family
+	all           paging.NamespaceUsage
+	byTenant      map[string]paging.NamespaceUsage
+	families      map[paging.NamespaceID][][]byte // the members' encodings, by paging.Namespace.Family
+	familyChanges map[string]uint64               // by tenant
 }
 
 // add counts a namespace if n is 1, and removes it if n is -1.
@@ -26,9 +27,11 @@ func (t *namespaceTotals) add(ns *paging.Namespace, n int64, encoded []byte) {
 	if t.byTenant == nil {
 		t.byTenant = map[string]paging.NamespaceUsage{}
 		t.families = map[paging.NamespaceID][][]byte{}
+		t.familyChanges = map[string]uint64{}
 	}
 
 	if ns.Layout.ReshardFormat != "" {
+		t.familyChanges[ns.Tenant]++
 		family := ns.Family()
 		members := slices.DeleteFunc(t.families[family], func(b []byte) bool { return bytes.Equal(b, encoded) })
 		if n > 0 {
@@ -72,10 +75,8 @@ func (s *State) Family(family paging.NamespaceID) [][]byte {
 	return slices.Clone(members[:min(len(members), 1+paging.MaxSiblings)])
 }
 
-// NamespaceUsage returns the number and size of a tenant's namespaces.
-func (s *State) NamespaceUsage(tenant string) paging.NamespaceUsage {
-	return s.namespaceTotals.byTenant[tenant]
-}
+// FamilyChanges counts how often this replica has added or removed a tenant's reshardable namespaces.
+func (s *State) FamilyChanges(tenant string) uint64 { return s.namespaceTotals.familyChanges[tenant] }
 
 // AdmitsNamespace reports whether announcing ns would succeed.
 func (s *State) AdmitsNamespace(ns *paging.Namespace) bool {
