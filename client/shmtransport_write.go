@@ -25,7 +25,7 @@ func (t *shmTransport) reserve(ctx context.Context, res *Reservation, r *Reserve
 	req := &kvtierv1.ReserveRequest{
 		Attachment: t.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.FirstBlock),
 		Parts: r.Parts.Words(), Ttl: conn.EncodeDuration(r.TTL), Timeout: conn.EncodeDuration(r.Timeout),
-		Reservation: make([]byte, wire.AttachmentBytes), Durable: r.Durable,
+		Reservation: make([]byte, wire.AttachmentBytes), Durable: r.Durable, BeganAfter: r.BeganAfter,
 	}
 
 	if r.Region != nil {
@@ -57,6 +57,7 @@ func (t *shmTransport) reserve(ctx context.Context, res *Reservation, r *Reserve
 	// space is not tied up until it expires.
 	res.Outcomes = decodeEnums[Outcome](resp.GetOutcomes())
 	res.InFlightFor = resp.GetInFlightFor().AsDuration()
+	res.BeganAfter = resp.GetBeganAfter()
 	res.token = resp.GetReservation()
 	res.slots = resp.GetSlots()
 	if res.Parts, err = paging.PartSetFromWords(resp.GetParts()); err == nil {

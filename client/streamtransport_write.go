@@ -45,6 +45,17 @@ func (t *streamTransport) reserve(ctx context.Context, res *Reservation, r *Rese
 			parts, len(ns.pageBytes), paging.ErrInvalid)
 	}
 
+	// The node learns of the write only at the commit, so ask it for its latest purge now.
+	if r.BeganAfter != nil {
+		res.BeganAfter = *r.BeganAfter
+	} else if err := t.Unary(ctx, "reserve", c.cfg.CallTimeout, func(ctx context.Context) error {
+		resp, err := t.Pages.Ping(ctx, &kvtierv1.PingRequest{})
+		res.BeganAfter = resp.GetLatestPurge()
+		return err
+	}); err != nil {
+		return err
+	}
+
 	// Every outcome starts as OutcomeNotReached. Blocks that the node already has are marked first,
 	// so that they use no staging memory.
 	res.Outcomes = make([]Outcome, len(r.Hashes))
@@ -196,7 +207,7 @@ func (t *streamTransport) writeRun(
 	// Send the header and then the pages. io.EOF means that the node has ended the call early.
 	header := &kvtierv1.WritePagesHeader{
 		NamespaceId: staged.namespace[:], BlockHashes: packed, FirstBlock: uint32(staged.first + first),
-		Parts: res.Parts.Words(), Durable: durable, Retention: retention,
+		Parts: res.Parts.Words(), Durable: durable, Retention: retention, BeganAfter: &res.BeganAfter,
 	}
 
 	err = stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})

@@ -68,6 +68,7 @@ const (
 	OutcomeNotDurable         = paging.OutcomeNotDurable
 	OutcomeCorrupt            = paging.OutcomeCorrupt
 	OutcomeRepeated           = paging.OutcomeRepeated
+	OutcomePurged             = paging.OutcomePurged
 )
 
 // Values of ItemOutcome. Package paging describes each.

@@ -29,6 +29,9 @@ type ReserveRequest struct {
 	// then has no memory to fill.
 	Region *Region
 	Blocks []int
+	// BeganAfter, if set, is Reservation.BeganAfter of an earlier part of the same write. If the
+	// namespace has been purged since, the blocks are not stored and get OutcomePurged.
+	BeganAfter *uint64
 }
 
 // CommitOptions configures a commit.
@@ -55,6 +58,8 @@ type Reservation struct {
 	InFlightFor time.Duration
 	// Parts is the set of parts to fill.
 	Parts paging.PartSet
+	// BeganAfter is the generation of the node's latest purge when the write began.
+	BeganAfter uint64
 
 	link     *link
 	counts   *clientCounters

@@ -20,7 +20,8 @@ const stagingPollInterval = 20 * time.Millisecond
 // The result has one Outcome per block, even on error. OutcomeExists, OutcomeInFlight and
 // OutcomeRepeated mean that no write was needed. OutcomeNoSpace and OutcomeOverQuota stop the write
 // and leave the remaining blocks as OutcomeNotReached. WriteBlocks returns ErrNoSpace if a single
-// block exceeds the staging area.
+// block exceeds the staging area. After a purge of the namespace, the remaining blocks get
+// OutcomePurged.
 func (c *Client) WriteBlocks(
 	ctx context.Context,
 	r ReserveRequest,
@@ -36,11 +37,12 @@ func (c *Client) WriteBlocks(
 	o.Rows = nil
 	r.Durable = r.Durable || o.Durable
 	w := &blockWriter{
-		client:    c,
-		options:   o,
-		fill:      fill,
-		outcomes:  outcomes,
-		batchSize: initialBatchBlocks,
+		client:     c,
+		options:    o,
+		fill:       fill,
+		outcomes:   outcomes,
+		beganAfter: r.BeganAfter,
+		batchSize:  initialBatchBlocks,
 	}
 	defer w.releasePollLock()
 
@@ -77,13 +79,14 @@ const (
 
 // blockWriter is the state of one WriteBlocks call.
 type blockWriter struct {
-	client    *Client
-	options   CommitOptions
-	fill      func(row, part int, dst []byte) error
-	outcomes  []Outcome
-	next      int // first block without a final outcome
-	batchSize int
-	pollLock  chan struct{} // non-nil while this writer holds reservationTable.pollLock
+	client     *Client
+	options    CommitOptions
+	fill       func(row, part int, dst []byte) error
+	outcomes   []Outcome
+	next       int // first block without a final outcome
+	batchSize  int
+	beganAfter *uint64       // nil until the first reservation
+	pollLock   chan struct{} // non-nil while this writer holds reservationTable.pollLock
 }
 
 // releasePollLock lets the next writer poll for staging space.
@@ -98,10 +101,12 @@ func isOutOfSpace(o Outcome) bool { return o == OutcomeNoSpace || o == OutcomeOv
 
 // writeBatch writes the leading blocks that fit the staging area, or waits for space.
 func (w *blockWriter) writeBatch(ctx context.Context, r ReserveRequest) error {
+	r.BeganAfter = w.beganAfter
 	res, freed, err := w.client.reserveAndWatch(ctx, r)
 	if err != nil {
 		return err
 	}
+	w.beganAfter = new(res.BeganAfter)
 	defer res.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // the node expires it anyway
 
 	// Record the blocks that need no write, up to the first one for which there was no space.

@@ -55,6 +55,10 @@ func (s Selection) Matches(id NamespaceID, ns *Namespace) bool {
 type Purge struct {
 	Selector
 	Generation uint64
+
+	// Standalone marks a purge that a node made outside any cluster. It does not spread to a cluster
+	// that the node joins.
+	Standalone bool
 }
 
 // MaxPurges limits the length of a PurgeList.
@@ -99,4 +103,38 @@ func (l PurgeList) With(s Selector, nowUnixMillis int64) (PurgeList, error) {
 		return nil, ErrTooManyPurges
 	}
 	return append(next, Purge{Selector: s, Generation: max(l.Latest()+1, uint64(max(nowUnixMillis, 0)))}), nil
+}
+
+// Includes reports whether l has p, or a later purge that supersedes it.
+func (l PurgeList) Includes(p Purge) bool {
+	return slices.ContainsFunc(l, func(q Purge) bool { return q.Generation >= p.Generation && q.Covers(p.Selector) })
+}
+
+// Merge returns l with the purges of other that it does not include. Each keeps its generation if
+// that is above all of l's, and otherwise becomes the next one, so that a node whose Latest has
+// reached a generation has always applied that purge.
+func (l PurgeList) Merge(other PurgeList) PurgeList {
+	if slices.Equal(l, other) {
+		return l // the usual case, without the quadratic search
+	}
+
+	for _, p := range other {
+		if l.Includes(p) {
+			continue
+		}
+
+		// A purge must never be lost, so one that does not fit is widened to everything.
+		next, err := l.With(p.Selector, int64(p.Generation))
+		if err != nil {
+			next, _ = l.With(Selector{}, int64(p.Generation))
+		}
+		next[len(next)-1].Standalone = p.Standalone
+		l = next
+	}
+	return l
+}
+
+// WithoutStandalone returns the purges that were made in a cluster.
+func (l PurgeList) WithoutStandalone() PurgeList {
+	return slices.DeleteFunc(slices.Clone(l), func(p Purge) bool { return p.Standalone })
 }

@@ -87,11 +87,12 @@ const (
 	OutcomeNotDurable                        // durable Commit: stored in RAM, but the disk write failed
 	OutcomeCorrupt                           // remote write: the bytes failed their checksum
 	OutcomeRepeated                          // Reserve: the same hash appears earlier in the request
+	OutcomePurged                            // not stored: the namespace was purged after the write began
 )
 
 var outcomeNames = []string{
 	"not_reached", "granted", "exists", "in_flight", "staging_full", "no_space", "over_quota", "committed",
-	"duplicate", "duplicate_divergent", "expired", "not_durable", "corrupt", "repeated",
+	"duplicate", "duplicate_divergent", "expired", "not_durable", "corrupt", "repeated", "purged",
 }
 
 // String returns the lower-case name used in metrics and CLI output.

@@ -141,8 +141,8 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 		t.Fatalf("RecoverCluster = %+v, %v; want 1 session and a new cluster ID", r, err)
 	}
 	if saved, err := directory.PlanRecovery(filepath.Join(r.Backup, "directory"), r.Node); err != nil ||
-		saved.LastIndex != r.LastIndex || saved.Epoch != r.Epoch {
-		t.Errorf("the backup holds %+v, %v; want the same log index and epoch as the recovery", saved, err)
+		saved.LastIndex != r.LastIndex || saved.Sessions != r.Sessions {
+		t.Errorf("the backup holds %+v, %v; want the same log index and sessions as the recovery", saved, err)
 	}
 
 	// The other nodes join the new cluster after removing their old state.

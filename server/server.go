@@ -288,7 +288,7 @@ func (s *Server) startClusterMember(ctx context.Context, port *peer.Mux) error {
 	s.workers.Go(func() { s.member.readiness.run(s.ctx, node, s.member.sessions, s.log) })
 	// Apply the purges that this node has missed, and then follow new ones.
 	s.purges.CatchUp(ctx, node)
-	s.workers.Go(func() { s.purges.Follow(s.ctx.Done()) })
+	s.workers.Go(func() { s.purges.Follow(s.ctx, node) })
 	return nil
 }
 
@@ -312,6 +312,10 @@ func (s *Server) openPurges() error {
 		Save:      s.dir.WritePurges,
 		Logger:    s.log,
 		Cluster:   s.member.peers.cluster.Node,
+
+		// These services are created later, but before the first call.
+		Applied:        func(generation uint64) { s.attachments.Load().NotifyPurged(generation) },
+		SessionsErased: func() (uint64, error) { return s.member.sessions.Erased() },
 	})
 	return nil
 }

@@ -22,8 +22,8 @@ import (
 // opt.Durable it then waits for the disk, at most until ctx ends.
 //
 // It returns one outcome per row: OutcomeCommitted, OutcomeDuplicate or OutcomeDuplicateDivergent
-// (the row was committed earlier), OutcomeExpired, OutcomeNotDurable, or OutcomeNotReached (the row
-// is not open or could not be read). The error is paging.ErrClosed, or paging.ErrInvalid for a bad
+// (the row was committed earlier), OutcomeExpired, OutcomePurged, OutcomeNotDurable, or
+// OutcomeNotReached (the row is not open or could not be read). The error is paging.ErrClosed, or paging.ErrInvalid for a bad
 // row or length, in which case nothing is committed.
 func (res *Reservation) Commit(ctx context.Context, rows []CommitRow, opt CommitOptions) ([]paging.Outcome, error) {
 	h := res.h
@@ -249,6 +249,9 @@ func (res *Reservation) publishLocked(
 			out[i] = paging.OutcomeCommitted
 			res.publishRowLocked(row, opt.Retention, now)
 			published = append(published, row)
+			if res.ns.successor != nil {
+				out[i] = paging.OutcomePurged // no lookup can find it, and the purger drops it
+			}
 		case paging.OutcomeDuplicate:
 			h.metrics.DuplicateBlocks++
 		case paging.OutcomeDuplicateDivergent:

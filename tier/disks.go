@@ -38,8 +38,10 @@ type disk struct {
 	// zero hash stands for a whole namespace.
 	droppedBlocks map[paging.BlockID]bool
 
-	eraseAfter uint64 // the purge request (see purger.requested) that needs an erase of this disk, or 0
-	erasing    bool
+	eraseAfter  uint64 // the purge request (see purger.requested) that needs an erase of this disk, or 0
+	erasing     bool
+	eraseFailed bool // the last erase failed
+	inspected   bool // it has been attached, so eraseAfter says whether it has missed a purge
 
 	writes       int       // running write-back batches
 	writingBytes int64     // their size

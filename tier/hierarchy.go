@@ -20,6 +20,8 @@ import (
 //
 // All methods are safe for concurrent use. After Close they return paging.ErrClosed or do nothing.
 type Hierarchy struct {
+	latestPurge atomic.Uint64 // see LatestPurge
+
 	// Immutable.
 	cfg       Config
 	headFirst bool // the RAM policy expects the head of a chain first

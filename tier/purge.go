@@ -46,6 +46,7 @@ func (h *Hierarchy) SetPurges(list paging.PurgeList) {
 	}
 
 	t.purges = list
+	h.latestPurge.Store(list.Latest())
 	for _, n := range slices.Clone(h.catalog.index.namespaces) {
 		if n != nil && n.successor == nil && n.generation != t.purges.GenerationOf(n.id, n.spec) {
 			t.retire(n)
@@ -53,12 +54,17 @@ func (h *Hierarchy) SetPurges(list paging.PurgeList) {
 	}
 
 	// Evicted pages stay in free space until it is reused, so even a disk that lists no purged page
-	// may contain some. If no namespace is registered yet, the call only restores the list at
-	// startup, and there is nothing to erase.
-	if len(h.catalog.index.namespaces) > 0 {
+	// may contain some. Before the first disk is attached, the call only restores the list at startup,
+	// and AttachDisk finds out whether the disk has missed a purge.
+	if len(h.catalog.index.namespaces) > 0 ||
+		slices.ContainsFunc(h.catalog.disks, func(d *disk) bool { return d.inspected }) {
 		h.purger.startLocked(h.catalog.disks...)
 	}
 }
+
+// LatestPurge returns the generation of the latest purge of any namespace, or 0. See
+// ReserveRequest.BeganAfter.
+func (h *Hierarchy) LatestPurge() uint64 { return h.latestPurge.Load() }
 
 // Generation returns the current generation of a namespace, or 0 if it is not registered.
 func (h *Hierarchy) Generation(id paging.NamespaceID) uint64 {
@@ -74,7 +80,7 @@ func (h *Hierarchy) Generation(id paging.NamespaceID) uint64 {
 type PurgeProgress struct {
 	Dropping     bool     // blocks are still being removed
 	ErasingDisks []string // disks that may still contain purged bytes
-	OfflineDisks []string // disks that need an erase but cannot be written until they return
+	OfflineDisks []string // disks that may contain some, but cannot be written
 }
 
 // PurgeProgress reports the progress of the removal of purged pages.
@@ -85,8 +91,8 @@ func (h *Hierarchy) PurgeProgress() PurgeProgress {
 	progress := PurgeProgress{Dropping: h.purger.swept < h.purger.requested}
 	for _, d := range h.catalog.disks {
 		switch {
-		case d.eraseAfter == 0:
-		case d.state == Ready || d.state == Loading:
+		case d.eraseAfter == 0 && (d.inspected || len(h.namespaces.purges) == 0):
+		case !d.eraseFailed && (d.state == Ready || d.state == Loading):
 			progress.ErasingDisks = append(progress.ErasingDisks, d.Name)
 		default:
 			progress.OfflineDisks = append(progress.OfflineDisks, d.Name)
@@ -200,6 +206,8 @@ func (p *purger) erase(d *disk) {
 		}
 		p.mu.Lock()
 	}
+
+	d.eraseFailed = err != nil
 
 	// After a failure, eraseAfter stays set and run starts another attempt. Waiting here, while
 	// d.erasing is still true, spaces out those attempts.

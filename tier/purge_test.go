@@ -49,8 +49,11 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 		synctest.Wait()
 
 		cache.SetPurges(purgeEverything)
-		res.Commit(t.Context(),
+		out, err := res.Commit(t.Context(),
 			[]tier.CommitRow{cache.commitRow(res, 0, reserved[0], cache.ns.Layout.AllParts())}, tier.CommitOptions{})
+		if err != nil || !allOutcomesAre(out, paging.OutcomePurged) {
+			t.Errorf("commit after the purge = %v, %v; want purged", out, err)
+		}
 		for _, hashes := range [][]paging.BlockHash{onDisk, leased, flushing, reserved} {
 			if cache.fetchPrefixLen(hashes) != 0 {
 				t.Errorf("block %s hits after the purge", hashes[0].Short())

@@ -86,6 +86,7 @@ func (h *Hierarchy) AttachDisk(ctx context.Context, i int, driver Durable, progr
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.recovery.endLoadingLocked(d, Ready)
+	d.inspected, d.eraseFailed = true, false
 	if d.eraseAfter != 0 || len(h.namespaces.staleGenerationsOn(driver)) > 0 {
 		h.purger.startLocked(d) // the disk has missed a purge
 	}

@@ -72,6 +72,10 @@ type ReserveRequest struct {
 	Durable       bool               // flush blocks that already exist, as a durable Commit would
 	MaxRows       int                // further rows get OutcomeStagingFull; 0 means no limit
 	Deadline      time.Time          // when the reservation expires; required
+
+	// BeganAfter, if set, is what LatestPurge returned when the writer began its work. If the namespace
+	// has been purged since, every block gets OutcomePurged.
+	BeganAfter *uint64
 }
 
 // CommitOptions applies to all rows of a Commit.

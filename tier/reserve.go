@@ -3,6 +3,7 @@ package tier
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -79,6 +80,9 @@ func (h *Hierarchy) Reserve(
 		return nil, nil, 0, err
 	}
 	res.rows = rows
+	if req.BeganAfter != nil && res.ns.generation > *req.BeganAfter {
+		return nil, slices.Repeat([]paging.Outcome{paging.OutcomePurged}, len(req.Hashes)), 0, nil
+	}
 
 	// Handle the rows in chain order. The loop releases the lock periodically and while it waits
 	// for space, so a row is checked again before each attempt.
@@ -170,6 +174,9 @@ func (res *Reservation) checkRowLocked(
 	now time.Time,
 ) (_ paging.Outcome, retryAfter time.Duration) {
 	h, catalog := res.h, res.h.catalog
+	if res.ns.successor != nil {
+		return paging.OutcomePurged, 0
+	}
 
 	// Only the parts without a readable copy need writing. A page on a disk that is not responding
 	// counts as missing, so the engine can store it again.

@@ -116,6 +116,7 @@ func TestCorruptionMatrix(t *testing.T) {
 	_, err = leader.RestoreSnapshot(t.Context(), &saved)
 	c.must(err)
 	c.awaitHealthy()
+	c.adoptFencedEpoch()
 
 	for _, kind := range fileKinds() {
 		for _, fault := range fileFaults {
@@ -283,7 +284,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 	if after, err := c.Status(t.Context(), 0); err != nil || after.Cluster.Cluster == before.Cluster.Cluster {
 		t.Errorf("the cluster kept its ID: %v", err)
 	}
-	c.epoch += 1 << 32 // recovery raises every session's epoch by this much
+	c.adoptFencedEpoch()
 	c.checkOwners()
 	c.appendToAllSessions()
 }
@@ -509,6 +510,22 @@ func (c *sessionCluster) countHits(node int, hashes []paging.BlockHash) (hits in
 		c.must(lease.Release(c.t.Context()))
 	}
 	return hits
+}
+
+// adoptFencedEpoch waits for the higher epoch that a restore or a recovery gives every session.
+func (c *sessionCluster) adoptFencedEpoch() {
+	before := c.epoch
+	for node := range c.Nodes {
+		a := c.admin(node)
+		testutil.EventuallyWithin(c.t, repairTimeout, "the sessions have a new epoch", func() bool {
+			sessions, _, err := a.Sessions(c.t.Context(), client.SessionFilter{})
+			if err != nil || len(sessions) == 0 {
+				return false
+			}
+			c.epoch = sessions[0].Epoch
+			return c.epoch > before
+		})
+	}
 }
 
 // checkOwners checks that every replica lists each session with its original owner, the expected

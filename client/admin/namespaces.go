@@ -38,9 +38,10 @@ func (c *Client) Purge(ctx context.Context, s paging.Selector) (generation uint6
 
 // States of a purge on one node.
 const (
-	PurgePending = "pending" // the node may still serve purged pages
-	PurgeErasing = "erasing" // purged pages are no longer served, but are still being removed
-	PurgeDone    = "done"
+	PurgePending    = "pending"    // the node may still serve purged pages
+	PurgeErasing    = "erasing"    // purged pages are no longer served, but are still being removed
+	PurgeIncomplete = "incomplete" // purged bytes may remain on disks that cannot be written
+	PurgeDone       = "done"
 )
 
 // PurgeStatus returns the progress of the purge with the given generation, or of the latest for 0.

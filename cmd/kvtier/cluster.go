@@ -40,7 +40,8 @@ term and log index.
 
 The node's whole Raft log is verified, backed up and kept. The cluster gets a new ID, so
 nodes of the old one cannot interfere, and every session moves to a new epoch. Changes that
-never reached this node, such as later session appends and purges, are lost.
+never reached this node, such as later session appends, are lost. A purge is reinstated
+when a node that knows of it rejoins.
 
 The data directory comes from --dir, KVTIER_DIR or the configuration file, as for serve.`,
 		Example: "  kvtier cluster recover --dir /var/lib/kvtier --dry-run\n  kvtier cluster recover --dir /var/lib/kvtier",

@@ -279,6 +279,13 @@ func (m *Manager) ChargeStaging(tenant string, bytes int64) (release func(), err
 	return func() { m.memory.releaseRAM(tenant, bytes) }, nil
 }
 
+// NotifyPurged sends all engines the generation of the latest purge.
+func (m *Manager) NotifyPurged(generation uint64) {
+	for _, a := range m.attachments.all() {
+		a.outbox.addPurgeNotice(generation)
+	}
+}
+
 // ExtentsChanged sends a tenant's new arena extents and presence table to its engines, and asks
 // them to unmap the extents that the arena wants back.
 func (m *Manager) ExtentsChanged(tenant string) {

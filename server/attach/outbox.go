@@ -10,17 +10,18 @@ import (
 )
 
 // outbox buffers the notifications for one engine until the handler of its Attach stream sends
-// them. It holds revocations (requests to return leases that are past their deadline) and the
-// shutdown notice.
+// them. It holds revocations (requests to return leases that are past their deadline), the
+// latest purge and the shutdown notice.
 //
 // Producers never wait for the engine: they add a notification and wake the handler, which calls
 // takeMessages. The outbox stays bounded even if the engine stops reading.
 type outbox struct {
 	signal chan struct{} // wakes the stream handler; capacity 1
 
-	mu              sync.Mutex    // acquired after Attachment.mu
-	revoked         []uint64      // IDs of the leases that the engine should return
-	shutdownTimeout time.Duration // nonzero if a shutdown notice is pending
+	mu              sync.Mutex       // acquired after Attachment.mu
+	revoked         []uint64         // IDs of the leases that the engine should return
+	purged          *kvtierv1.Purged // nil if no notice is pending
+	shutdownTimeout time.Duration    // nonzero if a shutdown notice is pending
 }
 
 // wake signals ch unless it is nil or already signaled.
@@ -42,6 +43,14 @@ func (o *outbox) addRevocations(leaseIDs []uint64, listOverdueLeases func() []ui
 		// The engine is not reading its stream. Drop duplicates and leases that have since ended.
 		o.revoked = listOverdueLeases()
 	}
+	wake(o.signal)
+}
+
+// addPurgeNotice queues a notice of a purge, in place of any earlier one.
+func (o *outbox) addPurgeNotice(generation uint64) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.purged = &kvtierv1.Purged{LatestPurge: generation}
 	wake(o.signal)
 }
 
@@ -68,12 +77,17 @@ func (o *outbox) takeMessages(progress []*kvtierv1.PrefetchProgress) (out []*kvt
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Prefetch{Prefetch: p}})
 	}
 
+	if o.purged != nil {
+		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Purged{Purged: o.purged}})
+	}
+
 	if o.shutdownTimeout > 0 {
 		notice := &kvtierv1.Stopping{Timeout: durationpb.New(o.shutdownTimeout)}
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Stopping{Stopping: notice}})
 	}
 
 	o.revoked = nil
+	o.purged = nil
 	o.shutdownTimeout = 0
 	return out
 }

@@ -169,7 +169,7 @@ func (h *hashStore) storeBackup(ctx context.Context, req *kvtierv1.PutSessionHas
 	}()
 
 	// Ignore writes for a past epoch, and for one in which this node has the authoritative copy.
-	epochEnded := rec != nil && rec.GetEpoch() > req.GetEpoch()
+	epochEnded := req.GetEpoch() < max(rec.GetEpoch(), h.closedBefore(req.GetSession()))
 	ownsEpoch := rec != nil && rec.GetEpoch() == req.GetEpoch() && ownerOf(rec) == h.cfg.Self
 	if len(hashes) == 0 || epochEnded || ownsEpoch {
 		return nil

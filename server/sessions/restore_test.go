@@ -2,12 +2,13 @@ package sessions
 
 import (
 	"bytes"
-	"fmt"
 	"slices"
 	"testing"
 	"time"
 
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/server/cluster/directory"
 )
 
 // After a permanent quorum loss, a survivor bootstraps an empty directory. The hashes must survive
@@ -48,38 +49,55 @@ func TestHashesOutliveTheDirectory(t *testing.T) {
 	})
 }
 
-// After a snapshot restore, the next append also recommits the blocks added since the snapshot.
-func TestAppendAfterARestore(t *testing.T) {
+// A restore moves every session to an epoch that was never granted, even if the same snapshot was
+// restored before, and all nodes report that epoch at once.
+func TestRestoreNeverReusesAnEpoch(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		for _, owner := range tc.Nodes[:2] { // the leader and a follower
-			session := fmt.Sprint("s", owner.Index)
-			owner.mustOpen(session, nil)
-			owner.writeAndAppend(session, chainA, 0, 10)
-			var saved bytes.Buffer
-			if err := tc.Leader().Cluster.Directory().SaveSnapshot(t.Context(), &saved); err != nil {
-				t.Fatal(err)
-			}
-
-			for i := range 3 {
-				owner.writeAndAppend(session, chainA, 10+i, 1)
-			}
-
-			if err := tc.Leader().Cluster.Directory().RestoreSnapshot(t.Context(), &saved); err != nil {
-				t.Fatal(err)
-			}
-
-			start := time.Now()
-			owner.writeAndAppend(session, chainA, 13, 1)
-			if took := time.Since(start); took > time.Second {
-				t.Errorf("the append took %v, want at most 1 s", took)
-			}
-			if hashes, err := owner.readHashes(session); err != nil || !slices.Equal(hashes, chain(chainA, 0, 14)) {
-				t.Errorf("got %d hashes, %v; want 14", len(hashes), err)
-			}
-
-			tc.Eventually(time.Second, "all blocks in the directory",
-				func() bool { return owner.getSession(session).GetBlocks() == 14 })
+		owner, other := tc.Nodes[0], tc.Nodes[1]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 10)
+		var saved bytes.Buffer
+		if err := tc.Leader().Cluster.Directory().SaveSnapshot(t.Context(), &saved); err != nil {
+			t.Fatal(err)
 		}
+
+		var granted uint64
+		restore := func(leader *directory.Directory, nodes ...*testNode) {
+			t.Helper()
+			if err := leader.RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes())); err != nil {
+				t.Fatal(err)
+			}
+			tc.Eventually(time.Second, "every node reports the restored owner at a new epoch", func() bool {
+				return !slices.ContainsFunc(nodes, func(n *testNode) bool {
+					rec := n.svc.records.get("t/s")
+					return ownerOf(rec) != owner.svc.cfg.Self || rec.GetEpoch() <= granted
+				})
+			})
+			granted = owner.svc.records.get("t/s").GetEpoch()
+		}
+
+		for range 2 {
+			req := &kvtierv1.MigrateSessionRequest{To: other.svc.cfg.Self.String()}
+			if _, err := owner.svc.migrator.startLocal(t.Context(), "t/s", req); err != nil {
+				t.Fatal(err)
+			}
+			tc.Eventually(time.Minute, "the session has moved",
+				func() bool { return ownerOf(other.svc.records.get("t/s")) == other.svc.cfg.Self })
+			granted = other.svc.records.get("t/s").GetEpoch()
+
+			restore(tc.Leader().Cluster.Directory(), tc.Nodes...)
+			time.Sleep(5 * time.Second)
+			owner.writeAndAppend("s", chainA, 10, 1)
+		}
+
+		// A new, empty directory knows none of the earlier epochs.
+		for _, n := range tc.Nodes {
+			n.Crash()
+		}
+		owner.Raft = clustertest.NewRaftStorage()
+		owner.Start()
+		time.Sleep(time.Minute)
+		restore(owner.Cluster.Directory(), owner)
 	})
 }

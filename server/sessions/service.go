@@ -66,6 +66,7 @@ type Service struct {
 	reconciler *reconciler
 	puller     *blockPuller
 	repairer   *hashRepairer
+	eraser     *eraser
 
 	started chan struct{} // closed by Start
 	mu      sync.Mutex    // keeps goroutines from being added to loops once cancel was called
@@ -99,6 +100,7 @@ func New(cfg Config) *Service {
 	s.migrator = newMigrator(s.env, s.records, s.hashes)
 	s.reconciler = newReconciler(s.env, s.records, s.hashes, s.migrator)
 	s.repairer = &hashRepairer{hashStore: s.hashes}
+	s.eraser = &eraser{hashes: s.hashes}
 	s.puller = newBlockPuller(s.env)
 	return s
 }
@@ -111,6 +113,7 @@ func (s *Service) Start(c *cluster.Node, h *tier.Hierarchy) {
 	s.loops.Go(s.reconciler.reconcileLoop)
 	s.loops.Go(s.reconciler.maintenanceLoop)
 	s.loops.Go(s.repairer.repairLoop)
+	s.loops.Go(s.eraser.eraseLoop)
 }
 
 // Close stops all background work. Running migrations resume after the next start. Close the

@@ -18,7 +18,7 @@ const (
 )
 
 // Erase implements tier.Durable. It zeroes all free space, so that the bytes of freed pages cannot
-// be read from the disk.
+// be read from the disk, and scrubs their block hashes from the index.
 //
 // Space that a Store allocates in the meantime is skipped, because the Store overwrites all of it.
 // A failed write may leave old bytes there, so any write error also fails Erase.
@@ -44,7 +44,18 @@ func (t *Tier) Erase(ctx context.Context) error {
 	if t.counters.writeErrors.Load() != writeErrors {
 		return fmt.Errorf("a write failed during the erase: %w", paging.ErrIO)
 	}
-	return nil
+
+	// Stop waiting for a hung disk when the tier is closed.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go func() {
+		select {
+		case <-t.closing:
+			cancel()
+		case <-ctx.Done():
+		}
+	}()
+	return t.index.Scrub(ctx)
 }
 
 // eraseSegment zeroes the free space of one segment, in steps of at most eraseStepBytes.

@@ -31,8 +31,9 @@ type guardFS struct {
 	fail        func(error)   // abandons the instance
 	fenced      chan struct{} // closed once writes are blocked permanently
 	fenceOnce   sync.Once
-	opened      atomic.Bool // until set, errors are returned to pebble.Open
-	delayCreate atomic.Bool // a flush or compaction failed, so delay the next Create
+	opened      atomic.Bool  // until set, errors are returned to pebble.Open
+	delayCreate atomic.Bool  // a flush or compaction failed, so delay the next Create
+	scrubs      atomic.Int32 // running calls of Scrub
 
 	mu      sync.Mutex
 	waiting int           // writes waiting for space
@@ -184,9 +185,19 @@ func (fs *guardFS) OpenReadWrite(
 	)
 }
 
+// ReuseForWrite creates an empty file instead while a scrub is running, or if one has deleted the old
+// file.
 func (fs *guardFS) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	return fs.openGuarded(newname, isLog(newname),
-		func() (vfs.File, error) { return fs.FS.ReuseForWrite(oldname, newname, category) })
+	return fs.openGuarded(newname, isLog(newname), func() (vfs.File, error) {
+		if fs.scrubs.Load() == 0 {
+			if f, err := fs.FS.ReuseForWrite(oldname, newname, category); !errors.Is(err, os.ErrNotExist) {
+				return f, err
+			}
+		} else if err := fs.FS.Remove(oldname); err != nil && !errors.Is(err, os.ErrNotExist) {
+			return nil, err
+		}
+		return fs.FS.Create(newname, category)
+	})
 }
 
 func (fs *guardFS) OpenDir(name string) (vfs.File, error) {

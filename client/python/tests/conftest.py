@@ -100,6 +100,10 @@ class Node:
         assert self._process is not None
         return self._process.pid
 
+    def purge(self) -> None:
+        """Purge everything, and wait until that is done."""
+        subprocess.run([BINARY, "purge", "--all", "--yes", "--socket", self.socket], check=True, timeout=120)
+
     def freeze(self) -> None:
         """Simulate a hang: send SIGSTOP and wait until every thread has stopped."""
         os.kill(self.pid, signal.SIGSTOP)

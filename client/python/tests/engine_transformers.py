@@ -67,6 +67,21 @@ def test_slow_save_does_not_block_generation(client: kvtier.Client) -> None:
         assert (prefixes.stats.failed_saves, prefixes.stats.restored_tokens) == (failed_saves, hit)
 
 
+def test_generation_that_began_before_a_purge_is_not_saved(node: Node, client: kvtier.Client) -> None:
+    model = models.make("gqa")
+    prefixes = PrefixCache(client, model, block_tokens=BLOCK)
+    ids = models.prompt(100, seed=78)
+    hit = prefixes.restore(ids)
+    with torch.no_grad():
+        model(ids, past_key_values=hit.cache, use_cache=True)
+    node.purge()
+    assert prefixes.save(ids, hit.cache) == 0
+
+    eventually("the client to learn of the purge", client.latest_purge)
+    assert_same_output(model, prefixes, ids, hit_tokens=0)
+    assert_same_output(model, prefixes, ids, hit_tokens=96)
+
+
 def test_shared_prefixes_that_diverge(model: Any, client: kvtier.Client) -> None:
     prefixes = PrefixCache(client, model, block_tokens=BLOCK)
     common = models.prompt(90, seed=1000)

@@ -760,6 +760,20 @@ def test_reset_hides_blocks_of_old_weights(start: Start, node: Node) -> None:
     assert engine.run(prompt(200)) == [0], "blocks built on old pages are not saved"
 
 
+def test_request_that_began_before_a_purge_saves_nothing_after_it(start: Start, node: Node) -> None:
+    engine = start(node)
+    running = engine.add(prompt(100), new=4 * BLOCK)
+    engine.step_until(lambda: running.num_output_tokens and engine.metric("saved_bytes"))
+    node.purge()
+    engine.drain()
+    client, ns, hashes = stored_chain(engine)
+    assert set(client.lookup(ns, hashes, mode=kvtier.Mode.SET).tiers) == {kvtier.Tier.NONE}
+
+    eventually("the engine to learn of the purge", client.latest_purge)
+    assert engine.run(prompt(100)) == [0]
+    assert engine.run(prompt(100)) == [96]
+
+
 def test_request_that_cannot_be_identified_bypasses_the_cache(
     start: Start, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -905,7 +919,7 @@ def test_offloading_tier_serves_a_second_engine(start: Start, node: Node, monkey
     monkeypatch.setattr(
         TieringOffloadingSpec, "get_worker", lambda *_: HostTransfers(lambda: engine.workers[0].caches, rows)
     )
-    for hit in (0, 320):
+    for hit, is_purged in ((0, True), (0, False), (320, False)):
         tier = {"type": "KvtierTier", "module_path": "kvtier.vllm_tier", "endpoint": f"unix://{node.socket}"}
         tier |= {"stall_timeout": 20, "fetch_timeout": 20}
         transfer = transfer_config("") | {
@@ -918,7 +932,12 @@ def test_offloading_tier_serves_a_second_engine(start: Start, node: Node, monkey
             },
         }
         engine = start(node, engine={"kv_transfer_config": transfer})
-        assert engine.run(prompt(330)) == [hit]
+        if is_purged:  # a request that a purge overtakes leaves nothing for the next engine
+            engine.add(prompt(330))
+            node.purge()
+            engine.drain()
+        else:
+            assert engine.run(prompt(330)) == [hit]
 
 
 def test_routed_engine_registers_and_opens_session_from_header(start: Start, nodes: Nodes, weights: str) -> None:

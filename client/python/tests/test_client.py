@@ -381,3 +381,20 @@ def test_streamed_fetch_is_limited_by_budget(shared_node: Node) -> None:
         assert np.array_equal(page, page_content(hashes[4], 0, page.size)), "a private copy outlives its lease"
         del page
         eventually("the read budget to be released", lambda: client.read_budget.used == 0)
+
+
+@pytest.mark.parametrize("connect", [local_client, remote_client])
+def test_write_that_a_purge_overtakes_stores_nothing(nodes: Nodes, connect) -> None:
+    node = nodes(listen="127.0.0.1:0")
+    hashes = chain(1, 200)
+    with connect(node, staging_bytes=256 << 10) as client:
+        ns = client.register(LAYOUT)
+        before = client.latest_purge()
+        outcomes = client.write(ns, hashes, lambda block, part, _: node.purge() if (block, part) == (1, 0) else None)
+        assert set(outcomes) == {kvtier.WriteOutcome.PURGED}
+        assert set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NONE}
+
+        # Work that began before the purge stays fenced, and new work does not.
+        eventually("the client to learn of the purge", lambda: client.latest_purge() > before)
+        for began_after, want in ((before, "PURGED"), (client.latest_purge(), "COMMITTED")):
+            assert client.write(ns, hashes[:1], lambda *_: None, began_after=began_after)[0].name == want

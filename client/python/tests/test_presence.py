@@ -6,12 +6,11 @@ import ctypes
 import dataclasses
 import mmap
 import random
-import subprocess
 import sys
 
 import numpy as np
 import pytest
-from conftest import BINARY, LAYOUT, Node, Nodes, chain, eventually, local_client, token_counts, write
+from conftest import LAYOUT, Node, Nodes, chain, eventually, local_client, token_counts, write
 from test_session_tracker import start_two_nodes
 
 import kvtier
@@ -146,7 +145,7 @@ def test_restart_and_purge_lose_no_hit(nodes: Nodes) -> None:
         node.start()
         assert peek(client, ns, hashes).tiers == (Tier.NVME,) * 50
 
-        subprocess.run([BINARY, "purge", "--all", "--yes", "--socket", node.socket], check=True, timeout=120)
+        node.purge()
         write(client, ns, hashes[:7])
         assert peek(client, ns, hashes).usable_blocks == 7
 

@@ -6158,11 +6158,12 @@ type NodePurgeStatus struct {
 	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
 	// It is still removing purged pages or erasing their bytes.
 	Erasing bool `protobuf:"varint,4,opt,name=erasing,proto3" json:"erasing,omitempty"`
-	// Disks that are out of service. They are erased when they return.
+	// Disks that may hold purged bytes and cannot be written. They are erased when they return.
 	OfflineDisks []string `protobuf:"bytes,5,rep,name=offline_disks,json=offlineDisks,proto3" json:"offline_disks,omitempty"`
 	// Why the node is unreachable, or cannot record the purge.
 	Error string `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
-	// Progress of the requested purge: "pending" (it may still serve purged pages), "erasing" or "done".
+	// Progress of the requested purge: "pending" (it may still serve purged pages), "erasing",
+	// "incomplete" (only offline disks are left) or "done".
 	State         string `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

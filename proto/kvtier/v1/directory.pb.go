@@ -2642,6 +2642,8 @@ type SessionRecord struct {
 	Pinned bool `protobuf:"varint,20,opt,name=pinned,proto3" json:"pinned,omitempty"`
 	// The current migration pins the session to its target.
 	MigrationPins bool `protobuf:"varint,21,opt,name=migration_pins,json=migrationPins,proto3" json:"migration_pins,omitempty"`
+	// Epoch in which it was opened. Lower ones belong to closed sessions of the same name.
+	FirstEpoch    uint64 `protobuf:"varint,22,opt,name=first_epoch,json=firstEpoch,proto3" json:"first_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2814,6 +2816,13 @@ func (x *SessionRecord) GetMigrationPins() bool {
 		return x.MigrationPins
 	}
 	return false
+}
+
+func (x *SessionRecord) GetFirstEpoch() uint64 {
+	if x != nil {
+		return x.FirstEpoch
+	}
+	return 0
 }
 
 // PlanOptions holds a plan's limits.
@@ -4628,7 +4637,11 @@ type PurgeNamespaces struct {
 	// What to purge.
 	Selector *NamespaceSelector `protobuf:"bytes,1,opt,name=selector,proto3" json:"selector,omitempty"`
 	// The caller, for the audit log.
-	Requester     string `protobuf:"bytes,2,opt,name=requester,proto3" json:"requester,omitempty"`
+	Requester string `protobuf:"bytes,2,opt,name=requester,proto3" json:"requester,omitempty"`
+	// The lowest generation that the purge may get: the proposer's time in Unix milliseconds.
+	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
+	// The purge is not new. It had that generation before a restore or a recovery dropped it.
+	Reinstated    bool `protobuf:"varint,4,opt,name=reinstated,proto3" json:"reinstated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4675,6 +4688,20 @@ func (x *PurgeNamespaces) GetRequester() string {
 		return x.Requester
 	}
 	return ""
+}
+
+func (x *PurgeNamespaces) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *PurgeNamespaces) GetReinstated() bool {
+	if x != nil {
+		return x.Reinstated
+	}
+	return false
 }
 
 // PurgeRecord gives the selected namespaces a generation, unless a later record selects them too.
@@ -4881,7 +4908,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x0eExpireSessions\x12\x1a\n" +
 	"\bsessions\x18\x01 \x03(\tR\bsessions\x12 \n" +
 	"\fused_unix_ms\x18\x02 \x03(\x03R\n" +
-	"usedUnixMs\"\x82\x06\n" +
+	"usedUnixMs\"\xa3\x06\n" +
 	"\rSessionRecord\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x14\n" +
@@ -4906,7 +4933,9 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x0emigration_tier\x18\x12 \x01(\x0e2\x0f.kvtier.v1.TierR\rmigrationTier\x12;\n" +
 	"\x1amigration_deadline_unix_ms\x18\x13 \x01(\x03R\x17migrationDeadlineUnixMs\x12\x16\n" +
 	"\x06pinned\x18\x14 \x01(\bR\x06pinned\x12%\n" +
-	"\x0emigration_pins\x18\x15 \x01(\bR\rmigrationPins\"\xd7\x01\n" +
+	"\x0emigration_pins\x18\x15 \x01(\bR\rmigrationPins\x12\x1f\n" +
+	"\vfirst_epoch\x18\x16 \x01(\x04R\n" +
+	"firstEpoch\"\xd7\x01\n" +
 	"\vPlanOptions\x121\n" +
 	"\x15node_bytes_per_second\x18\x01 \x01(\x04R\x12nodeBytesPerSecond\x123\n" +
 	"\x16total_bytes_per_second\x18\x02 \x01(\x04R\x13totalBytesPerSecond\x12\x1f\n" +
@@ -5044,10 +5073,16 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x11NamespaceSelector\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05model\x18\x02 \x01(\tR\x05model\x12!\n" +
-	"\fnamespace_id\x18\x03 \x01(\fR\vnamespaceId\"i\n" +
+	"\fnamespace_id\x18\x03 \x01(\fR\vnamespaceId\"\xa9\x01\n" +
 	"\x0fPurgeNamespaces\x128\n" +
 	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x12\x1c\n" +
-	"\trequester\x18\x02 \x01(\tR\trequester\"g\n" +
+	"\trequester\x18\x02 \x01(\tR\trequester\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x03 \x01(\x04R\n" +
+	"generation\x12\x1e\n" +
+	"\n" +
+	"reinstated\x18\x04 \x01(\bR\n" +
+	"reinstated\"g\n" +
 	"\vPurgeRecord\x128\n" +
 	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x12\x1e\n" +
 	"\n" +

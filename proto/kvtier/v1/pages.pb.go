@@ -120,6 +120,8 @@ const (
 	WriteOutcome_WRITE_OUTCOME_CORRUPT WriteOutcome = 12
 	// The block repeats an earlier one of the same call.
 	WriteOutcome_WRITE_OUTCOME_REPEATED WriteOutcome = 13
+	// Not stored, because the namespace was purged after the write began.
+	WriteOutcome_WRITE_OUTCOME_PURGED WriteOutcome = 14
 )
 
 // Enum value maps for WriteOutcome.
@@ -139,6 +141,7 @@ var (
 		11: "WRITE_OUTCOME_NOT_DURABLE",
 		12: "WRITE_OUTCOME_CORRUPT",
 		13: "WRITE_OUTCOME_REPEATED",
+		14: "WRITE_OUTCOME_PURGED",
 	}
 	WriteOutcome_value = map[string]int32{
 		"WRITE_OUTCOME_UNSPECIFIED":         0,
@@ -155,6 +158,7 @@ var (
 		"WRITE_OUTCOME_NOT_DURABLE":         11,
 		"WRITE_OUTCOME_CORRUPT":             12,
 		"WRITE_OUTCOME_REPEATED":            13,
+		"WRITE_OUTCOME_PURGED":              14,
 	}
 )
 
@@ -665,6 +669,7 @@ type AttachResponse struct {
 	//	*AttachResponse_Prefetch
 	//	*AttachResponse_Stopping
 	//	*AttachResponse_Abort
+	//	*AttachResponse_Purged
 	Message       isAttachResponse_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -795,6 +800,15 @@ func (x *AttachResponse) GetAbort() *AbortResponse {
 	return nil
 }
 
+func (x *AttachResponse) GetPurged() *Purged {
+	if x != nil {
+		if x, ok := x.Message.(*AttachResponse_Purged); ok {
+			return x.Purged
+		}
+	}
+	return nil
+}
+
 type isAttachResponse_Message interface {
 	isAttachResponse_Message()
 }
@@ -844,6 +858,11 @@ type AttachResponse_Abort struct {
 	Abort *AbortResponse `protobuf:"bytes,12,opt,name=abort,proto3,oneof"`
 }
 
+type AttachResponse_Purged struct {
+	// Event: the node has applied a purge.
+	Purged *Purged `protobuf:"bytes,13,opt,name=purged,proto3,oneof"`
+}
+
 func (*AttachResponse_Welcome) isAttachResponse_Message() {}
 
 func (*AttachResponse_Fetch) isAttachResponse_Message() {}
@@ -861,6 +880,8 @@ func (*AttachResponse_Prefetch) isAttachResponse_Message() {}
 func (*AttachResponse_Stopping) isAttachResponse_Message() {}
 
 func (*AttachResponse_Abort) isAttachResponse_Message() {}
+
+func (*AttachResponse_Purged) isAttachResponse_Message() {}
 
 // Welcome is the response to Hello.
 type Welcome struct {
@@ -886,7 +907,9 @@ type Welcome struct {
 	// Default lease TTL.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,10,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
 	// Extent id of the fence page on the fd socket. 0: none.
-	FenceExtent   uint32 `protobuf:"varint,13,opt,name=fence_extent,json=fenceExtent,proto3" json:"fence_extent,omitempty"`
+	FenceExtent uint32 `protobuf:"varint,13,opt,name=fence_extent,json=fenceExtent,proto3" json:"fence_extent,omitempty"`
+	// Generation of the latest purge that the node has applied. 0: none.
+	LatestPurge   uint64 `protobuf:"varint,16,opt,name=latest_purge,json=latestPurge,proto3" json:"latest_purge,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -991,6 +1014,59 @@ func (x *Welcome) GetFenceExtent() uint32 {
 	return 0
 }
 
+func (x *Welcome) GetLatestPurge() uint64 {
+	if x != nil {
+		return x.LatestPurge
+	}
+	return 0
+}
+
+// Purged announces a purge of any namespace. See ReserveRequest.began_after.
+type Purged struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Generation of the latest purge that the node has applied.
+	LatestPurge   uint64 `protobuf:"varint,1,opt,name=latest_purge,json=latestPurge,proto3" json:"latest_purge,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Purged) Reset() {
+	*x = Purged{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Purged) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Purged) ProtoMessage() {}
+
+func (x *Purged) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Purged.ProtoReflect.Descriptor instead.
+func (*Purged) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Purged) GetLatestPurge() uint64 {
+	if x != nil {
+		return x.LatestPurge
+	}
+	return 0
+}
+
 // Arena describes the memory of one tier.
 type Arena struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1013,7 +1089,7 @@ type Arena struct {
 
 func (x *Arena) Reset() {
 	*x = Arena{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1025,7 +1101,7 @@ func (x *Arena) String() string {
 func (*Arena) ProtoMessage() {}
 
 func (x *Arena) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1038,7 +1114,7 @@ func (x *Arena) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arena.ProtoReflect.Descriptor instead.
 func (*Arena) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{5}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Arena) GetTier() Tier {
@@ -1094,7 +1170,7 @@ type Revocation struct {
 
 func (x *Revocation) Reset() {
 	*x = Revocation{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1106,7 +1182,7 @@ func (x *Revocation) String() string {
 func (*Revocation) ProtoMessage() {}
 
 func (x *Revocation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1119,7 +1195,7 @@ func (x *Revocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
 func (*Revocation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{6}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Revocation) GetLeaseIds() []uint64 {
@@ -1140,7 +1216,7 @@ type Revoked struct {
 
 func (x *Revoked) Reset() {
 	*x = Revoked{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1152,7 +1228,7 @@ func (x *Revoked) String() string {
 func (*Revoked) ProtoMessage() {}
 
 func (x *Revoked) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1165,7 +1241,7 @@ func (x *Revoked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoked.ProtoReflect.Descriptor instead.
 func (*Revoked) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Revoked) GetLeaseIds() []uint64 {
@@ -1186,7 +1262,7 @@ type Stopping struct {
 
 func (x *Stopping) Reset() {
 	*x = Stopping{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1198,7 +1274,7 @@ func (x *Stopping) String() string {
 func (*Stopping) ProtoMessage() {}
 
 func (x *Stopping) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1211,7 +1287,7 @@ func (x *Stopping) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stopping.ProtoReflect.Descriptor instead.
 func (*Stopping) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Stopping) GetTimeout() *durationpb.Duration {
@@ -1230,7 +1306,7 @@ type PingRequest struct {
 
 func (x *PingRequest) Reset() {
 	*x = PingRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1242,7 +1318,7 @@ func (x *PingRequest) String() string {
 func (*PingRequest) ProtoMessage() {}
 
 func (x *PingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1255,19 +1331,21 @@ func (x *PingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingRequest.ProtoReflect.Descriptor instead.
 func (*PingRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{10}
 }
 
 // PingResponse is the response of Ping.
 type PingResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Generation of the latest purge that the node has applied. 0: none.
+	LatestPurge   uint64 `protobuf:"varint,1,opt,name=latest_purge,json=latestPurge,proto3" json:"latest_purge,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PingResponse) Reset() {
 	*x = PingResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1279,7 +1357,7 @@ func (x *PingResponse) String() string {
 func (*PingResponse) ProtoMessage() {}
 
 func (x *PingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1292,7 +1370,14 @@ func (x *PingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingResponse.ProtoReflect.Descriptor instead.
 func (*PingResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *PingResponse) GetLatestPurge() uint64 {
+	if x != nil {
+		return x.LatestPurge
+	}
+	return 0
 }
 
 // RegisterNamespaceRequest is the request for RegisterNamespace.
@@ -1318,7 +1403,7 @@ type RegisterNamespaceRequest struct {
 
 func (x *RegisterNamespaceRequest) Reset() {
 	*x = RegisterNamespaceRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1330,7 +1415,7 @@ func (x *RegisterNamespaceRequest) String() string {
 func (*RegisterNamespaceRequest) ProtoMessage() {}
 
 func (x *RegisterNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1343,7 +1428,7 @@ func (x *RegisterNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*RegisterNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RegisterNamespaceRequest) GetLayout() *Layout {
@@ -1394,7 +1479,7 @@ type RegisterNamespaceResponse struct {
 
 func (x *RegisterNamespaceResponse) Reset() {
 	*x = RegisterNamespaceResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1406,7 +1491,7 @@ func (x *RegisterNamespaceResponse) String() string {
 func (*RegisterNamespaceResponse) ProtoMessage() {}
 
 func (x *RegisterNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1419,7 +1504,7 @@ func (x *RegisterNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*RegisterNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RegisterNamespaceResponse) GetNamespaceId() []byte {
@@ -1457,7 +1542,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1469,7 +1554,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1482,7 +1567,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LookupRequest) GetNamespaceId() []byte {
@@ -1542,7 +1627,7 @@ type LookupResponse struct {
 
 func (x *LookupResponse) Reset() {
 	*x = LookupResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1554,7 +1639,7 @@ func (x *LookupResponse) String() string {
 func (*LookupResponse) ProtoMessage() {}
 
 func (x *LookupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1567,7 +1652,7 @@ func (x *LookupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupResponse.ProtoReflect.Descriptor instead.
 func (*LookupResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *LookupResponse) GetUsableBlocks() uint32 {
@@ -1602,7 +1687,7 @@ type LookupReports struct {
 
 func (x *LookupReports) Reset() {
 	*x = LookupReports{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1614,7 +1699,7 @@ func (x *LookupReports) String() string {
 func (*LookupReports) ProtoMessage() {}
 
 func (x *LookupReports) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1627,7 +1712,7 @@ func (x *LookupReports) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReports.ProtoReflect.Descriptor instead.
 func (*LookupReports) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LookupReports) GetReports() []*LookupReport {
@@ -1652,7 +1737,7 @@ type LookupReport struct {
 
 func (x *LookupReport) Reset() {
 	*x = LookupReport{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1664,7 +1749,7 @@ func (x *LookupReport) String() string {
 func (*LookupReport) ProtoMessage() {}
 
 func (x *LookupReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1677,7 +1762,7 @@ func (x *LookupReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReport.ProtoReflect.Descriptor instead.
 func (*LookupReport) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LookupReport) GetRequest() *LookupRequest {
@@ -1735,7 +1820,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1747,7 +1832,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1760,7 +1845,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *FetchRequest) GetNamespaceId() []byte {
@@ -1868,7 +1953,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +1965,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +1978,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FetchResponse) GetLeaseId() uint64 {
@@ -1974,7 +2059,7 @@ type MissRange struct {
 
 func (x *MissRange) Reset() {
 	*x = MissRange{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1986,7 +2071,7 @@ func (x *MissRange) String() string {
 func (*MissRange) ProtoMessage() {}
 
 func (x *MissRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1999,7 +2084,7 @@ func (x *MissRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MissRange.ProtoReflect.Descriptor instead.
 func (*MissRange) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *MissRange) GetBlock() uint32 {
@@ -2038,7 +2123,7 @@ type ListSlotsRequest struct {
 
 func (x *ListSlotsRequest) Reset() {
 	*x = ListSlotsRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2050,7 +2135,7 @@ func (x *ListSlotsRequest) String() string {
 func (*ListSlotsRequest) ProtoMessage() {}
 
 func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2063,7 +2148,7 @@ func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsRequest.ProtoReflect.Descriptor instead.
 func (*ListSlotsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListSlotsRequest) GetAttachment() []byte {
@@ -2098,7 +2183,7 @@ type ListSlotsResponse struct {
 
 func (x *ListSlotsResponse) Reset() {
 	*x = ListSlotsResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2110,7 +2195,7 @@ func (x *ListSlotsResponse) String() string {
 func (*ListSlotsResponse) ProtoMessage() {}
 
 func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2123,7 +2208,7 @@ func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsResponse.ProtoReflect.Descriptor instead.
 func (*ListSlotsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListSlotsResponse) GetSlots() []byte {
@@ -2144,7 +2229,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2156,7 +2241,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2169,7 +2254,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReleaseRequest) GetLeaseIds() []uint64 {
@@ -2191,7 +2276,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2203,7 +2288,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2216,7 +2301,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReleaseResponse) GetLost() []uint64 {
@@ -2239,7 +2324,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2251,7 +2336,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2264,7 +2349,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RenewRequest) GetLeaseIds() []uint64 {
@@ -2292,7 +2377,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2304,7 +2389,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2317,7 +2402,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RenewResponse) GetUnknown() []uint64 {
@@ -2354,14 +2439,17 @@ type ReserveRequest struct {
 	// numbers.
 	RegionBlocks []byte `protobuf:"bytes,11,opt,name=region_blocks,json=regionBlocks,proto3" json:"region_blocks,omitempty"`
 	// Also flush blocks that already exist. Those not on disk within timeout get NOT_DURABLE.
-	Durable       bool `protobuf:"varint,12,opt,name=durable,proto3" json:"durable,omitempty"`
+	Durable bool `protobuf:"varint,12,opt,name=durable,proto3" json:"durable,omitempty"`
+	// The node's latest_purge when the work that produced these blocks began. If the namespace has
+	// been purged since, every block is PURGED. Absent: the work begins with this call.
+	BeganAfter    *uint64 `protobuf:"varint,13,opt,name=began_after,json=beganAfter,proto3,oneof" json:"began_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2373,7 +2461,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2386,7 +2474,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReserveRequest) GetAttachment() []byte {
@@ -2466,6 +2554,13 @@ func (x *ReserveRequest) GetDurable() bool {
 	return false
 }
 
+func (x *ReserveRequest) GetBeganAfter() uint64 {
+	if x != nil && x.BeganAfter != nil {
+		return *x.BeganAfter
+	}
+	return 0
+}
+
 // ReserveResponse is the response of Reserve.
 type ReserveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2479,14 +2574,16 @@ type ReserveResponse struct {
 	// Time until other writers' IN_FLIGHT blocks are committed or expire. 0: there are none.
 	InFlightFor *durationpb.Duration `protobuf:"bytes,4,opt,name=in_flight_for,json=inFlightFor,proto3" json:"in_flight_for,omitempty"`
 	// Part set of the slot columns.
-	Parts         []uint64 `protobuf:"varint,5,rep,name=parts,proto3" json:"parts,omitempty"`
+	Parts []uint64 `protobuf:"varint,5,rep,name=parts,proto3" json:"parts,omitempty"`
+	// The value of began_after for later calls of the same write.
+	BeganAfter    uint64 `protobuf:"varint,6,opt,name=began_after,json=beganAfter,proto3" json:"began_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2595,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2608,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReserveResponse) GetReservation() []byte {
@@ -2549,6 +2646,13 @@ func (x *ReserveResponse) GetParts() []uint64 {
 	return nil
 }
 
+func (x *ReserveResponse) GetBeganAfter() uint64 {
+	if x != nil {
+		return x.BeganAfter
+	}
+	return 0
+}
+
 // CommitRequest is the request for Commit.
 type CommitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2573,7 +2677,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2585,7 +2689,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2598,7 +2702,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CommitRequest) GetAttachment() []byte {
@@ -2654,7 +2758,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2666,7 +2770,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2679,7 +2783,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CommitResponse) GetOutcomes() []byte {
@@ -2702,7 +2806,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2714,7 +2818,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2727,7 +2831,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *AbortRequest) GetAttachment() []byte {
@@ -2753,7 +2857,7 @@ type AbortResponse struct {
 
 func (x *AbortResponse) Reset() {
 	*x = AbortResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2765,7 +2869,7 @@ func (x *AbortResponse) String() string {
 func (*AbortResponse) ProtoMessage() {}
 
 func (x *AbortResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2778,7 +2882,7 @@ func (x *AbortResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortResponse.ProtoReflect.Descriptor instead.
 func (*AbortResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
 }
 
 // PrefetchRequest is the request for Prefetch.
@@ -2807,7 +2911,7 @@ type PrefetchRequest struct {
 
 func (x *PrefetchRequest) Reset() {
 	*x = PrefetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2819,7 +2923,7 @@ func (x *PrefetchRequest) String() string {
 func (*PrefetchRequest) ProtoMessage() {}
 
 func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2832,7 +2936,7 @@ func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchRequest.ProtoReflect.Descriptor instead.
 func (*PrefetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PrefetchRequest) GetAttachment() []byte {
@@ -2906,7 +3010,7 @@ type PrefetchResponse struct {
 
 func (x *PrefetchResponse) Reset() {
 	*x = PrefetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2918,7 +3022,7 @@ func (x *PrefetchResponse) String() string {
 func (*PrefetchResponse) ProtoMessage() {}
 
 func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2931,7 +3035,7 @@ func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchResponse.ProtoReflect.Descriptor instead.
 func (*PrefetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PrefetchResponse) GetTicket() uint64 {
@@ -2973,7 +3077,7 @@ type PrefetchProgress struct {
 
 func (x *PrefetchProgress) Reset() {
 	*x = PrefetchProgress{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2985,7 +3089,7 @@ func (x *PrefetchProgress) String() string {
 func (*PrefetchProgress) ProtoMessage() {}
 
 func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2998,7 +3102,7 @@ func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchProgress.ProtoReflect.Descriptor instead.
 func (*PrefetchProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PrefetchProgress) GetTicket() uint64 {
@@ -3042,7 +3146,7 @@ type CancelRequest struct {
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3054,7 +3158,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3067,7 +3171,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CancelRequest) GetAttachment() []byte {
@@ -3093,7 +3197,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3105,7 +3209,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3118,7 +3222,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
 }
 
 // Retention is an eviction priority with an optional expiry.
@@ -3136,7 +3240,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3148,7 +3252,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3161,7 +3265,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Retention) GetPriority() uint32 {
@@ -3200,7 +3304,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3212,7 +3316,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3225,7 +3329,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RetainRequest) GetNamespaceId() []byte {
@@ -3260,7 +3364,7 @@ type RetainResponse struct {
 
 func (x *RetainResponse) Reset() {
 	*x = RetainResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3272,7 +3376,7 @@ func (x *RetainResponse) String() string {
 func (*RetainResponse) ProtoMessage() {}
 
 func (x *RetainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3285,7 +3389,7 @@ func (x *RetainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainResponse.ProtoReflect.Descriptor instead.
 func (*RetainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RetainResponse) GetOutcomes() []byte {
@@ -3310,7 +3414,7 @@ type DemoteRequest struct {
 
 func (x *DemoteRequest) Reset() {
 	*x = DemoteRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3322,7 +3426,7 @@ func (x *DemoteRequest) String() string {
 func (*DemoteRequest) ProtoMessage() {}
 
 func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3335,7 +3439,7 @@ func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteRequest.ProtoReflect.Descriptor instead.
 func (*DemoteRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DemoteRequest) GetNamespaceId() []byte {
@@ -3370,7 +3474,7 @@ type DemoteResponse struct {
 
 func (x *DemoteResponse) Reset() {
 	*x = DemoteResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3382,7 +3486,7 @@ func (x *DemoteResponse) String() string {
 func (*DemoteResponse) ProtoMessage() {}
 
 func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3395,7 +3499,7 @@ func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteResponse.ProtoReflect.Descriptor instead.
 func (*DemoteResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DemoteResponse) GetOutcomes() []byte {
@@ -3418,7 +3522,7 @@ type DropRequest struct {
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3430,7 +3534,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3443,7 +3547,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DropRequest) GetNamespaceId() []byte {
@@ -3471,7 +3575,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3483,7 +3587,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3496,7 +3600,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DropResponse) GetOutcomes() []byte {
@@ -3521,7 +3625,7 @@ type PinRequest struct {
 
 func (x *PinRequest) Reset() {
 	*x = PinRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3533,7 +3637,7 @@ func (x *PinRequest) String() string {
 func (*PinRequest) ProtoMessage() {}
 
 func (x *PinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3546,7 +3650,7 @@ func (x *PinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinRequest.ProtoReflect.Descriptor instead.
 func (*PinRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PinRequest) GetNamespaceId() []byte {
@@ -3581,7 +3685,7 @@ type PinResponse struct {
 
 func (x *PinResponse) Reset() {
 	*x = PinResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3593,7 +3697,7 @@ func (x *PinResponse) String() string {
 func (*PinResponse) ProtoMessage() {}
 
 func (x *PinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3606,7 +3710,7 @@ func (x *PinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinResponse.ProtoReflect.Descriptor instead.
 func (*PinResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *PinResponse) GetOutcomes() []byte {
@@ -3640,7 +3744,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3652,7 +3756,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3665,7 +3769,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -3733,7 +3837,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3745,7 +3849,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3758,7 +3862,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -3823,7 +3927,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3835,7 +3939,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3848,7 +3952,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -3907,7 +4011,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3919,7 +4023,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3932,7 +4036,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -3993,7 +4097,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4005,7 +4109,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4018,7 +4122,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -4078,14 +4182,16 @@ type WritePagesHeader struct {
 	// Respond only once the pages are on disk.
 	Durable bool `protobuf:"varint,5,opt,name=durable,proto3" json:"durable,omitempty"`
 	// Retention of the new blocks. Absent: the namespace's default.
-	Retention     *Retention `protobuf:"bytes,6,opt,name=retention,proto3" json:"retention,omitempty"`
+	Retention *Retention `protobuf:"bytes,6,opt,name=retention,proto3" json:"retention,omitempty"`
+	// As in ReserveRequest.
+	BeganAfter    *uint64 `protobuf:"varint,7,opt,name=began_after,json=beganAfter,proto3,oneof" json:"began_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4097,7 +4203,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4110,7 +4216,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -4155,6 +4261,13 @@ func (x *WritePagesHeader) GetRetention() *Retention {
 	return nil
 }
 
+func (x *WritePagesHeader) GetBeganAfter() uint64 {
+	if x != nil && x.BeganAfter != nil {
+		return *x.BeganAfter
+	}
+	return 0
+}
+
 // WritePagesResponse is the response of WritePages.
 type WritePagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4166,7 +4279,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4178,7 +4291,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4191,7 +4304,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -4220,7 +4333,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4232,7 +4345,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4245,7 +4358,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -4298,7 +4411,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4310,7 +4423,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4323,7 +4436,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -4358,7 +4471,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4370,7 +4483,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4383,7 +4496,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -4427,7 +4540,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\binstance\x18\r \x01(\v2\x19.kvtier.v1.EngineInstanceR\binstance\"1\n" +
 	"\x05Fence\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value\"\x8f\x04\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value\"\xbc\x04\n" +
 	"\x0eAttachResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12.\n" +
@@ -4442,8 +4555,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\bprefetch\x18\n" +
 	" \x01(\v2\x1b.kvtier.v1.PrefetchProgressH\x00R\bprefetch\x121\n" +
 	"\bstopping\x18\v \x01(\v2\x13.kvtier.v1.StoppingH\x00R\bstopping\x120\n" +
-	"\x05abort\x18\f \x01(\v2\x18.kvtier.v1.AbortResponseH\x00R\x05abortB\t\n" +
-	"\amessage\"\xe7\x02\n" +
+	"\x05abort\x18\f \x01(\v2\x18.kvtier.v1.AbortResponseH\x00R\x05abort\x12+\n" +
+	"\x06purged\x18\r \x01(\v2\x11.kvtier.v1.PurgedH\x00R\x06purgedB\t\n" +
+	"\amessage\"\x8a\x03\n" +
 	"\aWelcome\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -4458,7 +4572,10 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"pool_error\x18\b \x01(\tR\tpoolError\x126\n" +
 	"\tlease_ttl\x18\n" +
 	" \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12!\n" +
-	"\ffence_extent\x18\r \x01(\rR\vfenceExtent\"\xca\x01\n" +
+	"\ffence_extent\x18\r \x01(\rR\vfenceExtent\x12!\n" +
+	"\flatest_purge\x18\x10 \x01(\x04R\vlatestPurge\"+\n" +
+	"\x06Purged\x12!\n" +
+	"\flatest_purge\x18\x01 \x01(\x04R\vlatestPurge\"\xca\x01\n" +
 	"\x05Arena\x12#\n" +
 	"\x04tier\x18\x02 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
 	"\x06device\x18\x03 \x01(\tR\x06device\x12!\n" +
@@ -4476,8 +4593,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ids\x18\x01 \x03(\x04R\bleaseIds\"?\n" +
 	"\bStopping\x123\n" +
 	"\atimeout\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\r\n" +
-	"\vPingRequest\"\x0e\n" +
-	"\fPingResponse\"\xce\x01\n" +
+	"\vPingRequest\"1\n" +
+	"\fPingResponse\x12!\n" +
+	"\flatest_purge\x18\x01 \x01(\x04R\vlatestPurge\"\xce\x01\n" +
 	"\x18RegisterNamespaceRequest\x12)\n" +
 	"\x06layout\x18\x01 \x01(\v2\x11.kvtier.v1.LayoutR\x06layout\x12\x12\n" +
 	"\x04salt\x18\x02 \x01(\fR\x04salt\x129\n" +
@@ -4552,7 +4670,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x126\n" +
 	"\tlease_ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\")\n" +
 	"\rRenewResponse\x12\x18\n" +
-	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\x91\x03\n" +
+	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\xc7\x03\n" +
 	"\x0eReserveRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -4568,13 +4686,18 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tregion_id\x18\n" +
 	" \x01(\rR\bregionId\x12#\n" +
 	"\rregion_blocks\x18\v \x01(\fR\fregionBlocks\x12\x18\n" +
-	"\adurable\x18\f \x01(\bR\adurable\"\xbe\x01\n" +
+	"\adurable\x18\f \x01(\bR\adurable\x12$\n" +
+	"\vbegan_after\x18\r \x01(\x04H\x00R\n" +
+	"beganAfter\x88\x01\x01B\x0e\n" +
+	"\f_began_after\"\xdf\x01\n" +
 	"\x0fReserveResponse\x12 \n" +
 	"\vreservation\x18\x01 \x01(\fR\vreservation\x12\x1a\n" +
 	"\boutcomes\x18\x02 \x01(\fR\boutcomes\x12\x14\n" +
 	"\x05slots\x18\x03 \x01(\fR\x05slots\x12=\n" +
 	"\rin_flight_for\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\vinFlightFor\x12\x18\n" +
-	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\"\xe6\x01\n" +
+	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1f\n" +
+	"\vbegan_after\x18\x06 \x01(\x04R\n" +
+	"beganAfter\"\xe6\x01\n" +
 	"\rCommitRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -4678,7 +4801,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x11WritePagesRequest\x125\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.kvtier.v1.WritePagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
-	"\amessage\"\xe1\x01\n" +
+	"\amessage\"\x97\x02\n" +
 	"\x10WritePagesHeader\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1f\n" +
@@ -4686,7 +4809,10 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"firstBlock\x12\x18\n" +
 	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12\x18\n" +
 	"\adurable\x18\x05 \x01(\bR\adurable\x122\n" +
-	"\tretention\x18\x06 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\"0\n" +
+	"\tretention\x18\x06 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12$\n" +
+	"\vbegan_after\x18\a \x01(\x04H\x00R\n" +
+	"beganAfter\x88\x01\x01B\x0e\n" +
+	"\f_began_after\"0\n" +
 	"\x12WritePagesResponse\x12\x1a\n" +
 	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xb7\x01\n" +
 	"\x15RegisterRegionRequest\x12\x1e\n" +
@@ -4707,7 +4833,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tFetchMode\x12\x1a\n" +
 	"\x16FETCH_MODE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11FETCH_MODE_PREFIX\x10\x01\x12\x12\n" +
-	"\x0eFETCH_MODE_SET\x10\x02*\xab\x03\n" +
+	"\x0eFETCH_MODE_SET\x10\x02*\xc5\x03\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15WRITE_OUTCOME_GRANTED\x10\x01\x12\x18\n" +
@@ -4723,7 +4849,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_NOT_DURABLE\x10\v\x12\x19\n" +
 	"\x15WRITE_OUTCOME_CORRUPT\x10\f\x12\x1a\n" +
-	"\x16WRITE_OUTCOME_REPEATED\x10\r*\xb0\x01\n" +
+	"\x16WRITE_OUTCOME_REPEATED\x10\r\x12\x18\n" +
+	"\x14WRITE_OUTCOME_PURGED\x10\x0e*\xb0\x01\n" +
 	"\vItemOutcome\x12\x1c\n" +
 	"\x18ITEM_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15ITEM_OUTCOME_ACCEPTED\x10\x01\x12\x18\n" +
@@ -4764,7 +4891,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(FetchMode)(0),                    // 0: kvtier.v1.FetchMode
 	(WriteOutcome)(0),                 // 1: kvtier.v1.WriteOutcome
@@ -4774,157 +4901,159 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*Fence)(nil),                     // 5: kvtier.v1.Fence
 	(*AttachResponse)(nil),            // 6: kvtier.v1.AttachResponse
 	(*Welcome)(nil),                   // 7: kvtier.v1.Welcome
-	(*Arena)(nil),                     // 8: kvtier.v1.Arena
-	(*Revocation)(nil),                // 9: kvtier.v1.Revocation
-	(*Revoked)(nil),                   // 10: kvtier.v1.Revoked
-	(*Stopping)(nil),                  // 11: kvtier.v1.Stopping
-	(*PingRequest)(nil),               // 12: kvtier.v1.PingRequest
-	(*PingResponse)(nil),              // 13: kvtier.v1.PingResponse
-	(*RegisterNamespaceRequest)(nil),  // 14: kvtier.v1.RegisterNamespaceRequest
-	(*RegisterNamespaceResponse)(nil), // 15: kvtier.v1.RegisterNamespaceResponse
-	(*LookupRequest)(nil),             // 16: kvtier.v1.LookupRequest
-	(*LookupResponse)(nil),            // 17: kvtier.v1.LookupResponse
-	(*LookupReports)(nil),             // 18: kvtier.v1.LookupReports
-	(*LookupReport)(nil),              // 19: kvtier.v1.LookupReport
-	(*FetchRequest)(nil),              // 20: kvtier.v1.FetchRequest
-	(*FetchResponse)(nil),             // 21: kvtier.v1.FetchResponse
-	(*MissRange)(nil),                 // 22: kvtier.v1.MissRange
-	(*ListSlotsRequest)(nil),          // 23: kvtier.v1.ListSlotsRequest
-	(*ListSlotsResponse)(nil),         // 24: kvtier.v1.ListSlotsResponse
-	(*ReleaseRequest)(nil),            // 25: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 26: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 27: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 28: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 29: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 30: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 31: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 32: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 33: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 34: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 35: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 36: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 37: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 38: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 39: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 40: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 41: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 42: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 43: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 44: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 45: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 46: kvtier.v1.DropResponse
-	(*PinRequest)(nil),                // 47: kvtier.v1.PinRequest
-	(*PinResponse)(nil),               // 48: kvtier.v1.PinResponse
-	(*ReadPagesRequest)(nil),          // 49: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 50: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 51: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 52: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 53: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 54: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 55: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 56: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 57: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 58: kvtier.v1.RegisterRegionResponse
-	(*EngineInstance)(nil),            // 59: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 60: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 61: google.protobuf.Duration
-	(Tier)(0),                         // 62: kvtier.v1.Tier
-	(*Layout)(nil),                    // 63: kvtier.v1.Layout
-	(Reason)(0),                       // 64: kvtier.v1.Reason
+	(*Purged)(nil),                    // 8: kvtier.v1.Purged
+	(*Arena)(nil),                     // 9: kvtier.v1.Arena
+	(*Revocation)(nil),                // 10: kvtier.v1.Revocation
+	(*Revoked)(nil),                   // 11: kvtier.v1.Revoked
+	(*Stopping)(nil),                  // 12: kvtier.v1.Stopping
+	(*PingRequest)(nil),               // 13: kvtier.v1.PingRequest
+	(*PingResponse)(nil),              // 14: kvtier.v1.PingResponse
+	(*RegisterNamespaceRequest)(nil),  // 15: kvtier.v1.RegisterNamespaceRequest
+	(*RegisterNamespaceResponse)(nil), // 16: kvtier.v1.RegisterNamespaceResponse
+	(*LookupRequest)(nil),             // 17: kvtier.v1.LookupRequest
+	(*LookupResponse)(nil),            // 18: kvtier.v1.LookupResponse
+	(*LookupReports)(nil),             // 19: kvtier.v1.LookupReports
+	(*LookupReport)(nil),              // 20: kvtier.v1.LookupReport
+	(*FetchRequest)(nil),              // 21: kvtier.v1.FetchRequest
+	(*FetchResponse)(nil),             // 22: kvtier.v1.FetchResponse
+	(*MissRange)(nil),                 // 23: kvtier.v1.MissRange
+	(*ListSlotsRequest)(nil),          // 24: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 25: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 26: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 27: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 28: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 29: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 30: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 31: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 32: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 33: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 34: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 35: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 36: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 37: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 38: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 39: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 40: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 41: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 42: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 43: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 44: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 45: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 46: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 47: kvtier.v1.DropResponse
+	(*PinRequest)(nil),                // 48: kvtier.v1.PinRequest
+	(*PinResponse)(nil),               // 49: kvtier.v1.PinResponse
+	(*ReadPagesRequest)(nil),          // 50: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 51: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 52: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 53: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 54: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 55: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 56: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 57: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 58: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 59: kvtier.v1.RegisterRegionResponse
+	(*EngineInstance)(nil),            // 60: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 61: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 62: google.protobuf.Duration
+	(Tier)(0),                         // 63: kvtier.v1.Tier
+	(*Layout)(nil),                    // 64: kvtier.v1.Layout
+	(Reason)(0),                       // 65: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	4,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
-	20, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
-	25, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	27, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
-	10, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	33, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	18, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
-	59, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	21, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
+	26, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	28, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	11, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
+	34, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	19, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
+	60, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
 	7,  // 8: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	21, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	26, // 10: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	28, // 11: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	60, // 12: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	9,  // 13: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	37, // 14: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	11, // 15: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	34, // 16: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	8,  // 17: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	61, // 18: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	62, // 19: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	61, // 20: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	63, // 21: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	0,  // 22: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	19, // 23: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
-	16, // 24: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
-	0,  // 25: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	62, // 26: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	61, // 27: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	61, // 28: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	22, // 29: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	61, // 30: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	64, // 31: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	61, // 32: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	61, // 33: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	61, // 34: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	61, // 35: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	40, // 36: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	5,  // 37: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	62, // 38: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	61, // 39: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	64, // 40: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	61, // 41: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	40, // 42: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	62, // 43: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	61, // 44: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 45: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	51, // 46: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	52, // 47: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	22, // 48: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	54, // 49: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	52, // 50: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	40, // 51: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	57, // 52: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	3,  // 53: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	12, // 54: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	14, // 55: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	16, // 56: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	23, // 57: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	29, // 58: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	31, // 59: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	33, // 60: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	35, // 61: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	38, // 62: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	41, // 63: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	43, // 64: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	45, // 65: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	47, // 66: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	49, // 67: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	53, // 68: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	56, // 69: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	6,  // 70: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	13, // 71: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	15, // 72: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	17, // 73: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	24, // 74: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	30, // 75: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	32, // 76: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	34, // 77: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	36, // 78: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	39, // 79: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	42, // 80: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	44, // 81: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	46, // 82: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	48, // 83: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	50, // 84: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	55, // 85: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	58, // 86: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	70, // [70:87] is the sub-list for method output_type
-	53, // [53:70] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	22, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	27, // 10: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	29, // 11: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	61, // 12: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	10, // 13: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	38, // 14: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	12, // 15: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	35, // 16: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	8,  // 17: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
+	9,  // 18: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	62, // 19: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	63, // 20: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	62, // 21: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	64, // 22: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	0,  // 23: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	20, // 24: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
+	17, // 25: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
+	0,  // 26: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	63, // 27: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	62, // 28: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	62, // 29: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	23, // 30: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	62, // 31: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	65, // 32: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	62, // 33: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	62, // 34: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	62, // 35: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	62, // 36: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	41, // 37: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	5,  // 38: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	63, // 39: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	62, // 40: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	65, // 41: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	62, // 42: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	41, // 43: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	63, // 44: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	62, // 45: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	0,  // 46: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	52, // 47: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	53, // 48: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	23, // 49: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	55, // 50: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	53, // 51: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	41, // 52: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	58, // 53: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	3,  // 54: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	13, // 55: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	15, // 56: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	17, // 57: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	24, // 58: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	30, // 59: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	32, // 60: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	34, // 61: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	36, // 62: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	39, // 63: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	42, // 64: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	44, // 65: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	46, // 66: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	48, // 67: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	50, // 68: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	54, // 69: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	57, // 70: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	6,  // 71: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	14, // 72: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	16, // 73: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	18, // 74: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	25, // 75: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	31, // 76: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	33, // 77: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	35, // 78: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	37, // 79: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	40, // 80: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	43, // 81: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	45, // 82: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	47, // 83: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	49, // 84: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	51, // 85: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	56, // 86: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	59, // 87: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	71, // [71:88] is the sub-list for method output_type
+	54, // [54:71] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -4952,22 +5081,25 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Prefetch)(nil),
 		(*AttachResponse_Stopping)(nil),
 		(*AttachResponse_Abort)(nil),
+		(*AttachResponse_Purged)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[47].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[27].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[48].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[50].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[51].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
+	file_kvtier_v1_pages_proto_msgTypes[52].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   56,
+			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,8 +24,8 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 		return nil, invalid("a purge needs either a selector or all")
 	}
 
-	// Refuse while the node is waiting to join. The cluster's list of purges would replace the
-	// local one, and this purge would be lost.
+	// Refuse while the node is waiting to join. A purge that is made outside the cluster does not
+	// spread to it.
 	if reason := s.Cluster.WaitReason(); reason != "" {
 		return nil, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
@@ -133,6 +133,8 @@ func purgeState(n *kvtierv1.NodePurgeStatus, generation uint64) string {
 		return "pending"
 	case n.GetErasing():
 		return "erasing"
+	case len(n.GetOfflineDisks()) > 0:
+		return "incomplete"
 	}
 	return "done"
 }
@@ -140,5 +142,5 @@ func purgeState(n *kvtierv1.NodePurgeStatus, generation uint64) string {
 // LocalPurges returns the purges that this node has applied, and its progress.
 func (s *Service) LocalPurges() *kvtierv1.GetLocalPurgesResponse {
 	list, status := s.Purges.Status()
-	return &kvtierv1.GetLocalPurgesResponse{Purges: dirstate.EncodePurges(list), Status: status}
+	return &kvtierv1.GetLocalPurgesResponse{Purges: dirstate.EncodePurges(list.WithoutStandalone()), Status: status}
 }

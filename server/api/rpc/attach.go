@@ -81,6 +81,7 @@ func (p *pagesService) Attach(stream attachServer) error {
 
 	s.att = att
 	welcome.Node = p.Identity.Node[:]
+	welcome.LatestPurge = p.Hierarchy.LatestPurge() // the attachment is notified of later ones
 	reply := &kvtierv1.AttachResponse{
 		RequestId: s.reader.request.GetRequestId(),
 		Message:   &kvtierv1.AttachResponse_Welcome{Welcome: welcome},

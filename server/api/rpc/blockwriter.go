@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -27,7 +28,8 @@ type blockWriter struct {
 	chain
 	hier       *tier.Hierarchy
 	counters   *streamCounters
-	firstBlock int // chain position of hashes[0]
+	firstBlock int     // chain position of hashes[0]
+	beganAfter *uint64 // see tier.ReserveRequest
 	options    tier.CommitOptions
 	outcomes   []byte // a paging.Outcome per block
 
@@ -63,6 +65,7 @@ func (p *pagesService) newBlockWriter(
 	w := &blockWriter{
 		hier: p.Hierarchy, counters: &p.counters, firstBlock: int(h.GetFirstBlock()),
 		tenant: caller.Tenant, batchMemory: p.batchMemory,
+		beganAfter: cmp.Or(h.BeganAfter, new(p.Hierarchy.LatestPurge())),
 	}
 	w.options.Durable = h.GetDurable()
 	if w.options.Retention, err = decodeRetention(h.GetRetention()); err != nil {
@@ -174,7 +177,7 @@ func (w *blockWriter) storeBatch(ctx context.Context) error {
 	deadline, _ := ctx.Deadline()
 	reservation, outcomes, _, err := w.hier.Reserve(ctx, tier.ReserveRequest{
 		Namespace: w.namespace, Hashes: w.hashes[first:end], FirstBlock: w.firstBlock + first,
-		Parts: w.parts, Deadline: deadline, Durable: w.options.Durable,
+		Parts: w.parts, Deadline: deadline, Durable: w.options.Durable, BeganAfter: w.beganAfter,
 	})
 	if err != nil {
 		return err

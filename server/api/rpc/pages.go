@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"sync"
@@ -193,7 +194,7 @@ func (p *pagesService) ListSlots(
 
 // Ping shows that the node responds.
 func (p *pagesService) Ping(context.Context, *kvtierv1.PingRequest) (*kvtierv1.PingResponse, error) {
-	return &kvtierv1.PingResponse{}, nil
+	return &kvtierv1.PingResponse{LatestPurge: p.Hierarchy.LatestPurge()}, nil
 }
 
 // Reserve starts a write. It grants the slots that the engine fills before it calls Commit.
@@ -205,6 +206,7 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	req := attach.ReserveRequest{Region: m.GetRegionId()}
 	req.FirstBlock = int(m.GetFirstBlock())
 	req.Durable = m.GetDurable()
+	req.BeganAfter = cmp.Or(m.BeganAfter, new(p.Hierarchy.LatestPurge()))
 	var err error
 	if req.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
 		return nil, err
@@ -245,6 +247,8 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	if err != nil {
 		return nil, err
 	}
+
+	out.BeganAfter = *req.BeganAfter
 
 	// If the client has already cancelled, abort the reservation for it. A client that cancels later
 	// can abort it itself, with the token that it chose in the request.

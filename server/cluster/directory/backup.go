@@ -111,7 +111,8 @@ func (d *Directory) committedIndex(ctx context.Context) uint64 {
 
 // RestoreSnapshot replaces the whole cluster's state with a saved snapshot, after validating it. It
 // must run on the leader. Raft membership is unchanged, pending proposals are retried, and nodes
-// rejoin and repair their claims automatically.
+// rejoin and repair their claims automatically. Purges stay in force, and every session moves to an
+// epoch that was never used.
 //
 // It returns paging.ErrCorrupt, paging.ErrIncompatible, paging.ErrNoSpace if the snapshot exceeds
 // MaxClaims, or paging.ErrUnavailable without leadership and a quorum.
@@ -129,12 +130,11 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 		return fmt.Errorf("this node is not the directory leader: %w", paging.ErrUnavailable)
 	}
 
-	// Raft needs the size in advance, and the snapshot must be validated before Raft sees it.
-	f, size, err := d.spoolAndValidate(ctx, r)
+	// Raft panics if a restore fails, so the snapshot must be validated before Raft sees it.
+	state, err := d.readSnapshot(ctx, r)
 	if err != nil {
 		return err
 	}
-	defer f.Close() // also aborts a restore that is still reading
 
 	barrierCtx, cancel := withDefaultTimeout(ctx)
 	defer cancel()
@@ -143,6 +143,20 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 	if err := d.barrier(barrierCtx, current); err != nil {
 		return err
 	}
+
+	// A purge that commits after this point is reinstated by the nodes that have applied it.
+	var purges paging.PurgeList
+	var granted uint64
+	current.fsm.read(func(s *dirstate.State) { purges, granted = s.Purges(), s.HighestEpoch() })
+	state.ReinstatePurges(purges)
+	state.FenceSessions(granted, d.cfg.Clock())
+
+	// Raft needs the size in advance.
+	f, size, err := d.spool(state)
+	if err != nil {
+		return fmt.Errorf("restore directory: %w", err)
+	}
+	defer f.Close() // also aborts a restore that is still reading
 
 	// Hold current.restoring during the restore, so that Raft is not shut down in the middle of it.
 	restored := d.awaitRaft(ctx, current, func() outcome {
@@ -167,12 +181,35 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 	return nil
 }
 
-// spoolAndValidate copies a snapshot to an unlinked temporary file, validates it and rewinds. The
-// caller closes the file.
-func (d *Directory) spoolAndValidate(ctx context.Context, r io.Reader) (_ *os.File, size int64, err error) {
+// readSnapshot decodes and validates a saved snapshot.
+func (d *Directory) readSnapshot(ctx context.Context, r io.Reader) (*dirstate.State, error) {
+	limited := &io.LimitedReader{R: contextReader{ctx, r}, N: maxBackupBytes}
+	in := bufio.NewReaderSize(limited, snapshotBufferBytes)
+	s, err := dirstate.Restore(in, d.cfg.MaxClaims)
+	switch {
+	case ctx.Err() != nil:
+		return nil, fmt.Errorf("restore directory: %w", ctx.Err())
+	case limited.N == 0:
+		return nil, fmt.Errorf("directory snapshot of more than %d bytes: %w", int64(maxBackupBytes), paging.ErrInvalid)
+	case err != nil:
+		return nil, err
+	case s.Claims() > d.cfg.MaxClaims:
+		return nil, fmt.Errorf("directory snapshot with %d claims, the budget is %d: %w",
+			s.Claims(), d.cfg.MaxClaims, paging.ErrNoSpace)
+	}
+
+	if _, err := in.ReadByte(); !errors.Is(err, io.EOF) {
+		return nil, fmt.Errorf("directory snapshot has trailing data: %w", paging.ErrCorrupt)
+	}
+	return s, nil
+}
+
+// spool writes a snapshot of s to an unlinked temporary file and rewinds it. The caller closes the
+// file.
+func (d *Directory) spool(s *dirstate.State) (_ *os.File, size int64, err error) {
 	f, err := os.CreateTemp(d.cfg.Dir, "restore-*")
 	if err != nil {
-		return nil, 0, fmt.Errorf("restore directory: %w", err)
+		return nil, 0, err
 	}
 	defer func() {
 		if err != nil {
@@ -182,36 +219,15 @@ func (d *Directory) spoolAndValidate(ctx context.Context, r io.Reader) (_ *os.Fi
 
 	// Unlink the file at once, so that a crash does not leave it behind.
 	if err := os.Remove(f.Name()); err != nil {
-		return nil, 0, fmt.Errorf("restore directory: %w", err)
-	}
-
-	// Read one byte beyond the limit to detect an oversized snapshot.
-	size, err = io.Copy(f, io.LimitReader(contextReader{ctx, r}, maxBackupBytes+1))
-	if err != nil {
-		return nil, 0, fmt.Errorf("restore directory: %w", err)
-	}
-	if size > maxBackupBytes {
-		return nil, 0, fmt.Errorf("directory snapshot of more than %d bytes: %w",
-			int64(maxBackupBytes), paging.ErrInvalid)
-	}
-
-	if _, err := f.Seek(0, io.SeekStart); err != nil {
 		return nil, 0, err
 	}
 
-	// Raft panics if a restore fails, so do a trial restore first.
-	in := bufio.NewReaderSize(contextReader{ctx, f}, snapshotBufferBytes)
-	s, err := dirstate.Restore(in, d.cfg.MaxClaims)
-	if err != nil {
+	buffered := bufio.NewWriterSize(f, snapshotBufferBytes)
+	if err := errors.Join(s.Snapshot().Write(buffered), buffered.Flush()); err != nil {
 		return nil, 0, err
 	}
-	if s.Claims() > d.cfg.MaxClaims {
-		return nil, 0, fmt.Errorf("directory snapshot with %d claims, the budget is %d: %w",
-			s.Claims(), d.cfg.MaxClaims, paging.ErrNoSpace)
-	}
-
-	if _, err := in.ReadByte(); !errors.Is(err, io.EOF) {
-		return nil, 0, fmt.Errorf("directory snapshot has trailing data: %w", paging.ErrCorrupt)
+	if size, err = f.Seek(0, io.SeekCurrent); err != nil {
+		return nil, 0, err
 	}
 	_, err = f.Seek(0, io.SeekStart)
 	return f, size, err

@@ -18,6 +18,8 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/encoding/protowire"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
@@ -267,6 +269,12 @@ func (tc *testCluster) start(t *testing.T, id ids.NodeID, bootstrap bool) {
 	if tc.root == "" {
 		cfg.Dir = t.TempDir()
 		cfg.OpenStores = func(string) (*Stores, error) { return n.disk.open() }
+		cfg.Quarantine = func(string) (string, error) {
+			n.disk.mu.Lock()
+			defer n.disk.mu.Unlock()
+			n.disk.InmemStore, n.disk.snapshots = raft.NewInmemStore(), raft.NewInmemSnapshotStore()
+			return "", nil
+		}
 	}
 	d, err := Open(cfg)
 	if err != nil {

@@ -366,8 +366,12 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 			5*time.Second)
 		tc.repairAndAwaitRejoin(t, leader, func() {
 			disk.mu.Lock()
-			defer disk.mu.Unlock()
 			disk.snapshots = healthy
+			disk.mu.Unlock()
+
+			// The node restarts from the restored snapshot, which was never committed. Its digest
+			// then differs from the others', and the replica is rebuilt.
+			time.Sleep(6 * minDigestInterval)
 		})
 	})
 }

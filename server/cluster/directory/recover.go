@@ -117,7 +117,7 @@ type fencingFSM struct {
 func (f fencingFSM) Snapshot() (raft.FSMSnapshot, error) {
 	f.mu.Lock()
 	state := f.mu.state
-	f.result.Epoch = state.FenceSessions(f.requester, f.result.LastIndex)
+	f.result.Epoch = state.Recover(f.requester, f.result.LastIndex, time.Now())
 	f.result.LastChange = time.UnixMilli(state.NowMillis())
 	f.result.Sessions = state.Sessions()
 	f.result.Claims = state.Claims()

@@ -26,6 +26,7 @@ type purgeEntry struct {
 	Model      string `json:"model,omitempty"`
 	Namespace  string `json:"namespace,omitempty"` // hex
 	Generation uint64 `json:"generation"`
+	Standalone bool   `json:"standalone,omitempty"`
 }
 
 // LoadPurges returns the saved list of purges (invalidations of cached pages), if any. The list is
@@ -79,6 +80,7 @@ func readPurges(path string) (paging.PurgeList, error) {
 	var list paging.PurgeList
 	for _, e := range record.Purges {
 		p := paging.Purge{Selector: paging.Selector{Tenant: e.Tenant, Model: e.Model}, Generation: e.Generation}
+		p.Standalone = e.Standalone
 		id, err := hex.DecodeString(e.Namespace)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w: %w", path, err, paging.ErrCorrupt)
@@ -97,7 +99,7 @@ func (d *Dir) WritePurges(list paging.PurgeList) error {
 
 	record := purgeRecord{Format: purgeFormat}
 	for _, p := range list {
-		e := purgeEntry{Tenant: p.Tenant, Model: p.Model, Generation: p.Generation}
+		e := purgeEntry{Tenant: p.Tenant, Model: p.Model, Generation: p.Generation, Standalone: p.Standalone}
 		if p.Namespace != (paging.NamespaceID{}) {
 			e.Namespace = p.Namespace.String()
 		}

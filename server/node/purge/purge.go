@@ -3,7 +3,8 @@
 //
 // In a cluster, the directory holds the list of purges. Every node also saves the list to disk, so
 // that after a restart purged pages stay invalid while its directory replica catches up. On a
-// standalone node, the saved list is the only copy. See paging.PurgeList for generations, and
+// standalone node, the saved list is the only copy. If a restore or a recovery drops a purge from the
+// directory, the nodes that have saved it reinstate it. See paging.PurgeList for generations, and
 // package tier for the removal of pages.
 package purge
 
@@ -24,8 +25,9 @@ import (
 )
 
 const (
-	pollInterval   = 100 * time.Millisecond
-	saveRetryDelay = 5 * time.Second
+	pollInterval     = 100 * time.Millisecond
+	retryDelay       = 5 * time.Second // after a failed save or proposal
+	reinstateTimeout = 5 * time.Second
 
 	// A starting node asks a few peers for purges that it has missed, and waits this long for them.
 	startupPeers   = 3
@@ -38,6 +40,12 @@ type Config struct {
 	Saved     paging.PurgeList             // the list that was saved last
 	Save      func(paging.PurgeList) error // durably replaces the saved list
 	Logger    *slog.Logger
+
+	// Applied is called with the latest generation after each change of the list.
+	Applied func(generation uint64)
+	// SessionsErased returns the generation up to which the session store has been erased, and why
+	// that is failing, if it is. It is only called on a cluster member.
+	SessionsErased func() (generation uint64, err error)
 
 	// Cluster returns the node's cluster, or nil while it has none.
 	Cluster func() *cluster.Node
@@ -76,16 +84,18 @@ func (m *Manager) Purge(ctx context.Context, s paging.Selector, requester string
 	m.saveMu.Lock()
 	defer m.saveMu.Unlock()
 
-	current, _ := m.Status()
-	list, err := current.With(s, time.Now().UnixMilli())
+	list, err := m.currentList().With(s, time.Now().UnixMilli())
 	if err != nil {
 		return 0, err
 	}
+	list[len(list)-1].Standalone = true
 	if err := m.cfg.Save(list); err != nil {
 		return 0, fmt.Errorf("record the purge: %w: %w", err, paging.ErrIO)
 	}
 
 	m.cfg.Logger.Info("purge requested", "selector", s.String(), "requester", requester)
+	m.cfg.Hierarchy.SetPurges(list)
+	m.cfg.Applied(list.Latest())
 	m.setList(list, nil)
 	return list.Latest(), nil
 }
@@ -101,12 +111,14 @@ func (m *Manager) propose(
 	// Choose the request ID here, so that the command can be recognized in the local replica.
 	var id dirstate.RequestID
 	_, _ = rand.Read(id[:]) // never fails
-	result, err := node.Directory().Propose(ctx, &kvtierv1.DirectoryCommand{
-		RequestId: id[:],
-		Command: &kvtierv1.DirectoryCommand_PurgeNamespaces{
-			PurgeNamespaces: &kvtierv1.PurgeNamespaces{Selector: dirstate.EncodeSelector(s), Requester: requester},
-		},
+
+	// The directory's clock can lag after an outage. The wall clock keeps this purge above one that
+	// the directory has lost and a returning node still knows.
+	command := purgeCommand(&kvtierv1.PurgeNamespaces{
+		Selector: dirstate.EncodeSelector(s), Requester: requester, Generation: uint64(time.Now().UnixMilli()),
 	})
+	command.RequestId = id[:]
+	result, err := node.Directory().Propose(ctx, command)
 
 	switch {
 	case err != nil:
@@ -123,7 +135,7 @@ func (m *Manager) propose(
 		var list paging.PurgeList
 		node.Directory().Read(func(s *dirstate.State) { applied, list = s.HasApplied(id), s.Purges() })
 		if applied {
-			m.applyIfNewer(list)
+			m.merge(list)
 			return list.Latest(), nil
 		}
 
@@ -136,6 +148,10 @@ func (m *Manager) propose(
 	}
 }
 
+func purgeCommand(c *kvtierv1.PurgeNamespaces) *kvtierv1.DirectoryCommand {
+	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_PurgeNamespaces{PurgeNamespaces: c}}
+}
+
 // CatchUp fetches from a few peers the purges that this node missed while it was down. Otherwise
 // the node would serve purged pages until its replica has caught up. It gives up after
 // startupTimeout.
@@ -146,8 +162,7 @@ func (m *Manager) CatchUp(ctx context.Context, node *cluster.Node) {
 	var queries sync.WaitGroup
 	defer queries.Wait()
 
-	// Apply each response as it arrives. An older list never replaces a newer one, so their order
-	// does not matter.
+	// Apply each response as it arrives. Merging loses no purge, so their order does not matter.
 	queried := 0
 	for _, peer := range node.Members().View().Nodes {
 		if !peer.Seen || peer.ID == node.Self() || queried == startupPeers {
@@ -161,67 +176,94 @@ func (m *Manager) CatchUp(ctx context.Context, node *cluster.Node) {
 				return
 			}
 			if list, err := dirstate.DecodePurges(resp.GetPurges()); err == nil {
-				m.applyIfNewer(list)
+				m.merge(list)
 			}
 		})
 	}
 }
 
-// Follow polls the directory's list of purges and applies each change, until stop is closed.
-func (m *Manager) Follow(stop <-chan struct{}) {
+// Follow keeps this node's list of purges equal to the directory's, until ctx ends.
+func (m *Manager) Follow(ctx context.Context, node *cluster.Node) {
 	for delay := pollInterval; ; {
 		select {
-		case <-stop:
+		case <-ctx.Done():
 			return
 		case <-time.After(delay):
 		}
 
-		node := m.cfg.Cluster()
-		if node == nil {
-			continue
-		}
-
-		// A replica that is still replaying its log shows outdated lists, which must be ignored.
-		// Once it has caught up, an older list means that a snapshot was restored. All nodes must
-		// then revert to that list, because nodes share pages only if they agree on the
-		// generations.
-		caughtUp := node.CaughtUp()
-		m.saveMu.Lock()
-		var list paging.PurgeList
-		node.Directory().Read(func(s *dirstate.State) { list = s.Purges() })
-		err := m.applyLocked(list, caughtUp)
-		m.saveMu.Unlock()
-
 		delay = pollInterval
-		if err != nil {
-			delay = saveRetryDelay
+		if err := m.reconcile(ctx, node); err != nil {
+			delay = retryDelay
 		}
 	}
 }
 
-// applyIfNewer applies and saves list if it is newer than the current one.
-func (m *Manager) applyIfNewer(list paging.PurgeList) {
+// reconcile applies the directory's purges here, and reinstates there those that it has lost.
+func (m *Manager) reconcile(ctx context.Context, node *cluster.Node) error {
+	// CaughtUp comes first, so that it cannot refer to a later state than the list.
+	caughtUp := node.CaughtUp()
+	var recorded paging.PurgeList
+	var alone bool
+	node.Directory().Read(func(s *dirstate.State) { recorded, alone = s.Purges(), len(s.AllNodes()) == 1 })
+
+	// A standalone node takes its purges into a cluster only if it founds that cluster.
+	m.saveMu.Lock()
+	known := m.currentList()
+	if caughtUp && !alone {
+		known = known.WithoutStandalone()
+	}
+	err := m.applyLocked(recorded.Merge(known))
+	m.saveMu.Unlock()
+
+	// A replica that is still replaying its log lacks purges that the directory has not lost. One
+	// that merely lags does too, but reinstating a purge that is in force has no effect.
+	if !caughtUp || slices.Equal(recorded, known) {
+		return err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, reinstateTimeout)
+	defer cancel()
+	for _, p := range known {
+		if recorded.Includes(p) {
+			continue
+		}
+		_, proposeErr := node.Directory().Propose(ctx, purgeCommand(&kvtierv1.PurgeNamespaces{
+			Selector: dirstate.EncodeSelector(p.Selector), Generation: p.Generation, Reinstated: true,
+		}))
+		if proposeErr != nil {
+			return proposeErr
+		}
+	}
+	return err
+}
+
+// merge applies and saves the purges of list that this node lacks.
+func (m *Manager) merge(list paging.PurgeList) {
 	m.saveMu.Lock()
 	defer m.saveMu.Unlock()
-	_ = m.applyLocked(list, false /* evenIfOlder */) // Status reports the error, and Follow retries
+	_ = m.applyLocked(list.Merge(m.currentList())) // Status reports the error, and Follow retries
+}
+
+func (m *Manager) currentList() paging.PurgeList {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.list
 }
 
 // applyLocked applies and saves list if it differs from the current one, and retries an earlier
-// save that failed. It ignores an older list unless evenIfOlder is set. saveMu must be held.
-func (m *Manager) applyLocked(list paging.PurgeList, evenIfOlder bool) error {
+// save that failed. saveMu must be held.
+func (m *Manager) applyLocked(list paging.PurgeList) error {
 	m.mu.Lock()
 	current, saved := m.list, m.saveErr == nil
 	m.mu.Unlock()
 
-	if list.Latest() < current.Latest() && !evenIfOlder {
-		list = current
-	}
 	if saved && slices.Equal(list, current) {
 		return nil
 	}
 
 	// Invalidate the pages before saving, so that a slow or full disk cannot delay the purge.
 	m.cfg.Hierarchy.SetPurges(list)
+	m.cfg.Applied(list.Latest())
 	err := m.cfg.Save(list)
 	if err != nil {
 		m.cfg.Logger.Error("failed to save the list of purges; will retry", "error", err)
@@ -230,9 +272,8 @@ func (m *Manager) applyLocked(list paging.PurgeList, evenIfOlder bool) error {
 	return err
 }
 
-// setList applies list to the tiers, and records it along with the result of saving it.
+// setList records the list that the tiers have applied, along with the result of saving it.
 func (m *Manager) setList(list paging.PurgeList, saveErr error) {
-	m.cfg.Hierarchy.SetPurges(list)
 	m.cfg.Logger.Info("applied purges", "generation", list.Latest())
 
 	m.mu.Lock()
@@ -251,6 +292,15 @@ func (m *Manager) Status() (paging.PurgeList, *kvtierv1.NodePurgeStatus) {
 		Generation:   list.Latest(),
 		Erasing:      progress.Dropping || len(progress.ErasingDisks) > 0,
 		OfflineDisks: progress.OfflineDisks,
+	}
+	if m.cfg.Cluster() != nil {
+		switch erased, err := m.cfg.SessionsErased(); {
+		case erased >= list.Latest():
+		case err != nil:
+			status.Error = "cannot erase the session store: " + err.Error()
+		default:
+			status.Erasing = true
+		}
 	}
 	if saveErr != nil {
 		status.Error = "cannot save the list of purges: " + saveErr.Error()

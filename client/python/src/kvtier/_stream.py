@@ -420,8 +420,16 @@ class _StreamSink:
     """Buffers a reservation's pages in process memory and streams them on commit."""
 
     def __init__(
-        self, conn: Connection, ns: Namespace, hashes: Sequence[bytes], first: int, parts: int, budget: Budget
+        self,
+        conn: Connection,
+        ns: Namespace,
+        hashes: Sequence[bytes],
+        first: int,
+        parts: int,
+        budget: Budget,
+        began_after: int,
     ) -> None:
+        self._began_after = began_after
         self._conn = conn
         self._ns = ns
         self._hashes = hashes
@@ -479,6 +487,7 @@ class _StreamSink:
             parts=encode_parts(self._parts),
             durable=durable,
             retention=retention,
+            began_after=self._began_after,
         )
         conn = self._conn
         conn.begin_call()
@@ -539,6 +548,7 @@ def reserve(
     first: int,
     parts: int,
     durable: bool,
+    began_after: int,
     lookup: Callable[[], Prefix],
 ) -> Reservation:
     """Implement `Client.reserve` with buffers in process memory.
@@ -559,7 +569,7 @@ def reserve(
                 outcomes[i] = WriteOutcome.EXISTS
 
     # Allocate buffers for the remaining blocks, in order, until the budget is exhausted.
-    sink = _StreamSink(conn, ns, hashes, first, parts, budget)
+    sink = _StreamSink(conn, ns, hashes, first, parts, budget, began_after)
     seen: set[bytes] = set()
     for i, block_hash in enumerate(hashes):
         if block_hash in seen:
@@ -572,7 +582,7 @@ def reserve(
             break
         outcomes[i] = WriteOutcome.GRANTED
 
-    reservation = Reservation(conn, outcomes, parts)
+    reservation = Reservation(conn, outcomes, parts, began_after=began_after)
     if reservation.rows:
         reservation.activate(sink)
     return reservation

@@ -673,6 +673,26 @@ class Client:
 
     # Writing.
 
+    def latest_purge(self, timeout: float | None = None) -> int:
+        """Return the generation of the node's latest purge, or 0.
+
+        An engine reads it when a request begins, and passes it as began_after to that request's writes.
+        A local client makes no call, and returns the last value that it knows while it is disconnected.
+
+        Args:
+            timeout: Limit on a remote client's call.
+
+        Raises:
+            UnavailableError: A remote client cannot reach its node.
+        """
+        if not self.streamed:
+            last = self._reconnector.conn
+            return last.latest_purge if last is not None else 0
+
+        conn = self._connection()
+        response: pb.PingResponse = conn.unary(conn.pages.Ping, pb.PingRequest(), "ping", timeout or self.timeouts.call)
+        return response.latest_purge
+
     def reserve(
         self,
         ns: Namespace,
@@ -684,6 +704,7 @@ class Client:
         timeout: float = 0.0,
         durable: bool = False,
         call_timeout: float | None = None,
+        began_after: int | None = None,
     ) -> Reservation:
         """Reserve staging memory for as many leading blocks as fit.
 
@@ -697,6 +718,8 @@ class Client:
             durable: The commit will be durable. A stored block is then reported as EXISTS only if
                 it reaches the disk within timeout, and as NOT_DURABLE otherwise.
             call_timeout: Limit on the whole call.
+            began_after: `latest_purge` from when the work that produced these blocks began. If ns has
+                been purged since, the blocks are not stored and get PURGED. Defaults to now.
 
         Returns:
             The reservation. Its `outcomes` explain the blocks that were not granted.
@@ -716,6 +739,7 @@ class Client:
                 first_block,
                 parts,
                 durable,
+                self.latest_purge(call_timeout) if began_after is None else began_after,
                 lambda: self.lookup(ns, hashes, parts, call_timeout, mode=Mode.SET, counted=False),
             )
 
@@ -730,6 +754,7 @@ class Client:
             timeout=to_duration(timeout),
             reservation=os.urandom(16),
             durable=durable,
+            began_after=began_after,
         )
 
         with conn.lock:
@@ -757,6 +782,7 @@ class Client:
         retention: Retention | None = None,
         timeout: float | None = None,
         raise_on_failure: bool = False,
+        began_after: int | None = None,
     ) -> list[WriteOutcome]:
         """Reserve, fill and commit blocks, in batches that fit the staging area.
 
@@ -771,6 +797,8 @@ class Client:
             retention: Eviction hint for the blocks.
             timeout: Limit on the whole write.
             raise_on_failure: Raise an error if any block is not stored.
+            began_after: `latest_purge` from when the work that produced these blocks began. If ns has
+                been purged since, the blocks are not stored and get PURGED. Defaults to now.
 
         Returns:
             One outcome per block. Blocks after a NO_SPACE or OVER_QUOTA are NOT_REACHED.
@@ -794,6 +822,7 @@ class Client:
             retention=retention,
             timeout=timeout,
             raise_on_failure=raise_on_failure,
+            began_after=began_after,
         ).run()
 
     # Prefetch and retention.

@@ -61,7 +61,12 @@ class HostRows:
         self._free_fences: list[int] = []
 
     def store(
-        self, ns: Namespace, hashes: Sequence[bytes], rows: Sequence[int], timeout: float = 0.0
+        self,
+        ns: Namespace,
+        hashes: Sequence[bytes],
+        rows: Sequence[int],
+        timeout: float = 0.0,
+        began_after: int | None = None,
     ) -> list[WriteOutcome]:
         """Store rows as blocks.
 
@@ -74,6 +79,7 @@ class HostRows:
             rows: The row index of each block.
             timeout: Total seconds that the node may spend freeing space; 0 means 1 second. It
                 does not limit the time spent copying.
+            began_after: As for `Client.write`.
 
         Returns:
             One outcome per block.
@@ -93,7 +99,8 @@ class HostRows:
         while len(outcomes) < len(hashes):
             remaining = max(deadline - time.monotonic(), _MIN_RESERVE_TIMEOUT)
             batch = slice(len(outcomes), len(outcomes) + batch_rows)
-            outcomes += self._store_batch(ns, hashes[batch], rows[batch], remaining)
+            stored, began_after = self._store_batch(ns, hashes[batch], rows[batch], remaining, began_after)
+            outcomes += stored
 
             # Once the node has run out of space, later batches would fail too.
             if outcomes[-1] in (*_NO_SPACE_OUTCOMES, WriteOutcome.NOT_REACHED):
@@ -101,9 +108,12 @@ class HostRows:
         return outcomes
 
     def _store_batch(
-        self, ns: Namespace, hashes: Sequence[bytes], rows: Sequence[int], timeout: float
-    ) -> list[WriteOutcome]:
-        """Reserve the blocks and commit those that the node grants, holding one fence throughout."""
+        self, ns: Namespace, hashes: Sequence[bytes], rows: Sequence[int], timeout: float, began_after: int | None
+    ) -> tuple[list[WriteOutcome], int]:
+        """Reserve the blocks and commit those that the node grants, holding one fence throughout.
+
+        Returns the outcomes, and began_after for the next batch.
+        """
         conn, region, fences, slot = self._acquire_fence(ns)
         cancel_value = int(fences[slot]) + 1
         call_timeout = self._client.timeouts.call
@@ -116,6 +126,7 @@ class HostRows:
             reservation=reservation,
             region_id=region,
             region_blocks=struct.pack(f"<{len(rows)}I", *rows),
+            began_after=began_after,
         )
 
         try:
@@ -130,7 +141,7 @@ class HostRows:
                 )
                 committed: pb.CommitResponse = conn.unary(conn.pages.Commit, commit, "commit", call_timeout)
                 outcomes[granted] = np.frombuffer(committed.outcomes, np.uint8)
-            return decode_write_outcomes(outcomes.tobytes())
+            return decode_write_outcomes(outcomes.tobytes()), reserved.began_after
         except BaseException:
             fences[slot] = cancel_value  # cancel the commit before the caller can overwrite the rows
             conn.abandon_reservation(reservation)

@@ -58,9 +58,13 @@ class Reservation:
         blocks: For each row, the index of its block in the request.
         parts: Mask of the parts to fill.
         in_flight_for: Seconds until the other writers of IN_FLIGHT blocks finish or expire.
+        began_after: The value of began_after for later reservations of the same write.
     """
 
-    def __init__(self, conn: Connection, outcomes: Sequence[int], parts: int, in_flight_for: float = 0.0) -> None:
+    def __init__(
+        self, conn: Connection, outcomes: Sequence[int], parts: int, in_flight_for: float = 0.0, began_after: int = 0
+    ) -> None:
+        self.began_after = began_after
         self.outcomes = decode_write_outcomes(outcomes)
         self.in_flight_for = in_flight_for
         self.parts = parts
@@ -337,7 +341,9 @@ def reservation_from_response(
 ) -> Reservation:
     """Validate a Reserve response and build its Reservation."""
     parts = decode_parts(response.parts)
-    reservation = Reservation(conn, response.outcomes, parts, from_duration(response.in_flight_for))
+    reservation = Reservation(
+        conn, response.outcomes, parts, from_duration(response.in_flight_for), response.began_after
+    )
     columns = part_numbers(parts)
     table_bytes = reservation.rows * len(columns) * SLOT.itemsize
     has_grants = reservation.rows > 0
@@ -408,6 +414,7 @@ class Writer:
         retention: Retention | None = None,
         timeout: float | None = None,
         raise_on_failure: bool = False,
+        began_after: int | None = None,
     ) -> None:
         self._reserve = reserve
         self._call_timeout = call_timeout
@@ -419,6 +426,7 @@ class Writer:
         self._durable = durable
         self._retention = retention
         self._raise_on_failure = raise_on_failure
+        self._began_after = began_after
         self._deadline = None if timeout is None else time.monotonic() + timeout
         self._outcomes = [WriteOutcome.NOT_REACHED] * len(hashes)
         self._next_block = 0  # first block without a final outcome
@@ -457,7 +465,10 @@ class Writer:
             timeout=self._reserve_timeout(remaining),
             durable=self._durable,
             call_timeout=remaining,
+            began_after=self._began_after,
         ) as reservation:
+            self._began_after = reservation.began_after
+
             # Count the leading blocks that the node granted or that need no write.
             handled_blocks = len(reservation.outcomes)
             for i, outcome in enumerate(reservation.outcomes):

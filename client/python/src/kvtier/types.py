@@ -77,6 +77,7 @@ class WriteOutcome(enum.IntEnum):
     NOT_DURABLE = 11
     CORRUPT = 12
     REPEATED = 13
+    PURGED = 14
     UNKNOWN = 255
 
     @property

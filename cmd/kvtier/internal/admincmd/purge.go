@@ -20,7 +20,8 @@ import (
 
 const (
 	purgePollInterval = 100 * time.Millisecond
-	// pendingNodeTimeout is how long purge waits for a node that has not applied the purge.
+	// pendingNodeTimeout is how long purge waits for a node that has not applied the purge, or for an
+	// offline disk.
 	pendingNodeTimeout = 10 * time.Second
 )
 
@@ -45,7 +46,8 @@ from the disks, and close their sessions. Current readers finish, and engines ca
 at once. Reset the engines' own prefix caches first, or they will store the same pages again.
 
 A node that is unreachable may serve its own copies until it reconnects, and then purges them.
-It is listed as pending, and the exit code is 1. Use --status to check on it later.`,
+It is listed as pending. A node with a disk that cannot be erased is listed as incomplete. The
+exit code is then 1. Use --status to check again later.`,
 		Example: `  kvtier purge --model meta-llama/Llama-3.1-70B --dry-run
   kvtier purge --tenant batch --yes
   kvtier purge --tenant chat --model Qwen/Qwen3-8B
@@ -190,7 +192,8 @@ func (p *purgeCommand) awaitPurge(
 		// Wait until the timeout for nodes that are erasing, because they make progress. Wait only
 		// briefly for a pending node, which has not applied the purge and may be down.
 		waited := time.Since(start)
-		waiting := counts[admin.PurgeErasing] > 0 || (counts[admin.PurgePending] > 0 && waited < pendingNodeTimeout)
+		stuck := counts[admin.PurgePending] + counts[admin.PurgeIncomplete]
+		waiting := counts[admin.PurgeErasing] > 0 || (stuck > 0 && waited < pendingNodeTimeout)
 		if !waiting || waited >= p.timeout {
 			return status, nil
 		}
@@ -213,15 +216,21 @@ func (p *purgeCommand) report(matched *kvtierv1.ListNamespacesResponse, status *
 	for _, n := range status.GetNodes() {
 		note := n.Error
 		if len(n.OfflineDisks) > 0 {
-			note = "offline disks are erased when they return: " + strings.Join(n.OfflineDisks, ", ")
+			note = "offline disks: " + strings.Join(n.OfflineDisks, ", ")
 		}
 		rows = append(rows, []string{n.Name, n.State, note})
 
 		switch n.State {
 		case admin.PurgePending:
-			errs = append(errs, fmt.Errorf("node %s is pending: it may serve purged pages until it reconnects", n.Name))
+			errs = append(errs, fmt.Errorf("node %s is pending: it may hold and serve purged pages until it is back; "+
+				"to remove it for good, run \"kvtier nodes remove %s\" and wipe its disks", n.Name, n.Name))
 		case admin.PurgeErasing:
 			errs = append(errs, fmt.Errorf("node %s no longer serves purged pages, but is still erasing them", n.Name))
+		}
+		for _, disk := range n.OfflineDisks {
+			errs = append(errs, fmt.Errorf("disk %s of node %s may hold purged bytes until it can be written again; "+
+				"to remove it for good, take it out of nvme-dir, restart the node and wipe or destroy the disk",
+				disk, n.Name))
 		}
 	}
 

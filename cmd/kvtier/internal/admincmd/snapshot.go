@@ -232,8 +232,9 @@ func newSnapshotRestore(out *cli.Output) *cobra.Command {
 Nodes then register again and rebuild their claims from what they hold.
 
 Sessions opened since the snapshot are lost, migrated sessions return to their earlier
-owner, and newer audit records are discarded. Use this only if no replica is intact;
-otherwise "kvtier cluster recover" loses less. If other nodes are running, --force is required.`,
+owner, and newer audit records are discarded. Purges stay in force, and every session moves to
+a new epoch. Use this only if no replica is intact; otherwise "kvtier cluster recover" loses
+less. If other nodes are running, --force is required.`,
 		Example: "  kvtier snapshot restore directory.snap\n  kvtier snapshot restore directory.snap --force",
 		Args:    cli.OneArg("a snapshot file"),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -76,12 +76,34 @@ func (s *State) purgeNamespaces(c *kvtierv1.PurgeNamespaces) Result {
 	if err != nil {
 		return Invalid
 	}
-	list, err := s.purges.With(selector, s.nowMillis)
+	if c.GetReinstated() {
+		s.ReinstatePurges(paging.PurgeList{{Selector: selector, Generation: c.GetGeneration()}})
+		return OK
+	}
+
+	list, err := s.purges.With(selector, max(s.nowMillis, int64(c.GetGeneration())))
 	if err != nil {
 		return Full
 	}
 	s.purges = list
+	s.closePurgedSessions(c.GetRequester(), "purge", list[len(list)-1])
+	return OK
+}
 
+// ReinstatePurges adds the purges that the directory lacks, because a restore or a recovery has
+// dropped them.
+func (s *State) ReinstatePurges(list paging.PurgeList) {
+	for _, p := range list {
+		if !s.purges.Includes(p) {
+			s.purges = s.purges.Merge(paging.PurgeList{p})
+			s.closePurgedSessions(clusterRequester, "purge reinstated", p)
+		}
+	}
+}
+
+// closePurgedSessions closes the sessions that p selects and that were opened before it, and audits
+// the purge.
+func (s *State) closePurgedSessions(requester, action string, p paging.Purge) {
 	// Find the selected sessions first, and remove them after the scan. Cache each namespace's
 	// model, so that it is decoded only once.
 	var toClose []string
@@ -91,7 +113,10 @@ func (s *State) purgeNamespaces(c *kvtierv1.PurgeNamespaces) Result {
 		if _, cached := models[id]; !cached {
 			models[id] = s.modelOf(id)
 		}
-		if selector.Covers(paging.Selector{Tenant: TenantOf(rec.GetSession()), Model: models[id], Namespace: id}) {
+
+		// A generation is at least the directory's time at the purge.
+		selected := p.Covers(paging.Selector{Tenant: TenantOf(rec.GetSession()), Model: models[id], Namespace: id})
+		if selected && uint64(rec.GetOpenedUnixMs()) <= p.Generation {
 			toClose = append(toClose, rec.GetSession())
 		}
 		return true
@@ -104,9 +129,8 @@ func (s *State) purgeNamespaces(c *kvtierv1.PurgeNamespaces) Result {
 		s.sessions.remove(name)
 	}
 
-	s.audit(c.GetRequester(), "purge", selector.String(),
-		fmt.Sprintf("generation %d, closed sessions: %d", list.Latest(), len(toClose)))
-	return OK
+	s.audit(requester, action, p.String(),
+		fmt.Sprintf("generation %d, closed sessions: %d", s.purges.Latest(), len(toClose)))
 }
 
 // modelOf returns the model of a namespace, or "" if it is unknown.

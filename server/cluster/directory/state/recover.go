@@ -1,24 +1,47 @@
 package state
 
-import "fmt"
+import (
+	"fmt"
+	"time"
+)
 
-// epochsPerRecovery is the distance between the epochs before and after a recovery. The lost voters
-// may have granted epochs that the survivor never saw, but not this many.
-const epochsPerRecovery = 1 << 32
+// epochGap is the least distance between the epochs before and after a recovery or a restore. Lost
+// voters may have granted epochs that the survivor never saw, but not this many.
+const epochGap = 1 << 20
 
-// FenceSessions moves every session to an epoch above all earlier ones, and returns that epoch.
-// Sessions keep their owners, and migrations are aborted. It is called during quorum recovery, on
-// the replica from which the new cluster starts.
-func (s *State) FenceSessions(requester string, lastIndex uint64) (epoch uint64) {
-	var sessions []*Session
+// HighestEpoch returns an epoch that no session, open or closed, has exceeded.
+func (s *State) HighestEpoch() uint64 {
 	highest := s.sessions.closedEpoch
 	s.EachSession(func(rec *Session) bool {
-		sessions = append(sessions, rec)
 		highest = max(highest, rec.GetEpoch())
 		return true
 	})
+	return highest
+}
 
-	epoch = highest + epochsPerRecovery
+// Recover prepares the replica from which a new cluster starts after the quorum was lost. It
+// returns the new epoch of all sessions.
+func (s *State) Recover(requester string, lastIndex uint64, now time.Time) (epoch uint64) {
+	epoch = s.FenceSessions(0, now)
+	s.audit(requester, "cluster recovered", "directory",
+		fmt.Sprintf("kept the log up to index %d; sessions continue at epoch %d", lastIndex, epoch))
+	return epoch
+}
+
+// FenceSessions moves every session to an epoch above all earlier ones, and returns that epoch.
+// Sessions keep their owners, and migrations are aborted. granted is the highest epoch of the state
+// that s replaces.
+//
+// Nothing may be left of the state that an earlier restore of the same snapshot produced. The epoch
+// therefore also follows the clock, in microseconds, which advances faster than epochs are granted.
+func (s *State) FenceSessions(granted uint64, now time.Time) (epoch uint64) {
+	epoch = max(max(s.HighestEpoch(), granted)+epochGap, uint64(max(now.UnixMicro(), 0)))
+
+	var sessions []*Session
+	s.EachSession(func(rec *Session) bool {
+		sessions = append(sessions, rec)
+		return true
+	})
 
 	// Sequence numbers are per epoch, so they restart as they do after a change of owner.
 	for _, rec := range sessions {
@@ -31,7 +54,5 @@ func (s *State) FenceSessions(requester string, lastIndex uint64) (epoch uint64)
 
 	// This also covers sessions that only the lost voters knew, if their names are used again.
 	s.sessions.closedEpoch = epoch
-	s.audit(requester, "cluster recovered", "directory",
-		fmt.Sprintf("kept the log up to index %d; sessions continue at epoch %d", lastIndex, epoch))
 	return epoch
 }

@@ -349,6 +349,7 @@ func (s *State) openSession(name string, node ids.NodeID, rec *Session, c *kvtie
 		NamespaceId:  slices.Clone(ns[:]),
 		Owner:        slices.Clone(node[:]),
 		Epoch:        s.sessions.closedEpoch + 1,
+		FirstEpoch:   s.sessions.closedEpoch + 1,
 		State:        active,
 		Retention:    proto.CloneOf(c.GetRetention()),
 		Pinned:       c.GetPin(),

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -321,7 +322,7 @@ func TestRecoveryFencesEarlierEpochs(t *testing.T) {
 	f.mustApply(OK, freezeCommand(node1, epoch1, migration1))
 
 	// The recovery interrupts a frozen migration.
-	epoch := f.s.FenceSessions("test", 9)
+	epoch := f.s.Recover("test", 9, time.Time{})
 	f.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 6}))
 	f.mustApply(Stale, commitCommand(node1, epoch1, migration1))
 	f.mustApply(Stale, appendBlocks(node2, 1000, position{sequence: 1, blocks: 6}))

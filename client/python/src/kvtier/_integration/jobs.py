@@ -54,3 +54,4 @@ class SaveJob:
     hashes: list[bytes]
     blocks: BlockIDs
     retention: Retention | None = None
+    began_after: int | None = None  # `Client.latest_purge` when the request began

@@ -30,6 +30,7 @@ _MAX_LAG = 30.0  # seconds after submission; the blocks of a job that are left b
 
 _MAX_RESERVE_BLOCKS = 8192  # per call, while the node already has the blocks
 _STORED = [outcome for outcome in WriteOutcome if outcome.stored]
+_HANDLED = [*_STORED, WriteOutcome.GRANTED, WriteOutcome.IN_FLIGHT, WriteOutcome.PURGED]
 
 
 class _Save:
@@ -40,6 +41,7 @@ class _Save:
         self.ids = ids  # by shard, each row's block ID, or 0 if there is nothing to save
         self.deadline = time.monotonic() + _MAX_LAG
         self.written_bytes = 0
+        self.began_after = job.began_after
 
         # Each row is cleared by one thread: the copying one if the node has it, else the committing one.
         self.unsaved: npt.NDArray[np.bool_] = np.zeros(len(job.hashes), np.bool_)
@@ -150,14 +152,16 @@ class Saver:
             first_block=job.first + batch.start,
             parts=sum(1 << self._link.part(shard.name) for shard in shards),
             timeout=_RESERVE_TIMEOUT,
+            began_after=save.began_after,
         )
+        save.began_after = reservation.began_after
         outcomes = np.frombuffer(bytes(reservation.outcomes), np.uint8)
         save.unsaved[batch.start + np.flatnonzero(np.isin(outcomes, _STORED))] = False
         if reservation.rows:
             self._copy_and_commit(save, shards, reservation, batch.start + np.array(reservation.blocks))
 
         # Another writer's blocks stay unsaved, and a later job checks them again.
-        refused = np.flatnonzero(~np.isin(outcomes, [*_STORED, WriteOutcome.GRANTED, WriteOutcome.IN_FLIGHT]))
+        refused = np.flatnonzero(~np.isin(outcomes, _HANDLED))
         handled = int(refused[0]) if len(refused) else len(outcomes)
         if not handled and (alone or outcomes[0] != WriteOutcome.STAGING_FULL):
             raise NoSpaceError(f"the node refused a block with {reservation.outcomes[0].name}: see `kvtier tiers`")

@@ -136,6 +136,7 @@ class Connection:
         self.tenant = ""
         self.node = b""
         self.ttl = _DEFAULT_TTL
+        self.latest_purge = 0  # as last announced on the Attach stream
         self.responses = 0  # total messages received; the breaker's liveness signal
         self.registered_at = time.monotonic()  # when the client last registered all namespaces
 
@@ -231,6 +232,7 @@ class Connection:
         self.attachment = welcome.attachment
         self.tenant = welcome.tenant
         self.node = welcome.node
+        self._note_purge(welcome.latest_purge)
         self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
         self._fd_conn = FDConn(_find_fd_socket(self._socket, welcome), welcome.attachment, self.timeouts.dial)
         self.extents = ExtentSet(self._fd_conn, self.timeouts.dial)
@@ -389,12 +391,18 @@ class Connection:
 
     # Events from the Attach stream. Handlers run on the reader thread and must not block.
 
+    def _note_purge(self, generation: int) -> None:
+        with self.lock:  # the welcome is handled on another thread
+            self.latest_purge = max(self.latest_purge, generation)
+
     def _handle_event(self, message: pb.AttachResponse) -> None:
         kind = message.WhichOneof("message")
         if kind == "revocation":
             self._revoke(list(message.revocation.lease_ids))
         elif kind == "prefetch":
             self._handle_progress(message.prefetch)
+        elif kind == "purged":
+            self._note_purge(message.purged.latest_purge)
         elif kind == "stopping":
             log.info("node is stopping within %.1f s", from_duration(message.stopping.timeout))
 

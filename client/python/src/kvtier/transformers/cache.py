@@ -241,8 +241,10 @@ class PrefixCache:
         cacheable = len(rows[0]) <= self._max_tokens
         max_blocks = (len(rows[0]) - 1) // self.block_tokens if cacheable else 0
         self.stats.prompt_tokens += len(rows) * len(rows[0])
+        began_after = 0  # without a node, assume that the request is older than any purge
         try:
             self._refresh_layout()
+            began_after = self.client.latest_purge(self._fetch_timeout)
             if max_blocks:
                 hit = self._restore([self.hashes(row)[:max_blocks] for row in rows])
             else:
@@ -250,7 +252,8 @@ class PrefixCache:
         except Exception as e:
             self.stats.failed_restores += 1
             self._record_failure("restore", e)
-            return Hit(self._empty_cache(), error=str(e))
+            hit = Hit(self._empty_cache(), error=str(e))
+        hit.cache.kvtier_began_after = began_after
         self.stats.restored_tokens += len(rows) * hit.tokens
         return hit
 
@@ -384,7 +387,10 @@ class PrefixCache:
                     self._copy_layer_to_page(layer, cached, row, start, into)
 
         remaining = deadline - time.monotonic()
-        outcomes = self.client.write(ns, hashes, fill, first_block=first, retention=self._retention, timeout=remaining)
+        began_after = getattr(cache, "kvtier_began_after", None)
+        outcomes = self.client.write(
+            ns, hashes, fill, first_block=first, retention=self._retention, timeout=remaining, began_after=began_after
+        )
         return sum(outcome.name == "COMMITTED" for outcome in outcomes)
 
     def _copy_layer_to_page(self, layer: _Layer, cached: Any, row: int, start: int, into: torch.Tensor) -> None:

@@ -417,7 +417,7 @@ class ExpireSessions(_message.Message):
     def __init__(self, sessions: _Optional[_Iterable[str]] = ..., used_unix_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SessionRecord(_message.Message):
-    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "migration", "target", "backup", "opened_unix_ms", "migrations", "migration_requester", "migration_bytes_per_second", "migration_tier", "migration_deadline_unix_ms", "pinned", "migration_pins")
+    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "migration", "target", "backup", "opened_unix_ms", "migrations", "migration_requester", "migration_bytes_per_second", "migration_tier", "migration_deadline_unix_ms", "pinned", "migration_pins", "first_epoch")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
@@ -438,6 +438,7 @@ class SessionRecord(_message.Message):
     MIGRATION_DEADLINE_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
     MIGRATION_PINS_FIELD_NUMBER: _ClassVar[int]
+    FIRST_EPOCH_FIELD_NUMBER: _ClassVar[int]
     session: str
     namespace_id: bytes
     owner: bytes
@@ -458,7 +459,8 @@ class SessionRecord(_message.Message):
     migration_deadline_unix_ms: int
     pinned: bool
     migration_pins: bool
-    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., opened_unix_ms: _Optional[int] = ..., migrations: _Optional[int] = ..., migration_requester: _Optional[str] = ..., migration_bytes_per_second: _Optional[int] = ..., migration_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., migration_deadline_unix_ms: _Optional[int] = ..., pinned: bool = ..., migration_pins: bool = ...) -> None: ...
+    first_epoch: int
+    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., opened_unix_ms: _Optional[int] = ..., migrations: _Optional[int] = ..., migration_requester: _Optional[str] = ..., migration_bytes_per_second: _Optional[int] = ..., migration_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., migration_deadline_unix_ms: _Optional[int] = ..., pinned: bool = ..., migration_pins: bool = ..., first_epoch: _Optional[int] = ...) -> None: ...
 
 class PlanOptions(_message.Message):
     __slots__ = ("node_bytes_per_second", "total_bytes_per_second", "deadline_ms", "drop_cold", "hot_window_ms")
@@ -752,12 +754,16 @@ class NamespaceSelector(_message.Message):
     def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., namespace_id: _Optional[bytes] = ...) -> None: ...
 
 class PurgeNamespaces(_message.Message):
-    __slots__ = ("selector", "requester")
+    __slots__ = ("selector", "requester", "generation", "reinstated")
     SELECTOR_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    REINSTATED_FIELD_NUMBER: _ClassVar[int]
     selector: NamespaceSelector
     requester: str
-    def __init__(self, selector: _Optional[_Union[NamespaceSelector, _Mapping]] = ..., requester: _Optional[str] = ...) -> None: ...
+    generation: int
+    reinstated: bool
+    def __init__(self, selector: _Optional[_Union[NamespaceSelector, _Mapping]] = ..., requester: _Optional[str] = ..., generation: _Optional[int] = ..., reinstated: bool = ...) -> None: ...
 
 class PurgeRecord(_message.Message):
     __slots__ = ("selector", "generation")

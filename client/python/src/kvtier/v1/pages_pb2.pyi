@@ -33,6 +33,7 @@ class WriteOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     WRITE_OUTCOME_NOT_DURABLE: _ClassVar[WriteOutcome]
     WRITE_OUTCOME_CORRUPT: _ClassVar[WriteOutcome]
     WRITE_OUTCOME_REPEATED: _ClassVar[WriteOutcome]
+    WRITE_OUTCOME_PURGED: _ClassVar[WriteOutcome]
 
 class ItemOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -59,6 +60,7 @@ WRITE_OUTCOME_EXPIRED: WriteOutcome
 WRITE_OUTCOME_NOT_DURABLE: WriteOutcome
 WRITE_OUTCOME_CORRUPT: WriteOutcome
 WRITE_OUTCOME_REPEATED: WriteOutcome
+WRITE_OUTCOME_PURGED: WriteOutcome
 ITEM_OUTCOME_UNSPECIFIED: ItemOutcome
 ITEM_OUTCOME_ACCEPTED: ItemOutcome
 ITEM_OUTCOME_CLIPPED: ItemOutcome
@@ -125,7 +127,7 @@ class Fence(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
 
 class AttachResponse(_message.Message):
-    __slots__ = ("request_id", "welcome", "fetch", "release", "renew", "error", "revocation", "prefetch", "stopping", "abort")
+    __slots__ = ("request_id", "welcome", "fetch", "release", "renew", "error", "revocation", "prefetch", "stopping", "abort", "purged")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     FETCH_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +138,7 @@ class AttachResponse(_message.Message):
     PREFETCH_FIELD_NUMBER: _ClassVar[int]
     STOPPING_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
+    PURGED_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     welcome: Welcome
     fetch: FetchResponse
@@ -146,10 +149,11 @@ class AttachResponse(_message.Message):
     prefetch: PrefetchProgress
     stopping: Stopping
     abort: AbortResponse
-    def __init__(self, request_id: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., fetch: _Optional[_Union[FetchResponse, _Mapping]] = ..., release: _Optional[_Union[ReleaseResponse, _Mapping]] = ..., renew: _Optional[_Union[RenewResponse, _Mapping]] = ..., error: _Optional[_Union[_types_pb2.ErrorDetail, _Mapping]] = ..., revocation: _Optional[_Union[Revocation, _Mapping]] = ..., prefetch: _Optional[_Union[PrefetchProgress, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., abort: _Optional[_Union[AbortResponse, _Mapping]] = ...) -> None: ...
+    purged: Purged
+    def __init__(self, request_id: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., fetch: _Optional[_Union[FetchResponse, _Mapping]] = ..., release: _Optional[_Union[ReleaseResponse, _Mapping]] = ..., renew: _Optional[_Union[RenewResponse, _Mapping]] = ..., error: _Optional[_Union[_types_pb2.ErrorDetail, _Mapping]] = ..., revocation: _Optional[_Union[Revocation, _Mapping]] = ..., prefetch: _Optional[_Union[PrefetchProgress, _Mapping]] = ..., stopping: _Optional[_Union[Stopping, _Mapping]] = ..., abort: _Optional[_Union[AbortResponse, _Mapping]] = ..., purged: _Optional[_Union[Purged, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("attachment", "protocol_version", "node", "fd_socket", "fd_socket_name", "tenant", "arenas", "pool_error", "lease_ttl", "fence_extent")
+    __slots__ = ("attachment", "protocol_version", "node", "fd_socket", "fd_socket_name", "tenant", "arenas", "pool_error", "lease_ttl", "fence_extent", "latest_purge")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -160,6 +164,7 @@ class Welcome(_message.Message):
     POOL_ERROR_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
     FENCE_EXTENT_FIELD_NUMBER: _ClassVar[int]
+    LATEST_PURGE_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     protocol_version: int
     node: bytes
@@ -170,7 +175,14 @@ class Welcome(_message.Message):
     pool_error: str
     lease_ttl: _duration_pb2.Duration
     fence_extent: int
-    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., fd_socket: _Optional[str] = ..., fd_socket_name: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., pool_error: _Optional[str] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., fence_extent: _Optional[int] = ...) -> None: ...
+    latest_purge: int
+    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., fd_socket: _Optional[str] = ..., fd_socket_name: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., pool_error: _Optional[str] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., fence_extent: _Optional[int] = ..., latest_purge: _Optional[int] = ...) -> None: ...
+
+class Purged(_message.Message):
+    __slots__ = ("latest_purge",)
+    LATEST_PURGE_FIELD_NUMBER: _ClassVar[int]
+    latest_purge: int
+    def __init__(self, latest_purge: _Optional[int] = ...) -> None: ...
 
 class Arena(_message.Message):
     __slots__ = ("tier", "device", "extent_bytes", "max_extents", "device_uuid", "device_name")
@@ -211,8 +223,10 @@ class PingRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class PingResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("latest_purge",)
+    LATEST_PURGE_FIELD_NUMBER: _ClassVar[int]
+    latest_purge: int
+    def __init__(self, latest_purge: _Optional[int] = ...) -> None: ...
 
 class RegisterNamespaceRequest(_message.Message):
     __slots__ = ("layout", "salt", "prefill_tokens_per_second", "attachment", "aliases")
@@ -379,7 +393,7 @@ class RenewResponse(_message.Message):
     def __init__(self, unknown: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReserveRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "ttl", "timeout", "reservation", "region_id", "region_blocks", "durable")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "ttl", "timeout", "reservation", "region_id", "region_blocks", "durable", "began_after")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
@@ -391,6 +405,7 @@ class ReserveRequest(_message.Message):
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
+    BEGAN_AFTER_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
     block_hashes: bytes
@@ -402,21 +417,24 @@ class ReserveRequest(_message.Message):
     region_id: int
     region_blocks: bytes
     durable: bool
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ...) -> None: ...
+    began_after: int
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ..., began_after: _Optional[int] = ...) -> None: ...
 
 class ReserveResponse(_message.Message):
-    __slots__ = ("reservation", "outcomes", "slots", "in_flight_for", "parts")
+    __slots__ = ("reservation", "outcomes", "slots", "in_flight_for", "parts", "began_after")
     RESERVATION_FIELD_NUMBER: _ClassVar[int]
     OUTCOMES_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     IN_FLIGHT_FOR_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
+    BEGAN_AFTER_FIELD_NUMBER: _ClassVar[int]
     reservation: bytes
     outcomes: bytes
     slots: bytes
     in_flight_for: _duration_pb2.Duration
     parts: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, reservation: _Optional[bytes] = ..., outcomes: _Optional[bytes] = ..., slots: _Optional[bytes] = ..., in_flight_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
+    began_after: int
+    def __init__(self, reservation: _Optional[bytes] = ..., outcomes: _Optional[bytes] = ..., slots: _Optional[bytes] = ..., in_flight_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[_Iterable[int]] = ..., began_after: _Optional[int] = ...) -> None: ...
 
 class CommitRequest(_message.Message):
     __slots__ = ("attachment", "reservation", "rows", "durable", "retention", "abort_fence")
@@ -642,20 +660,22 @@ class WritePagesRequest(_message.Message):
     def __init__(self, header: _Optional[_Union[WritePagesHeader, _Mapping]] = ..., chunk: _Optional[_Union[PageChunk, _Mapping]] = ...) -> None: ...
 
 class WritePagesHeader(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "first_block", "parts", "durable", "retention")
+    __slots__ = ("namespace_id", "block_hashes", "first_block", "parts", "durable", "retention", "began_after")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
+    BEGAN_AFTER_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     first_block: int
     parts: _containers.RepeatedScalarFieldContainer[int]
     durable: bool
     retention: Retention
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ...) -> None: ...
+    began_after: int
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., began_after: _Optional[int] = ...) -> None: ...
 
 class WritePagesResponse(_message.Message):
     __slots__ = ("outcomes",)

@@ -127,6 +127,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         # Used only by the scheduler thread.
         self._lookups: dict[Any, _Lookup] = {}
         self._request_keys: dict[str, set[Any]] = {}
+        self._began_after: dict[str, int] = {}  # by request; see Client.latest_purge
         self._queued_lookups: list[tuple[Any, int]] = []
         self._batches_in_flight = self._last_sequence = 0
         self._jobs: dict[int, tuple[Any, Future[Any]]] = {}
@@ -205,9 +206,12 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                         self._lookups[key].found = found
 
     def on_new_request(self, req_context: Any) -> Any:
+        if not self._client.streamed:  # a remote client would have to wait for its node
+            self._began_after[req_context.req_id] = self._client.latest_purge()
         return compat.tier_request_context()
 
     def on_request_finished(self, req_context: Any) -> None:
+        self._began_after.pop(req_context.req_id, None)
         for key in self._request_keys.pop(req_context.req_id, ()):
             lookup = self._lookups.get(key)
             if lookup is not None:
@@ -218,7 +222,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
     # Transfers.
 
     def submit_store(self, job_metadata: Any) -> None:
-        self._submit(job_metadata, self._store_threads, self._store)
+        began_after = self._began_after.get(job_metadata.req_context.req_id)
+        self._submit(job_metadata, self._store_threads, lambda keys, rows: self._store(keys, rows, began_after))
 
     def submit_load(self, job_metadata: Any) -> None:
         deadline = time.monotonic() + self._fetch_timeout  # includes time queued for a thread
@@ -257,7 +262,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             transfer_bytes=len(succeeded_keys) * self._row_bytes,
         )
 
-    def _store(self, keys: list[Any], rows: list[int]) -> tuple[list[bool], list[Any]]:
+    def _store(self, keys: list[Any], rows: list[int], began_after: int | None) -> tuple[list[bool], list[Any]]:
         """Store rows. Returns each key's success, and the keys that were not stored before."""
 
         def fill(index: int, part: int, page: ByteArray) -> None:
@@ -265,9 +270,11 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
         hashes = self._hashes(keys)
         if self._host_rows is not None:
-            outcomes = self._host_rows.store(self._namespace(), hashes, rows, timeout=_STORE_TIMEOUT)
+            outcomes = self._host_rows.store(self._namespace(), hashes, rows, _STORE_TIMEOUT, began_after)
         else:
-            outcomes = self._client.write(self._namespace(), hashes, fill, timeout=_STORE_TIMEOUT)
+            outcomes = self._client.write(
+                self._namespace(), hashes, fill, timeout=_STORE_TIMEOUT, began_after=began_after
+            )
         new_keys = [key for key, outcome in zip(keys, outcomes, strict=True) if outcome is WriteOutcome.COMMITTED]
         return [outcome.stored for outcome in outcomes], new_keys
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,6 +39,8 @@ class RequestSaveState:
 
     request: Any
     salt: bytes | None  # for its block hashes; None bypasses the cache
+    began_after: int = 0  # `Client.latest_purge` when the request arrived
+    purged: bool = False  # a purge has overtaken the request, so it saves and publishes nothing more
     retention: Retention | None = None
     session: SessionRequest | None = None
     next_block_to_save: int = 0  # all earlier blocks were loaded, are in the backlog or were sent to the workers
@@ -81,7 +83,9 @@ class SavePlanner:
         num_workers: int,
         metrics: Metrics,
         event_publisher: EventPublisher | None,
+        latest_purge: Callable[[], int],
     ) -> None:
+        self._latest_purge = latest_purge
         self._manager = manager
         self._pool = manager.block_pool
         self._groups = {group.index: group for group in groups}
@@ -164,7 +168,8 @@ class SavePlanner:
 
     def _new_save(self, state: RequestSaveState, first: int, *, retried: int = 0, publish: bool = True) -> _Save:
         """Return a save that has no blocks yet. retried masks those that failed before."""
-        return _Save(SaveJob(0, first, [], {}, state.retention), state, [], self._num_workers, retried, publish)
+        job = SaveJob(0, first, [], {}, state.retention, state.began_after)
+        return _Save(job, state, [], self._num_workers, retried, publish)
 
     def _extend(self, save: _Save, end: int) -> None:
         """Add the request's attention blocks up to index `end`."""
@@ -215,7 +220,9 @@ class SavePlanner:
 
         state = save.save_state
         state.pending_saves -= 1
-        if save.publish:
+        if save.failed and self._latest_purge() > state.began_after:
+            state.purged = True  # the node would refuse every retry
+        if save.publish and not state.purged:
             if save.failed and not state.failed_mask:
                 state.retry_at = time.monotonic() + state.retry_delay
             state.failed_mask |= save.failed << save.job.first

@@ -127,7 +127,13 @@ class Scheduler:
         self._sessions = SessionTracker(self.link.client, self.link.namespace)
         self._matcher = Matcher(self.link, settings, self.metrics)
         self._saves = SavePlanner(
-            manager, self._groups, self._block_tokens, self._worker_count, self.metrics, self.event_publisher
+            manager,
+            self._groups,
+            self._block_tokens,
+            self._worker_count,
+            self.metrics,
+            self.event_publisher,
+            self.link.client.latest_purge,
         )
         self._virtual_blocks = VirtualBlockPool(manager)
         self._drop_backlogs_on_reset()
@@ -156,6 +162,7 @@ class Scheduler:
     def on_new_request(self, request: Any) -> None:
         self._saves.set_idle(False)
         tracked = self._requests[request.request_id] = _Request(RequestSaveState(request, salt=None))
+        tracked.save_state.began_after = self.link.client.latest_purge()
         tracked.save_state.salt = self._salts.for_request(request)
         if tracked.save_state.salt is not None:
             self._queued[request.request_id] = tracked
@@ -366,7 +373,7 @@ class Scheduler:
 
         # vLLM learns that a synchronous load has failed only after computing on its blocks, and then
         # discards the step's output. So the next token proves that the blocks are valid.
-        if tracked.sync_load_at == state.request.num_output_tokens:
+        if tracked.sync_load_at == state.request.num_output_tokens or state.purged:
             return False
         return self._role != "kv_consumer" and state.salt is not None and not tracked.has_stale_blocks
 

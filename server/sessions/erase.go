@@ -1,0 +1,165 @@
+package sessions
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/tier/pebbledb"
+)
+
+// eraseRetryDelay is the pause after a failed erase.
+const eraseRetryDelay = 10 * time.Second
+
+// eraser removes the names and block hashes of closed sessions from the Store's files after each
+// purge.
+type eraser struct {
+	hashes *hashStore
+
+	mu         sync.Mutex
+	generation uint64 // of the last purge that is complete
+	err        error  // why the latest attempt failed
+}
+
+// Erased returns the generation of the last purge whose sessions have left the Store's files, and
+// the error that keeps a later one from completing.
+func (s *Service) Erased() (generation uint64, err error) {
+	s.eraser.mu.Lock()
+	defer s.eraser.mu.Unlock()
+	return s.eraser.generation, s.eraser.err
+}
+
+// eraseLoop follows the purges in the local replica until the Service is closed.
+func (e *eraser) eraseLoop() {
+	h := e.hashes
+	erased := h.cfg.Store.erasedGeneration()
+	var err error
+	for {
+		e.mu.Lock()
+		e.generation, e.err = erased, err
+		e.mu.Unlock()
+
+		delay := maintenanceInterval
+		if err != nil && h.ctx.Err() == nil {
+			h.log.Warn("failed to erase purged sessions; will retry", "error", err)
+			delay = eraseRetryDelay
+		}
+		select {
+		case <-h.ctx.Done():
+			return
+		case <-time.After(delay):
+		}
+
+		var latest uint64
+		h.directory().Read(func(dir *dirstate.State) { latest = dir.Purges().Latest() })
+		if latest <= erased {
+			continue
+		}
+		if err = e.erase(latest); err == nil {
+			erased = latest
+		}
+	}
+}
+
+// erase deletes the hashes of all closed sessions, and then scrubs the Store.
+func (e *eraser) erase(generation uint64) error {
+	h := e.hashes
+
+	// A session that is not stored yet may have a write in progress, which holds its lock.
+	names := map[string]bool{}
+	for _, fullName := range h.cachedSessions() {
+		names[fullName] = true
+	}
+	if err := h.cfg.Store.Each(func(fullName string, _ uint64) { names[fullName] = true }); err != nil {
+		return err
+	}
+
+	for fullName := range names {
+		if err := e.dropClosed(fullName); err != nil {
+			return err
+		}
+	}
+	return h.cfg.Store.scrub(h.ctx, generation)
+}
+
+// dropClosed deletes the hashes that closed sessions have stored under a name.
+func (e *eraser) dropClosed(fullName string) error {
+	h := e.hashes
+	_, release, err := h.lockSession(h.ctx, fullName)
+	if err != nil {
+		return err
+	}
+	defer func() {
+		release()
+		if ownerOf(h.records.get(fullName)) != h.cfg.Self {
+			h.evict(fullName)
+		}
+	}()
+
+	before := h.closedBefore(fullName)
+	epochs, err := h.cfg.Store.Epochs(fullName)
+	if err != nil || len(epochs) == 0 || epochs[0] >= before {
+		return err
+	}
+	return h.cfg.Store.Drop(fullName, before)
+}
+
+// closedBefore returns the epoch below which a name belongs to closed sessions. That holds even if the
+// replica lags, because a session that is opened later starts at a higher epoch.
+func (h *hashStore) closedBefore(fullName string) (epoch uint64) {
+	h.directory().Read(func(dir *dirstate.State) {
+		epoch = dir.ClosedEpoch() + 1
+		if rec, open := dir.Session(fullName); open {
+			epoch = rec.GetFirstEpoch()
+		}
+	})
+	return epoch
+}
+
+// erasedKey holds the generation that was passed to the last successful scrub. It is no chunk key.
+var erasedKey = []byte("\x00erased")
+
+// scrub removes everything that has been deleted from the Store's files, and records generation.
+func (s *Store) scrub(ctx context.Context, generation uint64) error {
+	if err := s.withRepair(func(db *pebbledb.DB) error { return db.Scrub(ctx) }); err != nil {
+		return err
+	}
+
+	// Keys hold session names, and only reopening removes them from Pebble's manifest.
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.db == nil {
+		return s.openErr
+	}
+	closeErr := s.db.Close(closeTimeout)
+	if s.db, s.openErr = s.openLocked(); s.openErr != nil || closeErr != nil {
+		return errors.Join(closeErr, s.openErr)
+	}
+	if err := s.db.RemoveOldManifests(); err != nil {
+		return err
+	}
+
+	return s.db.Write(func(db *pebble.DB) error {
+		return db.Set(erasedKey, binary.BigEndian.AppendUint64(nil, generation), pebble.Sync)
+	})
+}
+
+// erasedGeneration returns the generation that scrub has recorded, or 0 if it is unknown.
+func (s *Store) erasedGeneration() (generation uint64) {
+	_ = s.withRepair(func(db *pebbledb.DB) error { // after an error, the erase is repeated
+		value, closer, err := db.Pebble().Get(erasedKey)
+		if err != nil {
+			return err
+		}
+		if len(value) == 8 {
+			generation = binary.BigEndian.Uint64(value)
+		}
+		return closer.Close()
+	})
+	return generation
+}
