@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
+	"strings"
 
 	"github.com/zeebo/xxh3"
 )
@@ -136,6 +137,36 @@ type SGLangChain struct {
 	scratch []byte
 }
 
+// sglangMediaSalt starts the salts that SGLang derives from images. It rewrites a user's salt that
+// looks like one.
+const sglangMediaSalt = "sglang-mm-"
+
+// newSGLangChain returns the empty chain of a request with the given cache salt, which may be empty,
+// and without an extra key.
+func newSGLangChain(salt string) *SGLangChain {
+	if salt == "" {
+		return &SGLangChain{}
+	}
+
+	// The seed marks the extra key as absent (0) and the salt as present (1).
+	seed := binary.LittleEndian.AppendUint64([]byte("sglang-cache-namespace-v1\x00\x01"), uint64(len(salt)))
+	return &SGLangChain{parent: sha256.Sum256(append(seed, salt...)), started: true}
+}
+
+// sglangPage returns the values that SGLang hashes for a block. With EAGLE, which looks one token
+// ahead, each token is paired with the next.
+func sglangPage(block, following []uint32) []uint32 {
+	if len(following) == 0 {
+		return block
+	}
+
+	pairs := make([]uint32, 0, 2*len(block))
+	for i, token := range block[:len(block)-1] {
+		pairs = append(pairs, token, block[i+1])
+	}
+	return append(pairs, block[len(block)-1], following[0])
+}
+
 // Next adds a page of tokens and returns its hash.
 func (c *SGLangChain) Next(tokens []uint32) [sha256.Size]byte {
 	b := c.scratch[:0]
@@ -219,9 +250,13 @@ func HashTokens(l *Layout, tokens []uint32, salt string) (hashes []BlockHash, er
 			extra = nil
 			return digest
 		}
-	case l.HashAlgorithm == HashSGLang && salt == "" && l.HashLookahead == 0:
-		var c SGLangChain
-		next = func(block, _ []uint32) []byte { h := c.Next(block); return h[:] }
+	case l.HashAlgorithm == HashSGLang:
+		if l.HashLookahead > 1 || strings.HasPrefix(salt, sglangMediaSalt) {
+			return nil, fmt.Errorf("cannot hash tokens as SGLang does with a lookahead above 1 or a salt that "+
+				"starts with %q; pass block hashes instead: %w", sglangMediaSalt, ErrInvalid)
+		}
+		c := newSGLangChain(salt)
+		next = func(block, following []uint32) []byte { h := c.Next(sglangPage(block, following)); return h[:] }
 	default:
 		return nil, fmt.Errorf("cannot hash tokens with algorithm %q (supported: %s, %s, %s); "+
 			"pass block hashes instead: %w", l.HashAlgorithm, HashVLLMSHA256, HashVLLMXXHash, HashSGLang, ErrInvalid)

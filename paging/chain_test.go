@@ -254,8 +254,34 @@ func TestSaltAndLookahead(t *testing.T) {
 		}
 	}
 
-	l.HashAlgorithm = HashSGLang
-	if _, err := HashTokens(&l, tokens, "salt"); !errors.Is(err, ErrInvalid) {
-		t.Errorf("salt with an algorithm that has no extra keys: got %v, want ErrInvalid", err)
+}
+
+// The expected values were recorded from SGLang 1.0.1.
+func TestSGLangSaltAndBigrams(t *testing.T) {
+	tokens := make([]uint32, 33)
+	for i := range tokens {
+		tokens[i] = uint32(i)
+	}
+
+	for _, c := range []struct {
+		salt      string
+		lookahead uint32
+		want      string // hash of the second block; empty if the tokens cannot be hashed
+	}{
+		{"tenant ü", 0, "12136026aded1978e7494d6c0b58a7424c1182c835c0991d5e565c4fa6dba540"},
+		{"", 1, "798bb94bbc502478977eb8617fb5656098dbc41b5b87a400de66d1052bb3dd6b"},
+		{"a", 1, "0b95688dba56a96f5110f8ba7563e52d598c940ee8a861f9d491b198e589ba3f"},
+		{"sglang-mm-v1:x", 0, ""},
+		{"", 2, ""},
+	} {
+		l := Layout{HashAlgorithm: HashSGLang, BlockTokens: 16, HashLookahead: c.lookahead}
+		hashes, err := HashTokens(&l, tokens, c.salt)
+		if c.want == "" {
+			if !errors.Is(err, ErrInvalid) {
+				t.Errorf("%+v: got %v, want ErrInvalid", c, err)
+			}
+		} else if len(hashes) != 2 || hex.EncodeToString(hashes[1][:]) != c.want {
+			t.Errorf("%+v: got %x, %v", c, hashes, err)
+		}
 	}
 }
