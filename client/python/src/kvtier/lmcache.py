@@ -24,7 +24,7 @@ from typing import Any
 import blake3
 import numpy as np
 
-from kvtier._integration.checkpoint import checkpoint_digest
+from kvtier._integration.checkpoint import checkpoint_digest, model_aliases
 from kvtier._integration.compat import LMCACHE, check_engine
 from kvtier._integration.logs import log_failure
 from kvtier._integration.settings import CommonSettings, Options
@@ -52,6 +52,7 @@ _STORE_TIMEOUT = 60.0  # seconds, including the wait for staging space
 _LOOKUP_THREADS = 2
 _MAX_TASKS = 4096  # queued or running; further tasks fail immediately
 _MAX_LOCKS = 1 << 16  # beyond this the oldest lock is dropped, and its load fetches again
+_CONTEXT_PARALLEL_SUFFIX = "##lmcache-dcp-layout"  # starts what LMCache then appends to the model's name
 
 _Scope = tuple[str, int, int]  # a key's model, rank and object group, which select its namespace
 
@@ -77,6 +78,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         settings = CommonSettings.parse(options)
         self._revision = options.text("revision")
         self._chunk_tokens = int(options.number("chunk_size", 256))
+        self._served_names = options.name_lists("served_model_names")  # LMCache's keys lack them
         options.reject_unknown()
 
         super().__init__(0)  # no capacity limit: the node handles eviction
@@ -161,9 +163,13 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         if cached is not None:
             return cached
         model, rank, group = scope
+        checkpoint = model.partition(_CONTEXT_PARALLEL_SUFFIX)[0]
+        known_as = (checkpoint, *model_aliases(checkpoint))
+        served_names = [served for name in known_as for served in self._served_names.get(name, ())]
         layout = Layout(
             model=model,
-            revision="+".join(filter(None, (self._revision, checkpoint_digest(model)))),
+            aliases=model_aliases(model, *known_as, *served_names),
+            revision="+".join(filter(None, (self._revision, checkpoint_digest(checkpoint)))),
             kv_dtype=shape.split(" ", 1)[0],
             attention="hybrid",  # LMCache does not report the attention type
             layers=1,  # the shape covers the layer count

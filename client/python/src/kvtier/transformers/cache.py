@@ -26,6 +26,7 @@ import torch
 import transformers
 from transformers import cache_utils
 
+from kvtier._integration.checkpoint import model_aliases
 from kvtier._integration.logs import log_failure
 from kvtier._memory.extents import ByteArray
 from kvtier.client import Client
@@ -619,8 +620,10 @@ def _build_layout(model: Any, shape: _Shape, block_tokens: int, model_id: str, r
         attention = "gqa"
 
     element_bytes = shape.dtype.itemsize
+    name = model_id or config.name_or_path or type(model).__name__
     return Layout(
-        model=model_id or config.name_or_path or type(model).__name__,
+        model=name,
+        aliases=model_aliases(name, config.name_or_path, *model_aliases(config.name_or_path)),
         revision="+".join(filter(None, (revision or getattr(config, "_commit_hash", None), fingerprint(model)))),
         dtype=str(model.dtype).removeprefix("torch."),
         kv_dtype=str(shape.dtype).removeprefix("torch."),
