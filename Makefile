@@ -165,9 +165,9 @@ tests-inplace      := engine_vllm_inplace.py
 tests-models       := engine_vllm_models.py
 tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py
 tests-transformers := engine_transformers.py engine_transformers_kinds.py engine_pool.py engine_tensors.py
-tests-tier         := engine_vllm_tier.py engine_vllm_tier_config.py
-tests-lmcache      := engine_lmcache.py
-tests-sglang       := engine_sglang.py engine_sglang_pools.py
+tests-tier         := engine_vllm_tier.py engine_vllm_tier_config.py engine_vllm_tier_serve.py
+tests-lmcache      := engine_lmcache.py engine_lmcache_serve.py
+tests-sglang       := engine_sglang.py engine_sglang_pools.py engine_sglang_linker.py engine_sglang_serve.py
 tests-examples     := engine_examples.py
 tests-sessions     := engine_vllm_sessions.py
 tests-events       := engine_vllm_events.py
@@ -193,10 +193,12 @@ test-engine-latest: build $(CUDA_STUB) $(LATEST)/ready ## Test the vLLM adapters
 	$(LATEST_PYTEST) client/python/tests/engine_vllm_triton.py
 
 # These run the CUDA build of PyTorch on a recording CUDA runtime, which must be loaded first.
-test-budgets: build $(LATEST)/ready ## Check what the vLLM connector costs an engine, in counts
+test-budgets: build $(LATEST)/ready $(ENGINES)/ready ## Check what the vLLM connector and the SGLang linker cost, in counts
 	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(LATEST)/bin/python -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_vllm_copy_budgets.py
 	$(LATEST_PYTEST) client/python/tests/engine_vllm_budgets.py
+	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
+		client/python/tests/engine_sglang_budgets.py
 
 # Needs root for crun, and micromamba for the Kubernetes programs. It builds for amd64 and arm64.
 test-deploy: build dist $(K8S)/ready ## Test the image, the Helm chart and the packages

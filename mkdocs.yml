@@ -32,6 +32,7 @@ nav:
   - Guides:
       - guides/engines.md
       - guides/vllm.md
+      - guides/sglang.md
       - guides/device-pool.md
       - guides/sessions.md
       - guides/cluster.md

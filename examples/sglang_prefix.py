@@ -3,14 +3,13 @@
     kvtier serve &
     python examples/sglang_prefix.py MODEL
 
-The prompt runs twice, with SGLang's own caches flushed in between, so the second request's hits
+The prompt runs twice, with SGLang's own cache flushed in between, so the second request's hits
 come from kvtier. On a second run, both requests hit.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 import time
 from typing import Any
@@ -20,20 +19,18 @@ import kvtier
 
 def settings(model: str, socket: str) -> dict[str, Any]:
     """Return the engine arguments, which mirror the flags of SGLang's server."""
-    backend = {
-        "backend_name": "kvtier",
-        "module_path": "kvtier.sglang",
-        "class_name": "KvtierHiCache",
-        "interface_v1": 1,
-        "endpoint": f"unix://{socket}",
+    linker = {
+        "linker": "KvtierLinker",
+        "linker_module_path": "kvtier.sglang",
+        "linker_extra_config": {"endpoint": f"unix://{socket}"},
     }
     return {
         "model_path": model,
         "skip_tokenizer_init": True,
-        "enable_hierarchical_cache": True,
-        "hicache_mem_layout": "page_first",
-        "hicache_storage_backend": "dynamic",
-        "hicache_storage_backend_extra_config": json.dumps(backend),
+        "page_size": 64,
+        "enable_unified_cache_external_linker": True,
+        "unified_cache_external_linker_backend": "dynamic",
+        "unified_cache_external_linker_config": linker,
     }
 
 
@@ -56,7 +53,7 @@ def main() -> None:
         out = engine.generate(input_ids=prompt, sampling_params={"temperature": 0, "max_new_tokens": 8})
         elapsed = time.perf_counter() - start
         print(f"{turn}: {out['meta_info']['cached_tokens']} of {args.tokens} tokens not computed, {elapsed:.2f} s")
-        time.sleep(2)  # SGLang writes to storage in the background
+        time.sleep(2)  # SGLang saves pages in the background
         engine.flush_cache()
     engine.shutdown()
 

@@ -125,8 +125,8 @@ class Node:
         if process is None:
             return
 
-        process.send_signal(signal.SIGCONT)
         process.send_signal(signal_number)
+        process.send_signal(signal.SIGCONT)  # second, so that a frozen daemon answers nothing before it is killed
         try:
             process.wait(40)
         except subprocess.TimeoutExpired:

@@ -1,4 +1,4 @@
-"""Tests kvtier.sglang through SGLang's factory, host pools and cache controller, which need no GPU."""
+"""Tests the storage backend through SGLang's factory, host pools and cache controller, which need no GPU."""
 
 from __future__ import annotations
 
@@ -22,20 +22,14 @@ from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHA
 from sglang.srt.mem_cache.hicache_storage import (
     HiCacheStorage,
     HiCacheStorageConfig,
-    HiCacheStorageExtraInfo,
-    PoolName,
-    PoolTransfer,
 )
 from sglang.srt.mem_cache.pool_host.base import HostKVCache
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.storage.backend_factory import StorageBackendFactory
 from sglang.srt.mem_cache.utils import get_storage_hash_str
-from sglang.srt.server_args import ServerArgs
-from test_session_tracker import CLUSTER, block_priorities, find_session
 
 import kvtier
 import kvtier.sglang.keys as sglang_keys
-import kvtier.sglang.sessions as sglang_sessions
 
 PAGE = 16
 PAGES = 24
@@ -43,6 +37,7 @@ LAYERS = 3
 HEADS = 2
 DIM = 32
 LAYOUTS = ("page_first", "page_first_direct", "layer_first", "page_head")
+STRICT = {"fail_on_untested_version": True}
 
 
 @pytest.fixture(scope="module")
@@ -230,10 +225,9 @@ def test_single_keys(backend: Any) -> None:
     assert storage.get(key, target) is target
     assert torch.equal(target, value)
     assert storage.get(key, torch.zeros(3)) is None, "a destination of the wrong size is a miss"
-    assert not storage.set(key + "x", value[:-1]), "a value of the wrong size is rejected"
+    assert not storage.set(key[::-1], value[:-1]), "a value of the wrong size is rejected"
     assert not storage.batch_set([key], None)
-    assert storage.set("a key that is not a hex hash", value)
-    assert torch.equal(storage.get("a key that is not a hex hash"), value)
+    assert not storage.set("a key that is not a hex hash", value)
 
 
 def test_nothing_is_shared_between_models_types_layouts_and_ranks(backend: Any) -> None:
@@ -425,9 +419,9 @@ def test_settings_that_change_pages_are_in_the_namespace(
 )
 def test_variables_that_change_pages_are_in_the_namespace(engine: Any, monkeypatch: Any, name: str) -> None:
     engine()
-    before = sglang_keys.engine_fingerprint("chat")
+    before = sglang_keys.identify("")
     monkeypatch.setenv(name, "1")
-    assert sglang_keys.engine_fingerprint("chat") != before
+    assert sglang_keys.identify("") != before
 
 
 def test_hub_weights_are_read_from_hub_cache(engine_hits: Any, tmp_path: Path) -> None:
@@ -512,88 +506,6 @@ def test_node_killed_restarted_and_absent(backend: Any, node: Node) -> None:
         assert torch.equal(page_of(host, 4 + page), content)
 
 
-class TestSessions:
-    @pytest.fixture
-    def node(self) -> Iterator[Node]:
-        factory = Nodes()
-        yield factory(bootstrap="true", name="only", **CLUSTER)
-        factory.close()
-
-    def extra_info(self, prefix_keys: list[str] | None, params: Any) -> HiCacheStorageExtraInfo:
-        return HiCacheStorageExtraInfo(prefix_keys=prefix_keys, extra_info={"kvtier": params})
-
-    def test_pages_are_appended_as_they_are_stored(self, backend: Any, node: Node) -> None:
-        host = pool("page_first")
-        storage = backend(host, model_name="chat")
-        hashes = keys(12, seed=30)
-        params = {"session": "chat", "priority": 70}
-        assert storage.batch_exists(hashes[:6], self.extra_info([], params)) == 0
-        session_blocks = lambda: find_session(storage._client, "chat") and find_session(storage._client, "chat").blocks  # noqa: E731
-        eventually("the session to open on first lookup", lambda: session_blocks() == 0)
-        assert all(storage.batch_set_v1(hashes[:4], indices([0, 1, 2, 3]), self.extra_info([], params)))
-
-        eventually("the pages to be appended", lambda: session_blocks() == 4)
-        assert all(storage.batch_set_v1(hashes[4:8], indices([4, 5, 6, 7]), self.extra_info(hashes[:4], params)))
-        eventually("the pages to be appended", lambda: session_blocks() == 8)
-        assert set(block_priorities(node).values()) == {70}
-
-        # The v2 interface appends too.
-        kv = PoolTransfer(name=PoolName.KV, keys=hashes[8:10], host_indices=indices([8, 9]))
-        assert storage.batch_set_v2([kv], self.extra_info(hashes[:8], params))[PoolName.KV] == [True, True]
-        eventually("the pages to be appended", lambda: session_blocks() == 10)
-
-        # The next turn arrives at another backend, which continues the same session.
-        second_storage = backend(host, model_name="chat")
-        assert second_storage.batch_exists(hashes, self.extra_info([], params)) == 10
-        assert (
-            second_storage.batch_get_v1(hashes[:10], indices(list(range(10, 20))), self.extra_info([], params))
-            == [True] * 10
-        )
-        assert all(second_storage.batch_set_v1(hashes[10:], indices([10, 11]), self.extra_info(hashes[:10], params)))
-
-        eventually("the pages to be appended", lambda: session_blocks() == 12)
-        second_rank = backend(host, model_name="chat", tp_rank=1, tp_size=2)
-        assert all(second_rank.batch_set_v1(hashes[:2], indices([0, 1]), self.extra_info([], params)))
-        eventually(
-            "the second rank to open its own session", lambda: find_session(storage._client, "chat.tp1") is not None
-        )
-
-    def test_first_lookup_opens_session(self, backend: Any, caplog: pytest.LogCaptureFixture) -> None:
-        """In a lookup, prefix_keys is None both for an empty prefix and when the option is off."""
-        storage = backend(pool("page_first"), model_name="first")
-        hashes = keys(2, seed=33)
-        assert storage.batch_exists(hashes, self.extra_info(None, {"session": "early"})) == 0
-        assert list(storage._sessions._requests) == []
-        assert all(storage.batch_set_v1(hashes, indices([0, 1]), self.extra_info([], {"session": "early"})))
-        assert storage.batch_exists(hashes, self.extra_info(None, {"session": "new"})) == 2
-        assert list(storage._sessions._requests) == ["early", "new"]
-        assert [line for line in caplog.messages if "without a session" in line] == []
-
-    def test_invalid_session_params_are_logged_and_ignored(
-        self, backend: Any, caplog: pytest.LogCaptureFixture
-    ) -> None:
-        host = pool("page_first")
-        storage = backend(host, model_name="none")
-        hashes = keys(2, seed=31)
-        for _ in range(2):
-            assert storage.batch_set_v1(hashes, indices([0, 1]), self.extra_info([], {"sesion": "x"})) == [True] * 2
-            assert storage.batch_set_v1(hashes, indices([0, 1]), self.extra_info(None, {"session": "x"})) == [True] * 2
-        warnings = [line for line in caplog.messages if "without a session" in line]
-        assert len(warnings) == 2
-        assert "hicache_storage_pass_prefix_keys" in warnings[1]
-
-    def test_open_sessions_are_bounded(self, backend: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(sglang_sessions, "MAX_SESSIONS", 2)
-        storage = backend(pool("page_first"), model_name="many")
-        hashes = keys(1, seed=32)
-        for name in "abc":
-            storage.batch_exists(hashes, self.extra_info([], {"session": name}))
-        assert list(storage._sessions._requests) == ["b", "c"]
-        eventually(
-            "the oldest session to close", lambda: sorted(storage._sessions._tracker._sessions_in_use) == ["b", "c"]
-        )
-
-
 def test_token_from_environment_and_failure_warnings(backend: Any, tenant_node: Node, failures: Any) -> None:
     storage = backend(pool("page_first"), extra={"endpoint": f"unix://{tenant_node.socket}"})
     hashes = keys(2, seed=90)
@@ -608,8 +520,6 @@ def test_token_from_environment_and_failure_warnings(backend: Any, tenant_node: 
 
 
 def test_invalid_config_and_interface_are_rejected(backend: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    from kvtier.sglang.storage import check_interface
-
     host = pool("page_first")
     for changes, message in (
         ({"model_name": None}, "model name"),
@@ -621,28 +531,34 @@ def test_invalid_config_and_interface_are_rejected(backend: Any, monkeypatch: py
 
     with pytest.raises(kvtier.IncompatibleError, match="layout"):
         backend(types.SimpleNamespace(layout="spiral"))
-    newer = type("Newer", (), {"__abstractmethods__": frozenset({"teleport"})})
-    with pytest.raises(kvtier.IncompatibleError, match=r"teleport.*works with SGLang"):
-        check_interface(newer)
 
     with monkeypatch.context() as patch:
         patch.delattr(HostKVCache, "storage_format_tag")
         with pytest.raises(kvtier.IncompatibleError, match="no storage_format_tag in HostKVCache"):
-            backend(host)
+            backend(host, extra=STRICT)
 
     fields = [name for name in HiCacheStorageConfig.__dataclass_fields__ if name != "attn_cp_rank"]
     newer = dataclasses.make_dataclass("HiCacheStorageConfig", fields)
     monkeypatch.setattr(hicache_storage, "HiCacheStorageConfig", newer)
     with pytest.raises(kvtier.IncompatibleError, match=r"no attn_cp_rank in HiCacheStorageConfig.*SGLang 1"):
-        backend(host)
+        backend(host, extra=STRICT)
 
 
-def test_example_settings_are_valid_server_args(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only the example's settings are checked, because running the engine needs a GPU."""
-    monkeypatch.syspath_prepend(str(Path(__file__).parents[3] / "examples"))
-    from sglang_prefix import settings
+def test_untested_release_runs_without_the_cache(node: Node, monkeypatch: Any, caplog: Any, failures: Any) -> None:
+    monkeypatch.setattr("sglang.__version__", "1.1.0")
+    host = pool("page_first")
+    storage = StorageBackendFactory.create_backend("dynamic", config(node, zero_copy=True), host)
+    storage.register_mem_pool_host(host)
+    hashes = keys(2, seed=91)
+    assert storage.batch_set_v1(hashes, indices([0, 1])) == [False, False]
+    assert storage.batch_exists_v2(hashes).kv_hit_pages == 0
+    storage.close()
+    assert "running WITHOUT the cache: SGLang 1.1.0" in caplog.text
+    assert not failures()
 
-    server_args = ServerArgs(**settings("/model", "/run/k.sock"))
-    assert server_args.hicache_storage_backend == "dynamic"
-    with pytest.raises(TypeError, match="hicache_storage_bakend"):
-        ServerArgs(hicache_storage_bakend="dynamic")
+
+def test_namespace_has_the_names_and_hashes_of_the_engine(backend: Any, engine: Any) -> None:
+    engine(served_model_name="chat", speculative_algorithm="EAGLE")
+    layout = backend(pool("page_first"), model_name="chat-dtype_float16")._namespace().layout
+    assert (layout.model, layout.hash_lookahead) == ("org/none", 1)
+    assert "chat" in layout.aliases

@@ -1,4 +1,4 @@
-"""Tests kvtier.sglang with several pools (the v2 calls), through SGLang's own pools and hybrid controller."""
+"""Tests the storage backend with several pools (the v2 calls), through SGLang's pools and hybrid controller."""
 
 from __future__ import annotations
 

@@ -8,8 +8,6 @@ import json
 import os
 import re
 import shlex
-import signal
-import subprocess
 import sys
 import urllib.error
 import urllib.request
@@ -19,14 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import servers
 from conftest import ROOT, Node, Nodes, eventually
 from engine_vllm import prompt
 from engine_vllm_child import ENVIRONMENT, transfer_config
+from servers import HTTPServer, metric_total
 from test_session_tracker import start_two_nodes
-
-sys.path.insert(0, str(ROOT / "examples"))
-
-from proxy import reserve_address
 
 TOKENS = 700
 BLOCK_TOKENS = 128  # vLLM's default block size on CPU
@@ -53,46 +49,14 @@ def environment(node: Node, site: Path) -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name not in test_only} | settings
 
 
-class Server:
+class Server(HTTPServer):
     """A `vllm serve` process in dev mode, which allows resetting its prefix cache over HTTP."""
 
     def __init__(self, node: Node, weights: str, directory: Path, flags: list[str]) -> None:
-        port = reserve_address().rpartition(":")[2]
-        self._url = f"http://127.0.0.1:{port}"
-        self._log = directory / "log"
         directory.mkdir(exist_ok=True)
-
         vllm = str(Path(sys.executable).with_name("vllm"))
-        args = [vllm, "serve", weights, *flags, "--host=127.0.0.1", f"--port={port}"]
-        with open(self._log, "w") as out:
-            self._process = subprocess.Popen(
-                [*args, "--dtype=float32"],  # for reproducible tokens
-                stdout=out,
-                stderr=out,
-                env=environment(node, directory / "site"),
-                start_new_session=True,
-            )
-
-    def open(self, path: str, body: Any = None) -> Any:
-        request = urllib.request.Request(self._url + path, json.dumps(body).encode() if body is not None else None)
-        request.add_header("Content-Type", "application/json")
-        return urllib.request.urlopen(request, timeout=600)
-
-    def request(self, path: str, body: Any = None) -> Any:
-        with self.open(path, body) as response:
-            payload = response.read()
-        return json.loads(payload) if payload else None
-
-    def ready(self) -> bool:
-        assert self._process.poll() is None, self.log()[-6000:]
-        try:
-            self.request("/health")
-        except (urllib.error.URLError, ConnectionError):
-            return False
-        return True
-
-    def log(self) -> str:
-        return self._log.read_text()
+        command = [vllm, "serve", weights, *flags, "--dtype=float32"]  # for reproducible tokens
+        super().__init__(command, environment(node, directory / "site"), directory / "log")
 
     @staticmethod
     def body(prompt: Any, new: int, **fields: Any) -> dict[str, Any]:
@@ -138,21 +102,32 @@ class Server:
         self.reset_prefix_cache()
         counts.update((name, value - before[name]) for name, value in self.metrics().items())
 
-    def close(self) -> None:
-        """Stop the server and kill anything left in its process group."""
-        self._process.terminate()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(60)
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.wait(10)
 
+class NamedServer(Server):
+    """Serves the model of `servers.offline_environment` with a connector, for `servers.AdapterChecks`."""
 
-def metric_total(node: Node, metric: str) -> int:
-    """Sum a node metric over all tiers."""
-    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics", timeout=20) as response:
-        lines = response.read().decode().splitlines()
-    return sum(int(float(line.split()[-1])) for line in lines if re.match(rf"{metric}[ {{]", line))
+    def __init__(self, node: Node, directory: Path, connector: str, module: str, settings: dict[str, Any]) -> None:
+        transfer = {
+            "kv_connector": connector,
+            "kv_connector_module_path": module,
+            "kv_role": "kv_both",
+            "kv_load_failure_policy": "recompute",
+            "kv_connector_extra_config": settings,
+        }
+        flags = ["--enforce-eager", "--max-model-len=2048", f"--block-size={servers.BLOCK_TOKENS}"]
+        flags += [f"--served-model-name={servers.SERVED_NAME}", "--enable-prompt-tokens-details"]
+        super().__init__(node, servers.MODEL, directory, [*flags, "--kv-transfer-config", json.dumps(transfer)])
+
+    def generate(self, prompt: list[int], new: int = 16) -> tuple[list[int], int]:
+        reply = self.request("/v1/completions", self.body(prompt, new))
+        details = reply["usage"]["prompt_tokens_details"] or {}
+        return reply["choices"][0]["token_ids"], details.get("cached_tokens", 0)
+
+    def forget(self) -> None:
+        eventually("a reset", lambda: self.request("/reset_prefix_cache", {})["success"])
+
+    def is_busy(self) -> bool:
+        return self.metrics()["num_requests_waiting"] > 0
 
 
 @pytest.fixture

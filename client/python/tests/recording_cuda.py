@@ -9,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import subprocess
 import sys
-import sysconfig
 import tempfile
 from collections import Counter
 from pathlib import Path
@@ -19,9 +18,9 @@ assert "torch" not in sys.modules, "import recording_cuda before torch"
 _directory = tempfile.TemporaryDirectory()  # vLLM opens the library again by its path
 _path = Path(_directory.name, "libcuda.so.1")
 _source = Path(__file__).with_name("testdata") / "recording_cuda.cpp"
-_headers = Path(sysconfig.get_path("purelib"), "nvidia/cu13/include")
+_headers = [f"-I{Path(directory, 'nvidia/cu13/include')}" for directory in sys.path]
 subprocess.run(
-    ["g++", "-std=c++17", "-shared", "-fPIC", f"-I{_headers}", f"-Wl,-soname,{_path.name}", "-o", _path, _source],
+    ["g++", "-std=c++17", "-shared", "-fPIC", *_headers, f"-Wl,-soname,{_path.name}", "-o", _path, _source],
     check=True,
 )
 _library = ctypes.CDLL(str(_path), ctypes.RTLD_GLOBAL)

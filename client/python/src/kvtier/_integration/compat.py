@@ -8,19 +8,59 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
+import logging
 from collections.abc import Sequence
 
 from kvtier.errors import IncompatibleError
 
+log = logging.getLogger("kvtier")
+
 Requirements = dict[str, tuple[str, ...]]  # "module:class" to the attributes used
 
 SGLANG: Requirements = {
+    "sglang.srt.runtime_context:get_context": (),
+    "sglang.srt.runtime_context:RuntimeContext": ("overrides_log", "resolved_server_args_dict", "server_args"),
+    "sglang.srt.speculative.spec_info:SpeculativeAlgorithm": ("from_string", "is_eagle"),
+    "sglang.srt.server_args:ServerArgs": (
+        *("weight_version", "model_path", "revision", "download_dir", "load_format", "context_length"),
+        *("dtype", "quantization", "modelopt_quant", "quantization_param_path", "kv_cache_dtype"),
+        *("json_model_override_args", "enable_lora", "lora_paths", "mamba_ssm_dtype", "mm_process_config"),
+        *("served_model_name", "model_impl", "speculative_algorithm", "device", "tp_size"),
+        *("speculative_draft_model_path", "speculative_draft_model_revision"),
+        *("speculative_draft_kv_cache_dtype", "speculative_draft_model_quantization"),
+    ),
+}
+SGLANG_LINKER: Requirements = {
+    "sglang.srt.arg_groups.model_override_base:model_config_of": (),
+    "sglang.srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager": (
+        "flush_cache_after_weight_update",
+    ),
+    "sglang.srt.mem_cache.cache_init_params:CacheInitParams": (
+        *("token_to_kv_pool_allocator", "page_size", "is_eagle", "tree_slots"),
+        *("tp_cache_group", "attn_tp_cache_group", "attn_cp_size"),
+        *("mtp_draft_device_pools", "sidecar_draft_device_pools", "mtp_draft_mamba_pools"),
+    ),
+    "sglang.srt.mem_cache.hicache_storage:PoolTransfer": ("name", "keys", "device_indices"),
+    "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:DevicePoolEntry": (
+        *("name", "indices_from_pool", "device_pool", "kv_buffer", "buffer_meta", "placement", "tp_replicated"),
+    ),
+    "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:_mamba_device_pool_entry": (),
+    "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:_mha_device_pool_entry": (),
+    "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:resolve_hybrid_device_pool_group": (),
+    "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinker": (
+        *("load_mode", "prefetch_async_lookup", "record_transfer_ready"),
+        *("submit_lookup", "select_prefetch_path", "prefetch"),
+    ),
+    "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinkerWrapper": (
+        *("cache", "prefetch", "_start_prefetch_load", "_offload_node"),
+    ),
+}
+SGLANG_STORAGE: Requirements = {
     "sglang.srt.mem_cache.hicache_storage:HiCacheStorageConfig": (
         *("model_name", "extra_config", "is_mla_model", "is_rank_replicated", "is_storage_writer"),
         *("unified_suffixes", "unified_pool_plans"),
         *("tp_rank", "tp_size", "pp_rank", "pp_size", "attn_cp_rank", "attn_cp_size", "dcp_rank", "dcp_size"),
     ),
-    "sglang.srt.mem_cache.hicache_storage:HiCacheStorageExtraInfo": ("prefix_keys", "extra_info"),
     "sglang.srt.mem_cache.hicache_storage:PoolName": ("KV",),
     "sglang.srt.mem_cache.hicache_storage:PoolTransfer": ("name", "keys", "host_indices", "hit_policy"),
     "sglang.srt.mem_cache.hicache_storage:PoolTransferResult": (
@@ -33,15 +73,6 @@ SGLANG: Requirements = {
         *("start_layer", "get_data_page", "get_dummy_flat_data_page", "set_from_flat_data_page"),
     ),
     "sglang.srt.mem_cache.pool_host.mha:MHATokenToKVPoolHost": ("get_page_buffer_meta",),
-    "sglang.srt.runtime_context:get_context": (),
-    "sglang.srt.runtime_context:RuntimeContext": ("overrides_log", "resolved_server_args_dict"),
-    "sglang.srt.server_args:ServerArgs": (
-        *("weight_version", "model_path", "revision", "download_dir", "load_format", "context_length"),
-        *("dtype", "quantization", "modelopt_quant", "quantization_param_path", "kv_cache_dtype"),
-        *("json_model_override_args", "enable_lora", "lora_paths", "mamba_ssm_dtype", "mm_process_config"),
-        *("speculative_draft_model_path", "speculative_draft_model_revision"),
-        *("speculative_draft_kv_cache_dtype", "speculative_draft_model_quantization"),
-    ),
 }
 LMCACHE: Requirements = {
     "lmcache.v1.distributed.api:ObjectKey": ("chunk_hash", "model_name", "kv_rank", "object_group_id", "cache_salt"),
@@ -69,6 +100,13 @@ def check_engine(adapter: type, required: Requirements, supported: str, other_pr
             f"{supported.split()[0]} {version} is incompatible with {adapter.__name__}: "
             f"{', '.join(problems)}; this adapter works with {supported}"
         )
+
+
+def run_without_cache(reason: str, fatal: bool) -> None:
+    """Announce that an engine of an untested release gets no cache. Raises IncompatibleError if that is fatal."""
+    if fatal:
+        raise IncompatibleError(reason)
+    log.error("running WITHOUT the cache: %s", reason)
 
 
 def _find_missing(required: Requirements) -> list[str]:

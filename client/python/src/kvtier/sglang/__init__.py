@@ -1,5 +1,13 @@
-"""The SGLang integration. See `kvtier.sglang.storage` for usage."""
+"""The SGLang integration. See `kvtier.sglang.linker` for usage, and `storage` for what the linker refuses."""
 
-from kvtier.sglang.storage import KvtierHiCache
+import importlib
+from typing import Any
 
-__all__ = ["KvtierHiCache"]
+_MODULES = {"KvtierLinker": "linker", "KvtierHiCache": "storage"}
+
+
+def __getattr__(name: str) -> Any:
+    """Import an adapter on first use, so that it does not need the other one's SGLang interface."""
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -9,15 +9,18 @@ import logging
 import os
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import blake3
+import numpy as np
 import psutil
 import torch
 
-from kvtier._integration.checkpoint import checkpoint_digest, file_stamps
-from kvtier.errors import UnavailableError
+from kvtier._integration.checkpoint import checkpoint_digest, file_stamps, model_aliases
+from kvtier.errors import InvalidError, UnavailableError
+from kvtier.types import BLOCK_HASH_BYTES
 
 log = logging.getLogger("kvtier")
 
@@ -38,8 +41,18 @@ _clear_count = 0  # number of clear() calls
 _updates_at_flush = 0  # number of weight updates at SGLang's last cache flush
 
 
-def hash_keys(keys: Sequence[str]) -> list[bytes]:
-    """Convert SGLang keys to block hashes, salted after any clear or weight update.
+@dataclass(frozen=True)
+class Engine:
+    """What a namespace records about the engine."""
+
+    model: str  # the checkpoint
+    aliases: tuple[str, ...]  # other names that users know it by
+    revision: str  # covers the weights and the settings that affect the KV cache
+    hashes_bigrams: bool  # with EAGLE, a key covers each token together with the next
+
+
+def hash_keys(keys: Sequence[str]) -> bytes:
+    """Convert SGLang keys to packed block hashes, salted after any clear or weight update.
 
     Raises:
         UnavailableError: SGLang's cache may still hold pages from before a weight update.
@@ -47,19 +60,29 @@ def hash_keys(keys: Sequence[str]) -> list[bytes]:
     updates = _weight_updates()
     if updates != _updates_at_flush:
         raise UnavailableError("SGLang has not flushed its cache since its weights were updated")
-    salt = f"{_engine_id()} {_clear_count} {updates} ".encode() if _clear_count or updates else b""
-    return [blake3.blake3(salt + key_hash).digest() if salt else key_hash for key_hash in map(_hash_key, keys)]
+    hashes = _decode_keys(keys)
+    if not _clear_count and not updates:
+        return hashes
+
+    # The keys are digests already, so a random mask separates them as well as hashing each again.
+    mask = blake3.blake3(f"{_engine_id()} {_clear_count} {updates}".encode()).digest()
+    return bytes(np.frombuffer(hashes, np.uint8).reshape(-1, len(mask)) ^ np.frombuffer(mask, np.uint8))
+
+
+def record_flush() -> None:
+    """Note that SGLang's own cache has no pages from before its latest weight update."""
+    global _updates_at_flush
+    _updates_at_flush = _weight_updates()
 
 
 def track_flushes(pool: Any) -> None:
-    """Wrap pool.clear to record the number of weight updates whenever SGLang flushes its cache."""
+    """Wrap a host pool's clear method, because SGLang does not tell a storage backend of a flush."""
     clear = pool.clear
     if "clear" not in vars(pool):  # not wrapped yet
 
         def flush() -> None:
-            global _updates_at_flush
             clear()
-            _updates_at_flush = _weight_updates()
+            record_flush()
 
         pool.clear = flush
 
@@ -71,19 +94,19 @@ def _weight_updates() -> int:
 
 
 def _context() -> Any:
-    # Imported late, so that check_interface reports its absence.
+    # Imported late, so that the startup check reports its absence.
     from sglang.srt.runtime_context import get_context
 
     return get_context()
 
 
-def _hash_key(key: str) -> bytes:
-    """Return the 32 bytes of a hexadecimal key, or a hash of any other key."""
-    try:
-        raw = bytes.fromhex(key)
-    except ValueError:
-        raw = b""
-    return raw if len(raw) == 32 else blake3.blake3(b"sglang key " + key.encode()).digest()
+def _decode_keys(keys: Sequence[str]) -> bytes:
+    """Pack SGLang's hexadecimal page keys. Raises InvalidError for any other key."""
+    with contextlib.suppress(ValueError):
+        hashes = bytes.fromhex("".join(keys))
+        if set(map(len, keys)) <= {2 * BLOCK_HASH_BYTES} and len(hashes) == len(keys) * BLOCK_HASH_BYTES:
+            return hashes
+    raise InvalidError("a key is not one of SGLang's SHA-256 page hashes")
 
 
 def clear() -> None:
@@ -102,18 +125,40 @@ def _engine_id() -> str:
     return bytes(store.compare_set("kvtier/engine", "", candidate)).decode()
 
 
-def engine_fingerprint(model_name: str) -> str:
-    """Hash the engine's checkpoints, adapters and settings. Empty if only the model name is known."""
+def identify(revision: str, storage_name: str = "") -> Engine:
+    """Describe the running engine.
+
+    Args:
+        revision: The adapter's setting of that name.
+        storage_name: The model name that SGLang gives to a storage backend: the served name, then
+            the page format and the KV cache's data type.
+    """
+    from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
+
     try:
         args = _context().resolved_server_args_dict()
     except ValueError as e:  # not running inside an engine
-        log.debug("settings of %s: %s", model_name, e)
-        return checkpoint_digest(model_name)
+        log.debug("settings of %s: %s", storage_name, e)
+        return Engine(storage_name, (), "+".join(filter(None, (revision, checkpoint_digest(storage_name)))), False)
 
+    # SGLang replaces the name on its command line with a path for ModelScope and GGUF models.
+    model = args["model_path"]
+    return Engine(
+        model=model,
+        aliases=model_aliases(model, _context().server_args.model_path, args["served_model_name"]),
+        revision="+".join(filter(None, (revision, _fingerprint(args, storage_name)))),
+        hashes_bigrams=SpeculativeAlgorithm.from_string(args["speculative_algorithm"]).is_eagle(),
+    )
+
+
+def _fingerprint(args: dict[str, Any], storage_name: str) -> str:
+    """Hash the engine's checkpoints, adapters and settings."""
     inputs: dict[str, Any] = {name: value for name, value in args.items() if _SETTING_PATTERN.search(name)}
     for path_setting, revision_setting in _CHECKPOINTS.items():
         inputs[path_setting] = _weights_digest(args[path_setting], args[revision_setting], args["download_dir"])
 
+    # If the weights come from a remote loader, only the served name may tell two models apart.
+    inputs["names"] = [args["served_model_name"], storage_name]
     inputs["scales"] = checkpoint_digest(args["quantization_param_path"] or "")
     inputs["random"] = args["load_format"] == "dummy"
     inputs["environment"] = {name: value for name, value in os.environ.items() if _ENV_PATTERN.match(name)}

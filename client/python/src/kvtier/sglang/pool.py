@@ -15,6 +15,8 @@ import torch
 from kvtier._memory.extents import ByteArray
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.hashing import SGLANG
+from kvtier.sglang.keys import Engine
+from kvtier.sglang.release import Release
 from kvtier.types import Layout, Part
 
 KV = "kv"  # SGLang's name for the primary pool
@@ -29,7 +31,7 @@ Fragments = list[tuple[int, int]]  # address and length of each fragment of a pa
 class HostPool:
     """One host pool. A `logical` pool has no bytes of its own; its data lives in other pools."""
 
-    def __init__(self, host: Any, name: str, config: Any, revision: str, by_pointer: bool) -> None:
+    def __init__(self, host: Any, name: str, config: Any, engine: Engine, by_pointer: bool) -> None:
         self.host = host
         self.name = name
         self.order = str(getattr(host, "layout", ""))
@@ -47,9 +49,9 @@ class HostPool:
         self.replicated = bool(config.is_rank_replicated) and (name == KV or not _differs_per_rank(host, name))
         self.layout: Layout | None = None
         if not self.logical:
-            self.layout = self._build_layout(config, revision)
+            self.layout = self._build_layout(config, engine)
 
-    def _build_layout(self, config: Any, revision: str) -> Layout:
+    def _build_layout(self, config: Any, engine: Engine) -> Layout:
         pool = self.host
         page_bytes, access_method = self._page_size()
         tag = getattr(pool, "storage_format_tag", None)
@@ -61,21 +63,22 @@ class HostPool:
             f"dcp{config.dcp_rank}of{config.dcp_size}",
         ]
         auxiliary = [] if self.name == KV else [self.name, type(pool).__name__, f"page{self.page_tokens}"]
+        words = [f"sglang-{Release.name()}", *auxiliary, self.order, access_method, *placement]
         return Layout(
-            model=str(config.model_name),
-            revision=revision,
+            model=engine.model,
+            aliases=engine.aliases,
+            revision=engine.revision,
             kv_dtype=str(pool.dtype).removeprefix("torch."),
             attention="mla" if config.is_mla_model else "gqa",
             layers=max(int(getattr(pool, "layer_num", 0) or getattr(pool, "num_mamba_layers", 0)), 1),
             kv_heads=int(getattr(pool, "head_num", 0) or 0),
             head_dim=int(getattr(pool, "head_dim", 0) or 0),
-            engine_layout="/".join(
-                ["sglang", *auxiliary, self.order, access_method, *placement, *([str(tag)] if tag else [])]
-            ),
+            engine_layout="/".join([*words, *([str(tag)] if tag else [])]),
             engine_epoch=_PAGE_FORMAT_VERSION,
             tensor_parallel=max(int(config.tp_size), 1),
             pipeline_parallel=max(int(config.pp_size), 1),
             hash_algorithm=SGLANG,
+            hash_lookahead=int(engine.hashes_bigrams),
             block_tokens=self.page_tokens,
             parts=(Part("page", page_bytes),),
         )

@@ -1,4 +1,4 @@
-"""An SGLang HiCache storage backend.
+"""An SGLang HiCache storage backend, for the configurations that the linker refuses.
 
     python -m sglang.launch_server --enable-hierarchical-cache --hicache-mem-layout page_first \\
       --hicache-storage-backend dynamic --hicache-storage-backend-extra-config '{"backend_name": "kvtier",
@@ -20,12 +20,12 @@ from typing import Any, TypeVar
 import torch
 from sglang.srt.mem_cache import hicache_storage
 
-from kvtier._integration.compat import SGLANG, check_engine
+from kvtier._integration.compat import SGLANG_STORAGE
 from kvtier._integration.logs import log_failure
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
 from kvtier.errors import InvalidError
-from kvtier.sglang.keys import clear, engine_fingerprint, hash_keys, track_flushes
+from kvtier.sglang.keys import clear, hash_keys, identify, track_flushes
 from kvtier.sglang.pool import (
     KV,
     CopyPage,
@@ -35,10 +35,8 @@ from kvtier.sglang.pool import (
     leading_hits,
     restorable_lengths,
 )
-from kvtier.sglang.sessions import Sessions
-from kvtier.types import Mode, Namespace, Retention, Tier
-
-SUPPORTED_VERSIONS = "SGLang 1.0"
+from kvtier.sglang.release import Release
+from kvtier.types import Mode, Namespace, Tier, unpack_hashes
 
 _POLICIES = ("all_pages", "trailing_pages")  # which pages of a pool a prefix needs
 # Keys of the extra config that SGLang itself reads.
@@ -51,19 +49,20 @@ T = TypeVar("T")
 class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     """Implements HiCacheStorage. SGLang creates one per rank, then registers its host pools."""
 
-    def __new__(cls, *_: Any, **__: Any) -> KvtierHiCache:
-        check_interface(cls)
-        instance: KvtierHiCache = super().__new__(cls)
-        return instance
-
     def __init__(self, storage_config: Any, kwargs: dict[str, Any] | None = None) -> None:
         self._config = storage_config
         extra = dict(storage_config.extra_config or {})
         ours = {k: v for k, v in extra.items() if k not in _SGLANG_KEYS and not k.startswith(_SGLANG_KEY_PREFIXES)}
         options = Options(ours, "the extra config")
         settings = CommonSettings.parse(options)
+        release = Release.parse(options)
         revision = options.text("revision")
         options.reject_unknown()
+
+        self._pools: dict[str, HostPool] = {}
+        self._enabled = release.is_usable(type(self), SGLANG_STORAGE)
+        if not self._enabled:
+            return
         if not storage_config.model_name:
             raise InvalidError(
                 "a model name is required to keep the pages of different models apart: set --served-model-name"
@@ -71,27 +70,26 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
         self._fetch_timeout = settings.fetch_timeout
         self._salt = settings.salt
-        self._revision = "+".join(filter(None, (revision, engine_fingerprint(str(storage_config.model_name)))))
+        self._engine = identify(revision, str(storage_config.model_name))
         self._zero_copy = bool(extra.get("interface_v1"))
         self._is_storage_writer = bool(storage_config.is_storage_writer)
         self._client = settings.connect("sglang")
         self._lock = threading.Lock()
-        self._pools: dict[str, HostPool] = {}
         self._namespaces: dict[str, Namespace] = {}
-        self._sessions = Sessions(self._client, self._namespace, hash_keys, _rank_suffix(storage_config))
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Register the primary host pool. Raises IncompatibleError for an unknown layout."""
         super().register_mem_pool_host(mem_pool_host)
-        self._pools[KV] = HostPool(mem_pool_host, KV, self._config, self._revision, self._zero_copy)
-        track_flushes(mem_pool_host)
+        if self._enabled:
+            self._pools[KV] = HostPool(mem_pool_host, KV, self._config, self._engine, self._zero_copy)
+            track_flushes(mem_pool_host)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
         """Register an auxiliary pool of a hybrid or draft model."""
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
         name = str(host_pool_name)
-        if name != KV:
-            self._pools[name] = HostPool(host_pool, name, self._config, self._revision, by_pointer=True)
+        if self._enabled and name != KV:
+            self._pools[name] = HostPool(host_pool, name, self._config, self._engine, by_pointer=True)
 
     def _pool(self, name: str = KV) -> HostPool:
         pool = self._pools.get(name)
@@ -113,12 +111,12 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
         All ranks and pools read the same tokens, so only the first rank's primary pool is counted.
         """
-        return name == KV and not _rank_suffix(self._config)
+        return name == KV and not (self._config.tp_rank or self._config.pp_rank or self._config.attn_cp_rank)
 
     def _errors_as_miss(self, operation: str, action: Callable[[], T], fallback: T) -> T:
-        """Run action, returning fallback on any error."""
+        """Run action, returning fallback on any error, or if the engine runs without the cache."""
         try:
-            return action()
+            return action() if self._enabled else fallback
         except Exception as e:  # an exception would stop all later prefetches and backups
             log_failure(operation, e)
         return fallback
@@ -127,7 +125,6 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         """Return the number of leading keys that are stored."""
-        self._notify_session(self._sessions.on_lookup, keys, extra_info)
         return leading_hits(self._lookup(KV, keys))
 
     def _lookup(self, name: str, keys: list[str]) -> list[bool]:
@@ -150,49 +147,26 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     # The v1 interface: direct copies to and from the host pool.
 
     def batch_get_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
-        succeeded = self._load(KV, keys, host_indices)
-        self._notify_session(self._sessions.on_loaded, keys[: leading_hits(succeeded)], extra_info)
-        return succeeded
+        return self._load(KV, keys, host_indices)
 
     def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
-        return self._store(KV, keys, host_indices, extra_info)
+        return self._store(KV, keys, host_indices)
 
     def _load(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
         """Load pages into a pool and return each key's success. Errors become misses."""
         return self._errors_as_miss("load", lambda: self._read_into_pool(name, keys, indices), [False] * len(keys))
 
-    def _store(self, name: str, keys: list[str], indices: torch.Tensor, extra_info: Any) -> list[bool]:
-        """Store a pool's pages, append them to the call's session and return each key's success."""
-        params = self._errors_as_miss("session", lambda: self._sessions.params(extra_info), None)
-        retention = params.retention if params is not None else None
-        succeeded = self._errors_as_miss(
-            "store", lambda: self._write_from_pool(name, keys, indices, retention), [False] * len(keys)
-        )
-        if name == KV:
-            self._notify_session(self._sessions.on_stored, keys[: leading_hits(succeeded)], extra_info)
-        return succeeded
-
-    def _notify_session(self, handler: Callable[[list[str], Any], None], keys: list[str], extra_info: Any) -> None:
-        """Report keys to the call's session, unless this rank does not store these pages."""
-
-        def notify() -> None:
-            if self._is_storage_writer or not self._pool().replicated:
-                handler(keys, extra_info)
-
-        if keys and extra_info is not None:
-            self._errors_as_miss("session", notify, None)
+    def _store(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
+        """Store a pool's pages and return each key's success."""
+        return self._errors_as_miss("store", lambda: self._write_from_pool(name, keys, indices), [False] * len(keys))
 
     def _read_into_pool(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
         pool = self._pool(name)
         return [True] * len(keys) if pool.logical else self._fetch_pages(keys, pool.reader(keys, indices), name)
 
-    def _write_from_pool(
-        self, name: str, keys: list[str], indices: torch.Tensor, retention: Retention | None = None
-    ) -> list[bool]:
+    def _write_from_pool(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
         pool = self._pool(name)
-        return (
-            [True] * len(keys) if pool.logical else self._write_pages(keys, pool.writer(keys, indices), name, retention)
-        )
+        return [True] * len(keys) if pool.logical else self._write_pages(keys, pool.writer(keys, indices), name)
 
     # The v2 interface: auxiliary pools.
 
@@ -226,10 +200,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         return {pool_transfer.name: self._transfer(pool_transfer, self._load) for pool_transfer in transfers}
 
     def batch_set_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
-        def store(name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
-            return self._store(name, keys, indices, extra_info)
-
-        return {pool_transfer.name: self._transfer(pool_transfer, store) for pool_transfer in transfers}
+        return {pool_transfer.name: self._transfer(pool_transfer, self._store) for pool_transfer in transfers}
 
     def _transfer(self, pool_transfer: Any, action: Callable[[str, list[str], torch.Tensor], list[bool]]) -> list[bool]:
         keys = list(pool_transfer.keys or ())
@@ -298,14 +269,12 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         lease.release()  # raises LostError if a slot was reused during the copy
         return succeeded
 
-    def _write_pages(
-        self, keys: list[str], fill: CopyPage, name: str = KV, retention: Retention | None = None
-    ) -> list[bool]:
+    def _write_pages(self, keys: list[str], fill: CopyPage, name: str = KV) -> list[bool]:
         """Write the pages that the node lacks, using fill, and return whether each key is stored."""
         if not self._is_storage_writer and self._pool(name).replicated:
             return [True] * len(keys)  # another rank stores the same bytes
         outcomes = self._client.write(
-            self._namespace(name), hash_keys(keys), lambda index, part, page: fill(index, page), retention=retention
+            self._namespace(name), unpack_hashes(hash_keys(keys)), lambda index, part, page: fill(index, page)
         )
         return [outcome.stored for outcome in outcomes]
 
@@ -314,16 +283,5 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         clear()
 
     def close(self) -> None:
-        self._sessions.close()
-        self._client.close()
-
-
-def _rank_suffix(config: Any) -> str:
-    """Return the suffix of this rank's session names. It is empty for rank 0."""
-    ranks = {"tp": config.tp_rank, "pp": config.pp_rank, "cp": config.attn_cp_rank}
-    return "".join(f".{name}{rank}" for name, rank in ranks.items() if rank)
-
-
-def check_interface(backend: type) -> None:
-    """Raise IncompatibleError if the installed SGLang's interface does not match the backend."""
-    check_engine(backend, SGLANG, SUPPORTED_VERSIONS)
+        if self._enabled:
+            self._client.close()

@@ -1,0 +1,78 @@
+"""Reads the context of a linker call from SGLang's stack frames.
+
+SGLang passes a linker only the keys of the pages to transfer. But the node evicts by a block's
+position in its chain, and a session lists a chain from its first block. The calling frame has both.
+Nothing is modified, and nothing read here selects a page: without it, pages are still cached.
+"""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import dataclass
+from typing import Any
+
+from kvtier._integration.logs import log_failure
+
+
+@dataclass(frozen=True)
+class Chain:
+    """A call's keys, preceded by those of their prefix."""
+
+    keys: list[str]
+    first: int = 0  # index of the call's first key
+    session: str = ""  # the request's session_id
+
+
+def lookup_chain(keys: list[str]) -> Chain:
+    """Return the chain of the lookup that SGLang is making."""
+    if caller := _wrapper_locals("prefetch"):
+        return _after_node(caller, caller["req"].last_node, keys, caller["req"].session_id)
+    return Chain(keys)
+
+
+def load_chain(keys: list[str]) -> Chain:
+    """Return the chain of the load that SGLang is starting."""
+    if caller := _wrapper_locals("_start_prefetch_load"):
+        return _after_node(caller, caller["state"].anchor_node_id, keys, caller["state"].req.session_id)
+    return Chain(keys)
+
+
+def offload_chain(keys: list[str], session: str | None) -> Chain:
+    """Return the chain of the offload that SGLang is starting. keys are the last ones of a tree node."""
+    if caller := _wrapper_locals("_offload_node"):
+        prefix = _path_keys(caller, caller["node_id"])[: -len(keys)]
+        return Chain(prefix + keys, len(prefix), session or "")
+    return Chain(keys)
+
+
+def is_updating_weights() -> bool:
+    """Return whether SGLang is flushing its cache because it has replaced the weights."""
+    return _locals("weight_updater", "flush_cache_after_weight_update") is not None
+
+
+def _after_node(caller: dict[str, Any], node: Any, keys: list[str], session: str | None) -> Chain:
+    prefix = _path_keys(caller, node)
+    return Chain(prefix + keys, len(prefix), session or "")
+
+
+def _path_keys(caller: dict[str, Any], node: Any) -> list[str]:
+    """Return the keys from the root of SGLang's radix tree to the end of a node."""
+    tree = caller["self"].cache.tree_core
+    return [*tree.get_prefix_hash_values(node), *tree.get_hash_values(node)]
+
+
+def _wrapper_locals(method: str) -> dict[str, Any] | None:
+    found = _locals("unified_cache_linker", method)
+    if found is None:
+        log_failure("finding a page's prefix", f"SGLang's {method} is not the caller, so sessions are not recorded")
+    return found
+
+
+def _locals(module: str, function: str) -> dict[str, Any] | None:
+    """Return the variables of the nearest call of a function on this thread's stack."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_name == function and frame.f_globals["__name__"].endswith(f".{module}"):
+            return frame.f_locals
+        frame = frame.f_back
+    return None

@@ -1,0 +1,274 @@
+"""Links SGLang's KV cache directly to the node, without a host cache in between.
+
+    python -m sglang.launch_server --page-size 64 --enable-unified-cache-external-linker \\
+      --unified-cache-external-linker-backend dynamic \\
+      --unified-cache-external-linker-config '{"linker": "KvtierLinker", "linker_module_path": "kvtier.sglang"}'
+
+The linker uses SGLang's prefetch mode. A queued request's prefix is loaded into slots of its own,
+and joins the radix tree only if every rank has read every page. Otherwise SGLang computes it. The
+forward pass never calls the linker.
+
+SGLang runs one linker per rank and keeps them in step with collectives. So no method may raise, and
+a method whose result the ranks do not compare must return the same on all of them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any
+
+import sglang
+import torch
+from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
+
+from kvtier._integration.compat import SGLANG_LINKER
+from kvtier._integration.link import NodeLink
+from kvtier._integration.logs import log_failure
+from kvtier._integration.sessions import SessionParams, SessionTracker
+from kvtier._integration.settings import CommonSettings, Options
+from kvtier.hashing import SGLANG
+from kvtier.sglang import callers, keys
+from kvtier.sglang.device_pools import DevicePools
+from kvtier.sglang.release import Release
+from kvtier.sglang.transfers import Pages, Transfers, copy_slots, finished
+from kvtier.types import BLOCK_HASH_BYTES, EngineInstance, Layout, Retention, unpack_hashes
+
+log = logging.getLogger("kvtier")
+
+_PAGE_FORMAT_VERSION = 1  # bump when the arrangement of a page changes
+_LOAD_SECONDS_PER_TOKEN = 0.25 / 1024  # what SGLang's default policy lets a request wait
+_MIN_EFFICIENT_PAGE_TOKENS = 16
+
+
+class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
+    """Implements UnifiedCacheLinker. SGLang calls it from its scheduler thread."""
+
+    load_mode = "prefetch"
+    supported_load_modes = ("prefetch",)  # a failed layer-wise load would abort its request
+    prefetch_async_lookup = True
+    layer_done_counter = None
+
+    def __init__(
+        self,
+        server_args: Any,
+        params: Any,
+        *,
+        components: set[Any],
+        extra_config: dict[str, Any] | None = None,
+        forward_stream: Any = None,
+        **_: Any,
+    ) -> None:
+        """Describe the rank's KV cache, connect to the node and start the transfer threads.
+
+        Raises:
+            InvalidError: A setting is invalid.
+            IncompatibleError: The KV cache cannot be copied, or the settings require a tested release.
+        """
+        options = Options(extra_config or {}, "linker_extra_config")
+        settings = CommonSettings.parse(options)
+        release = Release.parse(options)
+        revision = options.text("revision")
+        register_memory = options.choice("register_memory", (True, False))
+        engine_url = options.engine_url()
+        session_ttl = options.number("session_ttl", 3600)
+        options.reject_unknown()
+
+        self.forward_stream = forward_stream
+        self.pools: dict[Any, Any] = {}  # SGLang transfers only the pools named here
+        self._offloads: deque[tuple[Future[bool], str, bytes]] = deque()  # with their session and chain
+        self._transfers: Transfers | None = None  # None if the engine runs without the cache
+        if not release.is_usable(type(self), SGLANG_LINKER):
+            return
+
+        pools = DevicePools(server_args, params, components)
+        layout = _layout(pools, params, revision)
+        instance = _instance(engine_url, layout) if engine_url and pools.rank == 0 else None
+        self._client = settings.connect(
+            "sglang", engine_version=sglang.__version__[:64], ranks=(pools.rank,), instance=instance
+        )
+        link = NodeLink(self._client, settings.salt, layout)
+        self.pools = dict.fromkeys(pools.names)
+        self._transfers = Transfers(link, pools, register_memory)
+        self._sessions = SessionTracker(self._client, link.namespace) if pools.rank == 0 else None
+        self._session_retention = Retention(0, session_ttl, refresh_on_hit=True) if session_ttl else None
+        self._offload_ids = itertools.count()
+        self._fetch_timeout = settings.fetch_timeout
+        self._seconds_per_page = 0 if options.is_set("fetch_timeout") else _LOAD_SECONDS_PER_TOKEN * params.page_size
+
+        log.info("kvtier: caching %s in %d parts per page", layout.model, len(layout.parts))
+        if params.page_size < _MIN_EFFICIENT_PAGE_TOKENS:
+            log.warning("kvtier: each page of %d tokens is a separate block: add --page-size 64", params.page_size)
+
+    # Lookups.
+
+    def submit_lookup(self, rid: str, transfers: list[Any], peer_hint: str | None = None) -> Future[list[int]] | None:
+        """Start looking for the restorable prefix lengths. None is a miss."""
+        try:
+            return self._transfers.lookup(*self._begin_lookup(transfers)) if self._transfers else None
+        except Exception as e:
+            log_failure("lookup", e)
+            return None
+
+    def lookup(self, rid: str, transfers: list[Any]) -> list[int]:
+        """Wait for the restorable prefix lengths. SGLang calls this only if prefetch_async_lookup is turned off."""
+        future = self.submit_lookup(rid, transfers)
+        return future.result() if future is not None else []
+
+    def _begin_lookup(self, transfers: list[Any]) -> tuple[bytes, int]:
+        """Open the request's session. Returns its hashes, and how many of them SGLang has."""
+        chain = callers.lookup_chain(_keys_of(transfers))
+        hashes = keys.hash_keys(chain.keys)
+        self._record(chain.session, hashes[: chain.first * BLOCK_HASH_BYTES], prompt=hashes)
+        return hashes, chain.first
+
+    def select_prefetch_path(
+        self, result: list[int], num_pages: int, prefetch_size: Any, reduce: Callable[[torch.Tensor, Any], None]
+    ) -> tuple[int, Callable[[list[Any]], Future[bool] | None]]:
+        """Choose the longest prefix that all ranks have found.
+
+        SGLang's default does the same, but then repeats the lookup on its scheduler thread.
+        """
+        found = torch.zeros(num_pages + 1, dtype=torch.int)
+        found[[0, *result]] = 1
+        reduce(found, torch.distributed.ReduceOp.MIN)
+        return int(found.nonzero()[-1]), self.prefetch
+
+    # Loads.
+
+    def prefetch(self, transfers: list[Any]) -> Future[bool] | None:
+        """Start loading pages into the transfers' slots. None makes SGLang compute them."""
+        if self._transfers is None:
+            return None
+        try:
+            chain = callers.load_chain(_keys_of(transfers))
+            hashes = keys.hash_keys(chain.keys)
+            timeout = self._fetch_timeout + self._seconds_per_page * (len(chain.keys) - chain.first)
+            load = self._transfers.load(self._pages(chain, hashes, transfers), timeout)
+        except Exception as e:
+            log_failure("load", e)
+            return None
+
+        def record(_: Future[bool]) -> None:
+            if not load.cancelled() and load.result():
+                self._record(chain.session, hashes)
+
+        load.add_done_callback(record)
+        return load
+
+    def _pages(self, chain: callers.Chain, hashes: bytes, transfers: list[Any]) -> Pages:
+        slots = copy_slots(transfers, chain.keys[chain.first :])
+        return Pages(chain.first, hashes[chain.first * BLOCK_HASH_BYTES :], slots, self.record_transfer_ready())
+
+    # Layer-wise loads, which SGLang never queues in prefetch mode.
+
+    def load(self, rid: str, transfers: list[Any]) -> bool:
+        return False
+
+    def start_layer_wise_loading(self) -> int:
+        return -1
+
+    def finish_layer_wise_loading(self, counter_index: int) -> bool:
+        return True
+
+    def cancel_queued_load(self, rid: str) -> bool:
+        return False
+
+    # Saves.
+
+    def offload(self, transfers: list[Any], session_id: str | None = None) -> bool:
+        """Queue a tree node's pages. A failure is reported on completion, so that the ranks' queues stay equal."""
+        if self._transfers is None:
+            return False
+        job_id = next(self._offload_ids)
+        try:
+            chain = callers.offload_chain(_keys_of(transfers), session_id)
+            hashes = keys.hash_keys(chain.keys)
+            save = self._transfers.save(job_id, self._pages(chain, hashes, transfers))
+            self._offloads.append((save, chain.session, hashes if chain.session else b""))
+        except Exception as e:
+            log_failure("save", e)
+            self._offloads.append((finished(False), "", b""))
+        return True
+
+    def num_completed_offloads(self) -> int:
+        return sum(1 for _ in itertools.takewhile(lambda offload: offload[0].done(), self._offloads))
+
+    def pop_completed_offload(self) -> bool:
+        """Return the oldest offload's result. SGLang asks once all ranks have completed it."""
+        save, session, hashes = self._offloads.popleft()
+        if save.result():
+            self._record(session, hashes)
+        return save.result()
+
+    def _record(self, session: str, stored: bytes, prompt: bytes = b"") -> None:
+        """Extend a session to the stored chain, and prefetch its prompt, in the background.
+
+        SGLang does not report the end of a request, so each call stands for a request of its own.
+        """
+        if session and self._sessions is not None:
+            request = self._sessions.begin(SessionParams(session, self._session_retention), unpack_hashes(prompt))
+            if request is not None:
+                request.saved(0, unpack_hashes(stored))
+                request.end()
+
+    # Flushes and shutdown.
+
+    def reset(self) -> None:
+        """Wait for all transfers, because SGLang is about to reuse their slots."""
+        if self._transfers is None:
+            return
+        self._transfers.wait()
+        self._offloads.clear()
+        if callers.is_updating_weights():  # SGLang logs only some kinds of update
+            keys.clear()
+        keys.record_flush()
+
+    def close(self) -> None:
+        transfers, self._transfers = self._transfers, None
+        if transfers is not None:
+            transfers.close()
+            if self._sessions is not None:
+                self._sessions.close()
+            self._client.close()
+
+
+def _keys_of(transfers: list[Any]) -> list[str]:
+    """Return the keys of the full-attention pool, which has all of a call's pages."""
+    (full,) = (transfer for transfer in transfers if str(transfer.name) == "kv")
+    return list(full.keys)
+
+
+def _layout(pools: DevicePools, params: Any, revision: str) -> Layout:
+    """Return the layout, which is the same on all ranks."""
+    pool = pools.first_pool
+    engine = keys.identify(revision)
+    attention = "gqa" if hasattr(pool, "head_num") else "mla"
+    return Layout(
+        model=engine.model,
+        aliases=engine.aliases,
+        revision=engine.revision,
+        kv_dtype=str(pool.dtype).removeprefix("torch."),
+        attention=attention if len(pools.names) == 1 else "hybrid",
+        layers=max(pool.layer_num, 1),
+        kv_heads=getattr(pool, "head_num", 0),
+        head_dim=getattr(pool, "head_dim", 0),
+        engine_layout=f"sglang-{Release.name()}/linker/{'rocm' if torch.version.hip else pools.device.type}",
+        engine_epoch=_PAGE_FORMAT_VERSION,
+        tensor_parallel=pools.ranks,
+        hash_algorithm=SGLANG,
+        hash_lookahead=int(params.is_eagle),
+        block_tokens=params.page_size,
+        parts=tuple(pools.parts),
+    )
+
+
+def _instance(url: str, layout: Layout) -> EngineInstance:
+    """Describe the engine to the node's router API."""
+    from sglang.srt.runtime_context import get_parallel
+
+    dp_rank = get_parallel().dp_rank or 0
+    return EngineInstance(url.partition("://")[2], layout.model, url, layout.block_tokens, dp_rank, layout.aliases)

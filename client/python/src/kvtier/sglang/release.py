@@ -1,0 +1,50 @@
+"""Decides whether an adapter may run on the installed SGLang."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import sglang
+
+from kvtier._integration.compat import SGLANG, Requirements, check_engine, run_without_cache
+from kvtier._integration.settings import Options
+from kvtier.errors import IncompatibleError
+
+TESTED_RELEASE = "1.0"
+
+
+@dataclass(frozen=True)
+class Release:
+    """What to do on a release that the adapters were not tested with."""
+
+    allow_untested: bool
+    fatal: bool  # stop the engine instead of running it without the cache
+
+    @classmethod
+    def parse(cls, options: Options) -> Release:
+        return cls(
+            allow_untested=options.choice("allow_untested_version", (False, True)),
+            fatal=options.choice("fail_on_untested_version", (False, True)),
+        )
+
+    @staticmethod
+    def name() -> str:
+        """Return the release's part of a namespace. An untested one shares pages with no other version."""
+        version = str(sglang.__version__)
+        return TESTED_RELEASE if version.startswith(f"{TESTED_RELEASE}.") else f"untested-{version}"
+
+    def is_usable(self, adapter: type, requirements: Requirements) -> bool:
+        """Return whether the adapter may cache, and otherwise log why not.
+
+        Raises:
+            IncompatibleError: It may not, and the settings require the cache.
+        """
+        problems = []
+        if self.name() != TESTED_RELEASE and not self.allow_untested:
+            problems.append("this release is untested (set allow_untested_version to try it)")
+        try:
+            check_engine(adapter, SGLANG | requirements, f"SGLang {TESTED_RELEASE}", problems)
+        except IncompatibleError as e:
+            run_without_cache(str(e), self.fatal)
+            return False
+        return True

@@ -1,0 +1,194 @@
+"""Looks up, loads and saves one rank's pages in the background."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Callable, Sequence
+from concurrent import futures
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import torch
+
+from kvtier._integration import blocks
+from kvtier._integration.jobs import BlockIDs, LoadJob, SaveJob
+from kvtier._integration.link import NodeLink
+from kvtier._integration.loader import Load, Loader
+from kvtier._integration.logs import log_failure
+from kvtier._integration.saver import Saver
+from kvtier._util.threads import start_pool
+from kvtier.errors import InvalidError
+from kvtier.sglang.device_pools import GROUPS, DevicePools
+from kvtier.types import BLOCK_HASH_BYTES, Prefix, Tier, unpack_hashes
+
+_LOOKUP_THREADS = 4
+_LOAD_THREADS = 2  # concurrent copies
+_MAX_SPARSE_LENGTHS = 4  # that a lookup reports for a model with windows or states
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Pages:
+    """Consecutive blocks of a chain, and where SGLang keeps them."""
+
+    first: int  # position in the chain
+    hashes: bytes
+    slots: dict[int, tuple[int, torch.Tensor]]  # by group: how many of the last blocks it has, and their slots
+    ready: Any  # SGLang's TransferReady; the slots are valid after its first event
+
+
+class Transfers:
+    """Runs SGLang's requests on the shared Loader and Saver. Only `find` and `wait` block.
+
+    A lookup pins nothing, and a load holds its leases only while it copies. So a request that
+    SGLang never admits holds no memory of the node. The queues are bounded by SGLang's waiting
+    requests and by the slots that the jobs hold.
+    """
+
+    def __init__(self, link: NodeLink, pools: DevicePools, register_memory: bool) -> None:
+        self._link = link
+        self._pools = pools
+        self._is_sparse = any(part.last_blocks for part in pools.parts)
+        self._pinner = blocks.start_pinner(link.client, pools.device, register_memory)
+        slot_bytes = max(shard.slot_bytes for shard in pools.shards.values())
+        save_copier, *load_copiers = (
+            blocks.new_copier(pools.device, slot_bytes, self._pinner) for _ in range(1 + _LOAD_THREADS)
+        )
+        self._saver = Saver(link, pools.rank, pools.shards, save_copier, self._on_saved)
+        self._loader = Loader(link, pools.shards, load_copiers, self._on_loaded, device_kind="", in_place_tier=Tier.RAM)
+        self._lookup_threads = start_pool(_LOOKUP_THREADS, "kvtier-lookup")
+        self._starter = start_pool(1, "kvtier-start")  # waits for slot indices to leave the device
+        self._load_ids = itertools.count()
+        self._loads: dict[str, Future[bool]] = {}
+        self._saves: dict[int, Future[bool]] = {}
+        self._unfinished: set[Future[Any]] = set()
+        self._lookup_threads.submit(link.namespace)  # after a failure, the first lookup tries again
+
+    def lookup(self, chain: bytes, first: int) -> Future[list[int]]:
+        """Run `find` in the background, unless the node's presence index has the answer."""
+        client, ns = self._link.client, self._link.registered
+        client.wait_ready(0)  # raises without waiting if the node is down or hung
+        if ns is not None and (lengths := self._lengths(functools.partial(client.peek, ns), chain, first)) is not None:
+            return finished(lengths)
+        return self._track(self._lookup_threads.submit(self.find, chain, first))
+
+    def find(self, chain: bytes, first: int) -> list[int]:
+        """Return the numbers of blocks from `first` on that all ranks could restore. A failure is a miss."""
+        try:
+            lookup = functools.partial(self._link.client.lookup, self._link.namespace())
+            return self._lengths(lookup, chain, first) or []
+        except Exception as e:
+            log_failure("lookup", e)
+            return []
+
+    def _lengths(self, lookup: Callable[..., Prefix | None], chain: bytes, first: int) -> list[int] | None:
+        """Return restorable lengths in ascending order, or None if lookup has no answer."""
+        prefix = lookup(chain, first_block=first, counted=self._pools.rank == 0)
+        if prefix is None:
+            return None
+        if not self._is_sparse:
+            return list(range(1, prefix.usable_blocks + 1))
+
+        # A shorter prefix needs other windows and states. All ranks look up all parts, so they
+        # disagree only while blocks arrive or leave, and a few lengths are enough to find a common one.
+        lengths: list[int] = []
+        while prefix is not None and prefix.usable_blocks and len(lengths) < _MAX_SPARSE_LENGTHS:
+            lengths.insert(0, prefix.usable_blocks)
+            shorter = chain[: (first + prefix.usable_blocks - 1) * BLOCK_HASH_BYTES]
+            prefix = lookup(shorter, first_block=first, counted=False)
+        return lengths
+
+    def load(self, pages: Pages, timeout: float) -> Future[bool]:
+        """Start a load. The result is whether every page arrived, and no slot is written after it."""
+        if missing := {shard.group for shard in self._pools.shards} - pages.slots.keys():
+            raise InvalidError(f"SGLang has allocated no slots in pool {GROUPS[min(missing)]}")
+        name = str(next(self._load_ids))
+
+        def start(hashes: list[bytes], ids: BlockIDs, result: Future[bool]) -> None:
+            self._loads[name] = result
+            job = LoadJob(name, pages.first, hashes, ids, timeout, force=False, in_memory=False, keeps_prefix=False)
+            self._loader.submit(job, pages.ready)
+
+        return self._start("load", pages, start)
+
+    def save(self, job_id: int, pages: Pages) -> Future[bool]:
+        """Start a save. All ranks must give it the same ID, which selects the writer of replicated pages."""
+
+        def start(hashes: list[bytes], ids: BlockIDs, result: Future[bool]) -> None:
+            self._saves[job_id] = result
+            self._saver.submit(SaveJob(job_id, pages.first, hashes, ids), pages.ready)
+
+        return self._start("save", pages, start)
+
+    def _start(
+        self, operation: str, pages: Pages, start: Callable[[list[bytes], BlockIDs, Future[bool]], None]
+    ) -> Future[bool]:
+        """Call start on a background thread, once the slot indices have reached the host."""
+        result: Future[bool] = self._track(Future())
+
+        def run() -> None:
+            if not result.set_running_or_notify_cancel():  # from here on, SGLang cannot cancel it
+                return
+            try:
+                pages.ready.synchronize_indices()
+                hashes = unpack_hashes(pages.hashes)
+                ids = {
+                    group: [0] * (len(hashes) - count) + self._pools.block_ids(group, slots.numpy(), count)
+                    for group, (count, slots) in pages.slots.items()
+                }
+                start(hashes, ids, result)
+            except Exception as e:
+                log_failure(operation, e)
+                result.set_result(False)
+
+        self._starter.submit(run)
+        return result
+
+    def _on_loaded(self, load: Load) -> None:
+        self._loads.pop(load.job.request).set_result(load.complete)
+
+    def _on_saved(self, job_id: int, failed_mask: int, written_bytes: int) -> None:
+        self._saves.pop(job_id).set_result(not failed_mask)
+
+    def _track(self, future: Future[T]) -> Future[T]:
+        self._unfinished.add(future)
+        future.add_done_callback(self._unfinished.discard)
+        return future
+
+    def wait(self) -> None:
+        """Wait until everything that has been started has ended."""
+        futures.wait(self._unfinished.copy())
+
+    def close(self) -> None:
+        self.wait()
+        self._lookup_threads.shutdown()
+        self._starter.shutdown()
+        self._loader.close()
+        self._saver.close()
+        if self._pinner is not None:
+            self._pinner.close()
+
+
+def copy_slots(transfers: Sequence[Any], keys: list[str]) -> dict[int, tuple[int, torch.Tensor]]:
+    """Start copying the slot indices of SGLang's PoolTransfers to the host, for `Pages.slots`.
+
+    Raises:
+        InvalidError: A pool's keys are not the last ones of `keys`.
+    """
+    slots = {}
+    for transfer in transfers:
+        if transfer.keys != keys[-len(transfer.keys) :]:
+            raise InvalidError(f"the pages of pool {transfer.name} do not end where the prefix ends")
+        indices = transfer.device_indices.flatten().to("cpu", torch.int64, non_blocking=True, copy=True)
+        slots[GROUPS.index(str(transfer.name))] = len(transfer.keys), indices
+    return slots
+
+
+def finished(result: T) -> Future[T]:
+    """Return a future that already has its result."""
+    future: Future[T] = Future()
+    future.set_result(result)
+    return future

@@ -1,0 +1,351 @@
+"""Tests the linker on SGLang's real pools and radix tree, in configurations that no CPU server runs."""
+
+from __future__ import annotations
+
+import sglang_ranks  # isort: split
+
+import contextlib
+import dataclasses
+import json
+import random
+import threading
+import urllib.request
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from conftest import ROOT, Node, Nodes, eventually, lease_count, local_client, token_counts
+from sglang.srt import runtime_context
+from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
+from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
+from sglang.srt.server_args import ServerArgs
+from sglang_ranks import PAGE, Engine, attention_pool, model_config
+from test_session_tracker import find_session, start_two_nodes
+
+import kvtier
+from kvtier.sglang import keys
+from kvtier.sglang.device_pools import DevicePools
+
+KINDS = ("gqa", "mla", "indexer", "window", "states", "states and mla", "gqa draft", "mla draft")
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[Node]:
+    with contextlib.closing(Nodes()) as nodes:
+        yield nodes(http_listen="127.0.0.1:0", ram="512MiB")
+
+
+@pytest.fixture
+def model(request: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Publish SGLang's settings, with a model name that no other test uses."""
+    monkeypatch.setattr(keys, "_clear_count", 0)
+    monkeypatch.setattr(keys, "_updates_at_flush", 0)
+    name = f"org/{request.node.name}"
+    settings = {"page_size": PAGE, "device": "cpu", "unified_cache_external_linker_config": {}}
+    with runtime_context.get_context().override_server_args(model_path=name, **settings):
+        yield name
+
+
+@pytest.fixture
+def engines(model: str) -> Iterator[Callable[..., Engine]]:
+    with contextlib.ExitStack() as stack:
+        yield lambda *args, **settings: stack.enter_context(contextlib.closing(Engine(*args, **settings)))
+
+
+def prompt(pages: int) -> list[int]:
+    """Return a random prompt of which the given number of pages can be reused."""
+    return random.choices(range(50_000), k=pages * PAGE + 5)
+
+
+def parts_of(engine: Engine) -> list[tuple[int, ...]]:
+    return [part.ranks for part in engine.ranks[0].linker._transfers._link.layout.parts]
+
+
+def raise_error(*_: Any, **__: Any) -> None:
+    raise RuntimeError("injected")
+
+
+@pytest.mark.parametrize("heads", [(0,), (0, 1)], ids=["TP=1", "TP=2"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_another_engine_restores_the_bytes(engines: Any, node: Node, failures: Any, kind: str, heads: Any) -> None:
+    writer, reader = engines(node, kind, heads), engines(node, kind, heads)
+    first_turn = prompt(4)
+    second_turn = first_turn + prompt(3)
+    reader.compute(prompt(2))  # so that the engines use different slots
+    assert reader.restore(first_turn) == 0
+
+    writer.compute(first_turn)
+    assert reader.restore(second_turn) == 4 * PAGE
+    writer.compute(second_turn)
+    assert reader.restore(second_turn) == 7 * PAGE, "the load continues a prefix in SGLang's cache"
+    assert not failures()
+
+
+def test_state_is_restored_only_where_it_was_stored(engines: Any, node: Node) -> None:
+    writer, reader = engines(node, "states"), engines(node, "states")
+    tokens = prompt(8)
+    for pages in (2, 5, 8):
+        writer.compute(tokens[: pages * PAGE + 1])
+    reader.enqueue(tokens[: 7 * PAGE + 1])
+    (prefetch,) = reader.ranks[0].cache.linker.prefetches.values()
+    assert prefetch.lookup_future.result() == [2, 5]
+    assert reader.restore(tokens[: 7 * PAGE + 1]) == 5 * PAGE
+
+
+@pytest.mark.parametrize(
+    ("kind", "family", "device", "heads", "parts"),
+    [
+        ("mla", "", "cpu", (0, 1), [(0, 1)]),
+        ("indexer", "", "cpu", (0, 1), [(0, 1)]),
+        ("mla draft", "", "cpu", (0, 1), [(0,), (1,), (0, 1)]),
+        ("one head", "Llama", "cuda", (0, 0, 1, 1), [(0, 1), (2, 3)]),
+        ("one head", "Llama", "cpu", (0, 1, 2, 3), [(0,), (1,), (2,), (3,)]),
+        ("one head", "Unlisted", "cuda", (0, 1, 0, 1), [(0,), (1,), (2,), (3,)]),
+    ],
+)
+def test_replicated_pages_are_stored_once(
+    engines: Any, node: Node, kind: str, family: str, device: str, heads: Any, parts: Any
+) -> None:
+    context = runtime_context.get_context()
+    context.override("test", device=device, tp_size=len(heads))
+    context.server_args._model_config = model_config(f"{family}ForCausalLM", kv_heads=2)
+    writer, reader = engines(node, kind, heads), engines(node, kind, heads)
+    assert parts_of(writer) == parts
+    for tokens in (prompt(3), prompt(3)):  # the ranks take turns
+        writer.compute(tokens)
+        assert reader.restore(tokens) == 3 * PAGE
+
+
+def test_comparison_detects_swapped_heads(engines: Any, node: Node) -> None:
+    tokens = prompt(2)
+    engines(node, "gqa", (0, 1)).compute(tokens)
+    with pytest.raises(AssertionError, match="wrong bytes"):
+        engines(node, "gqa", (1, 0)).restore(tokens)
+
+
+def test_different_engines_share_nothing(engines: Any, node: Node) -> None:
+    tokens = prompt(2)
+    engines(node).compute(tokens)
+    others = {
+        "size": engines(node, heads=(0, 1)),
+        "shape": engines(node, pool=attention_pool(heads=1, head_dim=32)),
+        "type": engines(node, pool=attention_pool(dtype=torch.float16)),
+        "draft": engines(node, "gqa draft"),
+        "salt": engines(node, salt="x"),
+        "revision": engines(node, revision="2"),
+    }
+    assert not [difference for difference, engine in others.items() if engine.restore(tokens)]
+    assert [engines(node).restore(tokens, salt=salt) for salt in ("a", None)] == [0, 2 * PAGE]
+
+
+def test_ranks_count_each_token_once(engines: Any, node: Node, model: str) -> None:
+    tokens = prompt(10)
+    engines(node, "gqa", (0, 1)).compute(tokens[: 4 * PAGE])
+    assert engines(node, "gqa", (0, 1)).restore(tokens) == 4 * PAGE
+    eventually("the counts", lambda: token_counts(node, model) == (4 * PAGE, 10 * PAGE))
+
+
+@pytest.mark.parametrize(
+    "target",
+    ["_transfers._loader._locate_pages", "_transfers._pools.block_ids", "_transfers.load", "_transfers.lookup"],
+)
+def test_failed_read_on_one_rank_recomputes(engines: Any, node: Node, failures: Any, target: str) -> None:
+    tokens = prompt(4)
+    engines(node, "gqa", (0, 1)).compute(tokens)
+    reader = engines(node, "gqa", (0, 1))
+    free_slots = reader.on_ranks(lambda rank: rank._allocator.available_size())
+    with break_method(reader.ranks[1].linker, target):
+        assert reader.restore(tokens) == 0
+    assert len(failures()) == 1
+    assert reader.on_ranks(lambda rank: rank._allocator.available_size()) == free_slots
+    assert reader.restore(tokens) == 4 * PAGE
+
+
+@pytest.mark.parametrize("target", ["_transfers._saver._copier.save", "_transfers._pools.block_ids", "_transfers.save"])
+def test_failed_save_on_one_rank_is_retried(engines: Any, node: Node, failures: Any, target: str) -> None:
+    tokens = prompt(4)
+    writer, reader = engines(node, "gqa", (0, 1)), engines(node, "gqa", (0, 1))
+    with break_method(writer.ranks[1].linker, target):
+        writer.compute(tokens)
+    assert (reader.restore(tokens), failures()) == (0, ["save"])
+    writer.compute(tokens)
+    assert reader.restore(tokens) == 4 * PAGE
+
+
+@contextlib.contextmanager
+def break_method(owner: Any, path: str) -> Iterator[None]:
+    *attributes, method = path.split(".")
+    for attribute in attributes:
+        owner = getattr(owner, attribute)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(owner, method, raise_error)
+        yield
+
+
+def test_scheduler_never_waits_for_the_node(engines: Any, nodes: Nodes) -> None:
+    node = nodes()
+    stored, new = prompt(4), prompt(4)
+    engine = engines(node, "gqa", (0, 1))
+    engine.compute(stored)
+    engine.flush()
+
+    node.freeze()
+    engine.enqueue(stored)
+    engine.on_ranks(lambda rank: rank.insert(rank.request(new)))
+    for _ in range(20):
+        assert not engine.on_ranks(sglang_ranks.Rank.is_idle)
+    assert all(rank.linker._client.attached for rank in engine.ranks), "no call has timed out"
+
+    node.kill()
+    engine.settle()
+    assert engine.restore(stored) == 0
+
+
+def test_ranks_agree_without_another_lookup(engines: Any, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    tokens = prompt(4)
+    engines(node, "gqa", (0, 1)).compute(tokens)
+    reader = engines(node, "gqa", (0, 1))
+    monkeypatch.setattr(reader.ranks[1].linker._transfers, "_lengths", lambda *_: [1, 2])
+    monkeypatch.setattr(type(reader.ranks[0].linker), "lookup", raise_error)
+    assert reader.restore(tokens) == 2 * PAGE
+
+
+def test_request_that_is_never_admitted_holds_no_lease(engines: Any, node: Node, monkeypatch: Any) -> None:
+    tokens = prompt(4)
+    engines(node).compute(tokens)
+    reader = engines(node)
+    (rank,) = reader.ranks
+    copying, resume = threading.Event(), threading.Event()
+    loader = rank.linker._transfers._loader
+    locate = loader._locate_pages
+    monkeypatch.setattr(loader, "_locate_pages", lambda *args: (copying.set(), resume.wait(60), locate(*args))[-1])
+    reader.enqueue(tokens)
+    (prefetch,) = rank.cache.linker.prefetches.values()
+    assert (prefetch.lookup_future.result()[-1], lease_count(node)) == (4, 0)
+
+    # An abort must not free the slots under the running copy.
+    eventually("the copy", lambda: rank.is_idle() or copying.is_set())
+    assert lease_count(node) == 1
+    rank.cache.linker.release_request(prefetch.req.cache_request_handle)
+    assert not rank.is_idle()
+
+    # The lease ends although SGLang does not call the linker again.
+    resume.set()
+    eventually("the lease to end", lambda: lease_count(node) == 0)
+
+
+def test_prefix_on_disk_is_loaded(engines: Any, nodes: Nodes) -> None:
+    node = nodes(nvme="128MiB", http_listen="127.0.0.1:0")
+    tokens = prompt(8)
+    engines(node, "window").compute(tokens)
+    node.stop()
+    node.start()
+    assert engines(node, "window", fetch_timeout=60).restore(tokens) == 8 * PAGE
+
+
+@pytest.mark.parametrize("versioned", [True, False])
+def test_weight_update_hides_old_pages(engines: Any, node: Node, versioned: bool) -> None:
+    tokens = prompt(2)
+    engine = engines(node)
+    engine.compute(tokens)
+    engine.flush()
+    assert engine.restore(tokens) == 2 * PAGE, "a plain flush keeps the pages"
+
+    if versioned:
+        runtime_context.get_context().override("test", weight_version="2")
+        engine.flush()
+    else:
+        updater = SimpleNamespace(flush_cache=lambda **_: engine.flush() or True)
+        update = SimpleNamespace(flush_cache=True, torch_empty_cache=False)
+        SchedulerWeightUpdaterManager.flush_cache_after_weight_update(updater, update, True, "")
+    assert engine.restore(tokens) == 0
+    engine.compute(tokens)
+    engine.flush()
+    assert engine.restore(tokens) == 2 * PAGE
+
+
+def test_one_session_covers_all_ranks_and_follows_its_requests(engines: Any, nodes: Nodes, failures: Any) -> None:
+    first, second = start_two_nodes(nodes)
+    tokens = prompt(7)
+    here, there = engines(first, "gqa", (0, 1)), engines(second, "gqa", (0, 1), fetch_timeout=60)
+    with local_client(first) as client:
+
+        def session_is(owner: str, blocks: int) -> bool:
+            session = find_session(client, "talk")
+            return session is not None and (session.owner_name, session.blocks) == (owner, blocks)
+
+        for pages in (3, 5):  # SGLang passes only the second turn's new pages
+            here.compute(tokens[: pages * PAGE], session="talk")
+            eventually(f"{pages} blocks", lambda pages=pages: session_is("first", pages))
+
+        eventually("a hit on the other node", lambda: there.restore(tokens, session="talk") == 5 * PAGE)
+        there.compute(tokens, session="talk")
+        eventually("the session to move and grow", lambda: session_is("second", 7))
+    assert "finding a page's prefix" not in failures()
+
+
+@pytest.mark.parametrize("salt", [None, "tenant ü"])
+@pytest.mark.parametrize("kind", ["gqa", "gqa draft"])
+def test_token_queries_agree_with_sglang(engines: Any, node: Node, model: str, kind: str, salt: str | None) -> None:
+    tokens = prompt(3)
+    with runtime_context.get_parallel().override(dp_rank=None):
+        engines(node, kind, engine_url="http://engine:1").compute(tokens, salt=salt)
+    query = {"model": model, "block_size": PAGE, "token_ids": tokens, "cache_salt": salt or ""}
+    url = f"http://127.0.0.1:{node.http_port}/query"
+    request = urllib.request.Request(url, json.dumps(query).encode(), {"Content-Type": "application/json"})
+    with urllib.request.urlopen(request, timeout=60) as response:
+        assert json.load(response)["default"]["engine:1"]["longest_matched"] == 3 * PAGE
+
+
+@pytest.mark.parametrize("cause", ["version", "interface"])
+def test_untested_release_runs_without_the_cache(
+    engines: Any, node: Node, monkeypatch: pytest.MonkeyPatch, caplog: Any, cause: str
+) -> None:
+    tokens = prompt(2)
+    engines(node).compute(tokens)
+    if cause == "version":
+        monkeypatch.setattr("sglang.__version__", "1.1.0")
+    else:
+        monkeypatch.delattr(UnifiedCacheLinkerWrapper, "_start_prefetch_load")
+
+    engine = engines(node)
+    assert engine.restore(tokens) == 0
+    engine.compute(tokens)
+    engine.flush()
+    assert "running WITHOUT the cache" in caplog.text
+    with pytest.raises(kvtier.IncompatibleError, match=r"works with SGLang 1\.0"):
+        engines(node, fail_on_untested_version=True)
+
+
+def test_untested_release_can_have_its_own_namespace(engines: Any, node: Node, monkeypatch: Any) -> None:
+    tokens = prompt(2)
+    engines(node).compute(tokens)
+    monkeypatch.setattr("sglang.__version__", "1.1.0")
+    writer, reader = (engines(node, allow_untested_version=True) for _ in range(2))
+    assert reader.restore(tokens) == 0
+    writer.compute(tokens)
+    assert reader.restore(tokens) == 2 * PAGE
+
+
+def test_unsupported_caches_are_refused(engines: Any, node: Node) -> None:
+    subclassed = attention_pool()
+    subclassed.__class__ = type("PoolWithMoreState", (type(subclassed),), {})
+    for pool in (attention_pool(kv_cache_layout="hnd"), subclassed):
+        with pytest.raises(kvtier.IncompatibleError, match="use the storage backend"):
+            engines(node, pool=pool)
+
+    params = dataclasses.replace(sglang_ranks.cache_params("mla"), attn_cp_size=2)
+    with pytest.raises(kvtier.IncompatibleError, match="context parallelism"):
+        DevicePools(None, params, set())
+    with pytest.raises(kvtier.InvalidError, match="unknown keys"):
+        engines(node, endpont="x")
+
+
+def test_example_settings_are_valid_server_args(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the example's settings are checked, because it needs a GPU."""
+    monkeypatch.syspath_prepend(str(ROOT / "examples"))
+    from sglang_prefix import settings
+
+    assert ServerArgs(**settings("/model", "/run/k.sock")).enable_unified_cache_external_linker

@@ -1,0 +1,143 @@
+"""Tests both adapters in a real SGLang server, started with the flags in the guide."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import sys
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from conftest import ROOT, Node, eventually, local_client
+from servers import (
+    BLOCK_TOKENS,
+    CACHED_TOKENS,
+    MODEL,
+    SERVED_NAME,
+    TIMEOUTS,
+    AdapterChecks,
+    HTTPServer,
+    command,
+    new_prompt,
+    offline_environment,
+    token_of,
+)
+from test_session_tracker import CLUSTER, find_session
+
+CPU_FLAGS = f"""--device cpu --attention-backend torch_native --dtype float32 --page-size {BLOCK_TOKENS}
+    --max-total-tokens 4096 --context-length 2048 --max-running-requests 4 --chunked-prefill-size 128
+    --disable-overlap-schedule --skip-server-warmup --grammar-backend none""".split()
+ENGINE_URL = "http://sglang.test:30000"
+
+
+class SGLang(HTTPServer):
+    health_path = "/v1/loads"
+
+    def __init__(self, directory: Path, flags: list[str]) -> None:
+        program = [sys.executable, str(Path(__file__).with_name("sglang_cpu.py"))]
+        names = ["--model-path", MODEL, "--served-model-name", SERVED_NAME]
+        super().__init__([*program, *names, *flags, *CPU_FLAGS], os.environ, directory / "log")
+
+    def generate(self, prompt: list[int], new: int = 16, **fields: Any) -> tuple[list[int], int]:
+        sampling = {"temperature": 0, "max_new_tokens": new, "ignore_eos": True}
+        reply = self.request("/generate", {"input_ids": prompt, "sampling_params": sampling} | fields)
+        return reply["output_ids"], reply["meta_info"]["cached_tokens"]
+
+    def forget(self) -> None:
+        def flush() -> bool:
+            with contextlib.suppress(urllib.error.HTTPError), self.open("/flush_cache", {}):
+                return True
+            return False  # SGLang refuses while it is saving
+
+        eventually("a flush", flush)
+
+    def is_busy(self) -> bool:
+        return any(load["num_waiting_reqs"] for load in self.request("/v1/loads")["loads"])
+
+
+def guide_flags(config_flag: str, **settings: Any) -> list[str]:
+    """Return the flags of the guide's command that ends with config_flag, with further settings in it."""
+    guide = (ROOT / "docs/guides/sglang.md").read_text().replace("\\\n", "")
+    found = re.search(rf"launch_server --model-path MODEL (.* {config_flag} '[^']*')", guide)
+    assert found is not None
+    *flags, config = shlex.split(found[1])
+    return [*flags, json.dumps(json.loads(config) | settings)]
+
+
+def router(node: Node, path: str, body: Any = None) -> Any:
+    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {token_of('chat')}"}
+    url = f"http://127.0.0.1:{node.http_port}{path}"
+    request = urllib.request.Request(url, json.dumps(body).encode() if body else None, headers)
+    with urllib.request.urlopen(request, timeout=60) as response:
+        return response.read().decode()
+
+
+@pytest.fixture(scope="class")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    with offline_environment(tmp_path_factory.mktemp("node"), bootstrap="true", name="only", **CLUSTER) as started:
+        yield started
+
+
+@pytest.fixture(scope="class")
+def engine(request: Any, node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SGLang]:
+    with contextlib.closing(SGLang(tmp_path_factory.mktemp("engine"), request.cls.flags())) as server:
+        eventually("SGLang to be ready", server.ready, 900)
+        yield server
+
+
+class TestLinkerServer(AdapterChecks):
+    @staticmethod
+    def flags() -> list[str]:
+        settings = TIMEOUTS | {"engine_url": ENGINE_URL}
+        return guide_flags(
+            "--unified-cache-external-linker-config", linker_extra_config=settings, prefetch_policy="wait_complete"
+        )
+
+    @pytest.mark.parametrize("name", [MODEL, SERVED_NAME])
+    def test_queries_know_the_name_and_the_salt(self, engine: SGLang, node: Node, name: str, tmp_path: Path) -> None:
+        prompt = new_prompt()
+        engine.generate(prompt, cache_salt="a")
+        engine.forget()
+
+        def matched(salt: str) -> int:
+            query = {"model": name, "block_size": BLOCK_TOKENS, "token_ids": prompt, "cache_salt": salt}
+            (instances,) = json.loads(router(node, "/query", query)).values()
+            return sum(instance["longest_matched"] for instance in instances.values())
+
+        assert [matched(salt) for salt in ("a", "b", "")] == [CACHED_TOKENS, 0, 0]
+        assert [engine.generate(prompt, **salt)[1] for salt in ({"cache_salt": "a"}, {})] == [CACHED_TOKENS, 0]
+        engine.forget()
+        assert "sglang.test:30000" in router(node, f"/route?model={name}&session=new")
+        (tmp_path / "prompt").write_text(json.dumps(prompt))
+        explained = command(node, "explain", f"--namespace={name}", str(tmp_path / "prompt"))
+        assert "9 of 9 blocks" in explained.stdout, explained
+
+    def test_session_id_records_a_session(self, engine: SGLang, node: Node) -> None:
+        prompt = new_prompt()
+        with local_client(node) as client:
+            for turn in range(2):  # the second turn's prefix is in SGLang's own cache
+                output, _ = engine.generate(prompt, new=40, session_id="talk")
+                blocks = (len(prompt) + len(output) - 1) // BLOCK_TOKENS
+                eventually(f"turn {turn}", lambda n=blocks: getattr(find_session(client, "talk"), "blocks", 0) == n)
+                prompt += output + new_prompt()[:50]
+        assert "finding a page's prefix" not in engine.log()
+
+
+class TestTwoRanks(AdapterChecks):
+    @staticmethod
+    def flags() -> list[str]:
+        return [*TestLinkerServer.flags(), "--tp-size=2"]
+
+
+class TestStorageServer(AdapterChecks):
+    @staticmethod
+    def flags() -> list[str]:
+        flags = guide_flags("--hicache-storage-backend-extra-config", **TIMEOUTS)
+        return [*flags, "--hicache-ratio=2", "--hicache-storage-prefetch-policy=wait_complete"]
