@@ -70,7 +70,7 @@ func (c *catalog) addTenant(q Quota) {
 	c.ram.addTenant(q.RAMBytes)
 	c.disk.addTenant(q.DiskBytes)
 	c.index.chargedByTenant = append(c.index.chargedByTenant, 0)
-	c.dirty.byTenant = append(c.dirty.byTenant, new(blockList))
+	c.dirty.byTenant = append(c.dirty.byTenant, new(tenantQueues))
 }
 
 // partsOnDevices returns the parts of b that are in the HBM of any device.

@@ -2,6 +2,8 @@ package tier
 
 import (
 	"cmp"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -99,8 +101,15 @@ func (s diskSet) anyInState(state State) bool {
 func (d *disk) writable(now time.Time) bool { return d.state == Ready && !now.Before(d.pauseUntil) }
 
 // withinBudget reports whether the write budget allows one more write of the given size and urgency.
-func (d *disk) withinBudget(now time.Time, bytes int64, u urgency) bool {
-	return d.WriteBudget.Allows(now, d.writingBytes+bytes, u > flushEventually)
+func (d *disk) withinBudget(now time.Time, t *tenant, bytes int64, u urgency) bool {
+	return d.WriteBudget.Allows(now, t.name, d.writingBytes+bytes, u > flushEventually)
+}
+
+// shareWriteBudgets divides each disk's write budget among the tenants.
+func (s diskSet) shareWriteBudgets(quotas map[string]Quota) {
+	for _, d := range s {
+		d.WriteBudget.SetTenants(slices.Collect(maps.Keys(quotas)))
+	}
 }
 
 // freeBytes returns a driver's free space, including freed slots that it cannot reuse yet.

@@ -73,6 +73,7 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 		return nil, err
 	}
 
+	catalog.disks.shareWriteBudgets(cfg.Quotas)
 	h.lifecycle = newLifecycle(ctx, &h.mu)
 	h.namespaces = newNamespaceTable(&cfg, catalog)
 	h.scheduler = newScheduler(&cfg, h.lifecycle, catalog)

@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -10,8 +11,8 @@ import (
 
 // This file implements the scheduler's fair queueing. A transfer moves one page. A flow is the
 // transfers of one request, and a lane is the queue in front of one disk, device bus or network.
-// Each lane serves its flows in round-robin order, one batch at a time, and measures its own
-// throughput so that a fetch can predict when its pages will arrive.
+// Each lane gives the tenants equal bytes, and serves a tenant's flows in round-robin order, one batch
+// at a time. It measures its own throughput so that a fetch can predict when its pages will arrive.
 
 // Flow priorities. Prefetches use 0 to MaxPriority.
 const (
@@ -19,11 +20,12 @@ const (
 	demandPriority    = MaxPriority + 2 // a caller is waiting
 )
 
-// flow is the transfers of one fetch, prefetch or peer read. It is the unit of fairness: flows take
-// turns on each lane. Guarded by the indexLock.
+// flow is the transfers of one fetch, prefetch or peer read. A tenant's flows take turns on each
+// lane. Guarded by the indexLock.
 type flow struct {
 	ctx      context.Context // bounds reads from peers
 	priority int
+	tenant   *tenant      // nil for the node's own work
 	clock    *waitClock   // nil unless an engine is waiting
 	peer     string       // the node that the pages are read for, if it is not this one
 	queues   []*flowQueue // one per lane that the flow has used
@@ -62,6 +64,7 @@ type transferResult struct {
 type flowQueue struct {
 	flow         *flow
 	lane         *lane
+	share        *laneShare // of the flow's tenant
 	transfers    fifo[*transfer]
 	queuedBytes  int64
 	running      int // batches
@@ -77,7 +80,7 @@ func (f *flow) queueOn(l *lane) *flowQueue {
 			return q
 		}
 	}
-	q := &flowQueue{flow: f, lane: l}
+	q := &flowQueue{flow: f, lane: l, share: l.shareOf(f.tenant)}
 	f.queues = append(f.queues, q)
 	return q
 }
@@ -128,9 +131,47 @@ type lane struct {
 	startedBatches int
 	meter          rateMeter
 
+	shares map[*tenant]*laneShare
+	clock  int64 // the highest position at which a batch has started; see laneShare
+
 	// The buffers of reads for peers, from the start of a read until its page has been sent.
 	peerBytes       int64
 	peerBytesByPeer map[string]int64
+}
+
+// laneShare is a tenant's position in start-time fair queueing: the tenant with the lowest position
+// goes next, and advances by the bytes that it moves. An idle tenant falls behind the lane's clock,
+// but is counted as being at it, so that it cannot save up turns.
+type laneShare struct{ position int64 }
+
+// shareOf returns a tenant's share of the lane.
+func (l *lane) shareOf(t *tenant) *laneShare {
+	if l.shares == nil {
+		l.shares = map[*tenant]*laneShare{}
+	}
+	if l.shares[t] == nil {
+		l.shares[t] = new(laneShare)
+	}
+	return l.shares[t]
+}
+
+// position returns where the next batch of the queue's tenant would start.
+func (q *flowQueue) position() int64 { return max(q.share.position, q.lane.clock) }
+
+// class returns the flow's priority in comparison with other tenants' flows. All prefetches are equal
+// there, because a tenant chooses their priorities itself.
+func (f *flow) class() int { return max(f.priority, MaxPriority) }
+
+// goesBefore reports whether q should be served before other, which has waited longer.
+func (q *flowQueue) goesBefore(other *flowQueue, ignorePriorities bool) bool {
+	byPosition := cmp.Compare(other.position(), q.position())
+	switch {
+	case ignorePriorities:
+		return byPosition > 0
+	case q.share == other.share:
+		return q.flow.priority > other.flow.priority
+	}
+	return cmp.Or(cmp.Compare(q.flow.class(), other.flow.class()), byPosition) > 0
 }
 
 // A lane starts no read for a peer while that peer, or all peers together, hold this much in its
@@ -214,6 +255,8 @@ func (l *lane) nextBatch() *transferBatch {
 		}
 
 		l.startedBatches++
+		l.clock = q.position()
+		q.share.position = l.clock + batch.bytes
 		l.queuedPages -= int64(len(batch.transfers))
 		l.running++
 		l.runningBytes += batch.bytes
@@ -228,22 +271,22 @@ func (l *lane) nextBatch() *transferBatch {
 }
 
 // nextQueue returns the index in l.waiting of the queue to serve, or -1 if none can start. It
-// prefers the first flow whose caller is waiting, and otherwise the flow with the highest priority.
+// prefers flows whose callers are waiting, then migrations and then prefetches.
 func (l *lane) nextQueue() int {
 	if l.running-l.hung >= l.depth {
 		return -1
 	}
 
 	best := -1
+	ignorePriorities := (l.startedBatches+1)%fairnessInterval == 0
+	onlyDemand := !ignorePriorities && l.running-l.hung >= l.depth-l.depth/4 // keep some depth free for callers
 	for i, q := range l.waiting {
 		atLimit := q.runningPages >= l.flowPages || q.runningBytes+q.transfers.front().bytes > l.flowBytes
 		switch {
 		// Skip a flow that has reached its limit on running work or on buffers.
 		case q.running >= 2 && atLimit, q.waitsForBuffers():
-		case q.flow.priority == demandPriority || (l.startedBatches+1)%fairnessInterval == 0:
-			return i
-		case l.running-l.hung >= l.depth-l.depth/4: // keep some depth free for waiting callers
-		case best < 0 || q.flow.priority > l.waiting[best].flow.priority:
+		case onlyDemand && q.flow.priority != demandPriority:
+		case best < 0 || q.goesBefore(l.waiting[best], ignorePriorities):
 			best = i
 		}
 	}
@@ -261,31 +304,47 @@ func (l *lane) finishBatch(batch *transferBatch) {
 
 // laneForecast predicts how long a lane needs for the transfers of one flow.
 type laneForecast struct {
-	rate           float64 // bytes per second; 0 if unknown
-	runningBytes   int64   // bytes that other flows have running
-	queuedBytes    int64   // bytes queued by the other flows that take turns with this one
-	competingFlows int64   // number of those flows
+	rate         float64 // bytes per second; 0 if unknown
+	runningBytes int64   // bytes that other flows have running
+
+	// The tenant's other flows take turns with this one, and other tenants take turns with all of them.
+	flows, tenants competitors
 }
+
+// competitors describes the flows or tenants that take turns with another.
+type competitors struct{ count, queuedBytes int64 }
+
+// bytesDuring returns what the competitors transfer while the other one transfers the given bytes.
+// Each transfers the same amount, unless it finishes earlier.
+func (c competitors) bytesDuring(bytes int64) int64 { return min(bytes*c.count, c.queuedBytes) }
 
 // forecast returns the lane's current speed and the work that competes with f.
 func (l *lane) forecast(f *flow, now time.Time) laneForecast {
 	fc := laneForecast{rate: l.meter.rate(now), runningBytes: l.runningBytes - f.queueOn(l).runningBytes}
+	tenants := map[*tenant]bool{}
 	for _, q := range l.waiting {
-		if q.flow != f && q.flow.priority >= f.priority {
-			fc.queuedBytes += q.queuedBytes
-			fc.competingFlows++
+		switch other := q.flow; {
+		case other == f:
+		case other.tenant == f.tenant && other.priority >= f.priority:
+			fc.flows.queuedBytes += q.queuedBytes
+			fc.flows.count++
+		case other.tenant != f.tenant && other.class() >= f.class():
+			fc.tenants.queuedBytes += q.queuedBytes
+			tenants[other.tenant] = true
 		}
 	}
+	fc.tenants.count = int64(len(tenants))
 	return fc
 }
 
-// seconds returns how long the flow needs for the given bytes. Because of round-robin scheduling,
-// each competing flow transfers the same amount in that time, unless it finishes earlier.
+// seconds returns how long the flow needs for the given bytes.
 func (fc laneForecast) seconds(bytes int64) float64 {
 	if fc.rate == 0 {
 		return 0
 	}
-	return float64(fc.runningBytes+bytes+min(bytes*fc.competingFlows, fc.queuedBytes)) / fc.rate
+	bytes += fc.flows.bytesDuring(bytes)
+	bytes += fc.tenants.bytesDuring(bytes)
+	return float64(fc.runningBytes+bytes) / fc.rate
 }
 
 // rateMeter measures the throughput of a saturated resource. While a resource is not saturated, its

@@ -57,7 +57,7 @@ func newLoader(ctx context.Context, f *fetch) *loader {
 	now := time.Now()
 	l := &loader{fetch: f}
 	l.ctx, l.cancel = f.h.lifecycle.cancelOnClose(ctx)
-	l.flow = &flow{ctx: l.ctx, priority: demandPriority}
+	l.flow = &flow{ctx: l.ctx, priority: demandPriority, tenant: f.ns.tenant}
 	l.maxInFlightBytes = min(maxLoadingBytes, f.h.catalog.ram.shares[f.ns.tenant.num].limit/loadingDivisor)
 	l.alloc.numaNodes = f.req.NUMANodes
 

@@ -56,7 +56,12 @@ func (h *Hierarchy) OpenPeerReader(id paging.NamespaceID, blocks []paging.BlockP
 	}
 
 	catalog := h.catalog
-	reader := &PeerReader{h: h, ns: ns, flow: flow{priority: migrationPriority}, rows: make([]peerRow, len(blocks))}
+	reader := &PeerReader{
+		h:    h,
+		ns:   ns,
+		flow: flow{priority: migrationPriority, tenant: ns.tenant},
+		rows: make([]peerRow, len(blocks)),
+	}
 	ns.lastUsed = nowSeconds()
 	h.metrics.PinnedSets++
 	for i, want := range blocks {

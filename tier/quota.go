@@ -75,6 +75,7 @@ func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
 	defer h.mu.Unlock()
 
 	h.namespaces.quotas = maps.Clone(quotas)
+	h.catalog.disks.shareWriteBudgets(quotas)
 	for _, t := range h.namespaces.tenants {
 		t.quota = quotas[t.name]
 	}

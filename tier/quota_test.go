@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -172,6 +173,65 @@ func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
 			if existing.fetchPrefixLen(promptHashes(i, 1)) != 1 {
 				t.Fatalf("block %d of the old tenant is lost", i)
 			}
+		}
+	})
+}
+
+// openTwoTenants returns the caches of two tenants that share 16 MiB of RAM and one disk.
+func openTwoTenants(t *testing.T, config tier.Disk, disk tier.Durable) (modest, hog *testCache) {
+	ns := singlePartNamespace(64 * kib)
+	modest = &testCache{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant, "hog")}
+	quotas := map[string]tier.Quota{ns.Tenant: {}, "hog": {}}
+	modest.start(tier.Config{Arena: modest.ram, Quotas: quotas, Disks: []tier.Disk{config}}, disk)
+	return modest, modest.asTenant("hog")
+}
+
+// A tenant with one fetch gets as much of a disk as a tenant with many.
+func TestDiskReadsAreSharedByTenant(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := limitReads(newFakeDisk(64*mib), 4*mib)
+		modest, hog := openTwoTenants(t, tier.Disk{BudgetBytes: 64 * mib, ReadDepth: 1}, disk)
+		modest.putAndDemote(promptHashes(100, 16))
+		for i := range 12 {
+			hog.putAndDemote(promptHashes(i, 8))
+		}
+
+		var fetches sync.WaitGroup
+		defer fetches.Wait()
+		for i := range 12 {
+			fetches.Go(func() { hog.fetchPrefixLen(promptHashes(i, 8)) })
+		}
+		synctest.Wait()
+
+		got := modest.fetchPrefixLen(promptHashes(100, 16))
+		if loaded := modest.Metrics().LoadedPages; got != 16 || loaded > 3*16 {
+			t.Errorf("fetched %d blocks while the disk read %d pages, want 16 and about twice that", got, loaded)
+		}
+	})
+}
+
+// A tenant's durable write does not queue behind the whole backlog of another.
+func TestDiskWritesAreSharedByTenant(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		modest, hog := openTwoTenants(t, tier.Disk{BudgetBytes: 64 * mib}, limitWrites(newFakeDisk(64*mib), 4*mib))
+		urgent := tier.CommitOptions{Retention: &paging.Retention{Priority: 100}}
+		hog.put(promptHashes(1, 80), 0, allParts, urgent)
+
+		out := modest.putDurable(promptHashes(2, 8))
+		if flushed := modest.Metrics().FlushedBlocks; !allOutcomesAre(out, paging.OutcomeCommitted) || flushed > 40 {
+			t.Errorf("got %v after %d blocks were flushed, want all committed before half of the backlog", out, flushed)
+		}
+	})
+}
+
+// A tenant can write durably after another has spent all of the write budget that it may.
+func TestOneTenantCannotSpendTheWriteBudget(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		config := tier.Disk{BudgetBytes: 64 * mib, WriteBudget: tier.NewWriteBudget(64 * 64 * kib)}
+		modest, hog := openTwoTenants(t, config, newFakeDisk(64*mib))
+		hog.putDurable(promptHashes(1, 80))
+		if out := modest.putDurable(promptHashes(2, 16)); !allOutcomesAre(out, paging.OutcomeCommitted) {
+			t.Errorf("got %v, want all committed", out)
 		}
 	})
 }

@@ -22,7 +22,7 @@ import (
 //
 // Each disk, each direction of each device, and the network has its own queue, called a lane, so a
 // slow or hung resource does not delay the others. The transfers of one request form a flow. A lane
-// serves flows in turn, one batch at a time. Its queues are bounded because each transfer owns a
+// serves tenants and their flows in turn, one batch at a time. Its queues are bounded because each transfer owns a
 // destination slot, or belongs to a request that a peer's budget has admitted.
 type scheduler struct {
 	mu        *indexLock

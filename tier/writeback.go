@@ -42,25 +42,34 @@ func urgencyOf(b *block) urgency {
 
 // dirtyQueues holds the blocks that wait for write-back, oldest first. Guarded by the indexLock.
 type dirtyQueues struct {
-	now, soon   blockList
-	byTenant    []*blockList // flushEventually, by tenant number
-	changed     broadcast    // wakes the flusher
-	lastDropped time.Time    // when a dirty block was last evicted
+	byTenant    []*tenantQueues // by tenant number
+	changed     broadcast       // wakes the flusher
+	lastDropped time.Time       // when a dirty block was last evicted
 }
+
+// tenantQueues holds one tenant's dirty blocks, by urgency.
+type tenantQueues struct{ now, soon, eventually blockList }
 
 // queue returns the queue for a tenant's blocks of the given urgency.
 func (q *dirtyQueues) queue(t *tenant, u urgency) *blockList {
-	switch u {
+	switch queues := q.byTenant[t.num]; u {
 	case flushNow:
-		return &q.now
+		return &queues.now
 	case flushSoon:
-		return &q.soon
+		return &queues.soon
+	default:
+		return &queues.eventually
 	}
-	return q.byTenant[t.num]
 }
 
-// all returns every queue, most urgent first.
-func (q *dirtyQueues) all() []*blockList { return append([]*blockList{&q.now, &q.soon}, q.byTenant...) }
+// all returns every queue.
+func (q *dirtyQueues) all() []*blockList {
+	lists := make([]*blockList, 0, 3*len(q.byTenant))
+	for _, queues := range q.byTenant {
+		lists = append(lists, &queues.now, &queues.soon, &queues.eventually)
+	}
+	return lists
+}
 
 // droppedWithin reports whether a dirty block was evicted during the last period, which means that
 // write-back is not keeping up.
@@ -221,7 +230,8 @@ func (f *flusher) availableDisksLocked() (disks []*disk) {
 	return disks
 }
 
-// nextBatchLocked builds a batch for d from about limit bytes of the most urgent blocks that are due.
+// nextBatchLocked builds a batch for d from about limit bytes of the blocks that are due. Tenants take
+// turns at going first, because they choose the urgency of their blocks themselves.
 func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 	c := f.catalog
 	now := time.Now()
@@ -234,23 +244,30 @@ func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 		}
 	}
 
-	// Urgent blocks are always due.
 	always := func() bool { return true }
-	takeFrom(&c.dirty.now, always)
-	takeFrom(&c.dirty.soon, always)
-
-	// Other blocks are due after FlushDelay, or immediately if RAM is filling up, the node is
-	// stopping, or an eviction is waiting for them. Tenants take turns at going first.
 	halfFull := c.ram.used() > c.ram.budget/2
-	f.nextTenant++
+	first := f.nextTenant
 	for i := range c.dirty.byTenant {
-		num := (f.nextTenant + i) % len(c.dirty.byTenant)
-		q, ram := c.dirty.byTenant[num], c.ram.shares[num]
+		num := (first + i) % len(c.dirty.byTenant)
+		queues, ram := c.dirty.byTenant[num], c.ram.shares[num]
+		wasEmpty := len(batch.blocks) == 0
+
+		// Urgent blocks are always due.
+		takeFrom(&queues.now, always)
+		takeFrom(&queues.soon, always)
+
+		// Other blocks are due after FlushDelay, or immediately if RAM is filling up, the node is
+		// stopping, or an eviction is waiting for them.
+		q := &queues.eventually
 		eager := halfFull || f.lifecycle.closed || ram.used() > cmp.Or(ram.capacity, ram.limit)/2
 		takeFrom(q, func() bool {
 			withinShare := len(batch.blocks) == 0 || c.disk.shares[num].reserved < ram.limit/flushDivisor
 			return withinShare && (eager || q.frontExpedited() || q.frontAge(now) >= f.delay)
 		})
+
+		if wasEmpty && len(batch.blocks) > 0 {
+			f.nextTenant = num + 1
+		}
 	}
 	return batch
 }
@@ -271,10 +288,10 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 	}
 
 	bytes := ns.slotBytesOf(parts)
-	if !batch.disk.withinBudget(now, bytes, ramCopy.dirty) {
+	if !batch.disk.withinBudget(now, ns.tenant, bytes, ramCopy.dirty) {
 		// An urgent block that is too large for the remaining budget must not hold up the smaller
 		// ones behind it, so it moves to the least urgent queue.
-		tooLarge := batch.disk.withinBudget(now, paging.UnitBytes, ramCopy.dirty) &&
+		tooLarge := batch.disk.withinBudget(now, ns.tenant, paging.UnitBytes, ramCopy.dirty) &&
 			!f.canWriteLocked(b, false /* withoutDelay */)
 		if !tooLarge || ramCopy.dirty == flushEventually {
 			return false
@@ -453,7 +470,7 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, flushed flushedBlock, ref
 	written := !slices.Contains(refs, 0)
 	for i, part := range flushed.parts.All() {
 		if refs[i] != 0 {
-			batch.disk.WriteBudget.Spend(time.Now(), flushed.ns.slotBytes[part])
+			batch.disk.WriteBudget.Spend(time.Now(), flushed.ns.tenant.name, flushed.ns.slotBytes[part])
 		}
 		if written {
 			catalog.publish(catalog.disk, b, part, batch.disk.levelRef(refs[i]), catalog.index.sumsOf(b)[part])
@@ -492,10 +509,11 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, flushed flushedBlock, ref
 func (f *flusher) canWriteLocked(b *block, withoutDelay bool) bool {
 	c := f.catalog
 	now := time.Now()
-	bytes := c.index.namespaceOf(b).slotBytesOf(c.partsMissingBelow(c.ram, b))
+	ns := c.index.namespaceOf(b)
+	bytes := ns.slotBytesOf(c.partsMissingBelow(c.ram, b))
 	return slices.ContainsFunc(c.disks, func(d *disk) bool {
 		usable := d.writable(now) || (!withoutDelay && (d.state == Ready || d.state == Loading))
-		return usable && d.withinBudget(now, bytes, c.ram.copyOf(b).dirty)
+		return usable && d.withinBudget(now, ns.tenant, bytes, c.ram.copyOf(b).dirty)
 	})
 }
 

@@ -19,20 +19,35 @@ const (
 // Other writes stop once 3/4 is spent, and are paced to about 1/16 per hour so that one burst
 // cannot use up the whole day's budget.
 //
+// Half of each of these limits is reserved for the tenants in equal shares. A share is not lent,
+// because bytes that have been written cannot be taken back.
+//
 // It is safe for concurrent use. A nil WriteBudget is unlimited.
 type WriteBudget struct {
 	mu          sync.Mutex
 	bytesPerDay int64
-	history     WriteHistory
-	spent       int64 // sum of history.Bytes
+	tenants     []string // those that have a share
+
+	newest   int64 // see WriteHistory
+	byTenant map[string]*tenantWrites
+	total    writeTotals
+}
+
+// writeTotals is the bytes written in the two periods that a WriteBudget limits.
+type writeTotals struct{ day, hour int64 }
+
+// tenantWrites is one tenant's part of a WriteBudget.
+type tenantWrites struct {
+	writeTotals
+	buckets [budgetBuckets]int64
 }
 
 // WriteHistory is the state of a WriteBudget that outlives a restart.
 type WriteHistory struct {
-	// Newest is the Unix time of Bytes[0], in units of ten minutes.
+	// Newest is the Unix time of each tenant's first bucket, in units of ten minutes.
 	Newest int64 `json:"newest"`
-	// Bytes holds the bytes written in each ten minutes, newest first.
-	Bytes [budgetBuckets]int64 `json:"bytes"`
+	// Tenants holds the bytes that each tenant wrote in each ten minutes, newest first.
+	Tenants map[string][budgetBuckets]int64 `json:"tenants"`
 }
 
 // NewWriteBudget returns an unspent budget, or nil if bytesPerDay is 0.
@@ -40,7 +55,7 @@ func NewWriteBudget(bytesPerDay int64) *WriteBudget {
 	if bytesPerDay <= 0 {
 		return nil
 	}
-	return &WriteBudget{bytesPerDay: bytesPerDay}
+	return &WriteBudget{bytesPerDay: bytesPerDay, byTenant: map[string]*tenantWrites{}}
 }
 
 // SetLimit changes the bytes per day, which must be positive. b must not be nil.
@@ -50,8 +65,19 @@ func (b *WriteBudget) SetLimit(bytesPerDay int64) {
 	b.bytesPerDay = bytesPerDay
 }
 
-// Allows reports whether a write fits the budget. It reserves nothing.
-func (b *WriteBudget) Allows(now time.Time, bytes int64, valuable bool) bool {
+// SetTenants replaces the tenants that have a share.
+func (b *WriteBudget) SetTenants(tenants []string) {
+	if b == nil {
+		return
+	}
+
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.tenants = tenants
+}
+
+// Allows reports whether a tenant's write fits the budget. It reserves nothing.
+func (b *WriteBudget) Allows(now time.Time, tenant string, bytes int64, valuable bool) bool {
 	if b == nil {
 		return true
 	}
@@ -60,17 +86,38 @@ func (b *WriteBudget) Allows(now time.Time, bytes int64, valuable bool) bool {
 	defer b.mu.Unlock()
 
 	b.advanceLocked(now)
-	if valuable {
-		return b.spent+bytes <= b.bytesPerDay
+	day := func(t writeTotals) int64 { return t.day }
+	hour := func(t writeTotals) int64 { return t.hour }
+	if b.total.day+bytes > b.bytesPerDay || !b.fitsLocked(tenant, bytes, b.bytesPerDay, day) {
+		return false
 	}
 
 	// The hourly pace ignores the write's own size, or a large block might never be written.
-	lastHour := sumBuckets(b.history.Bytes[:budgetBucketsPerHour])
-	return b.spent+bytes <= b.bytesPerDay/4*3 && lastHour < b.bytesPerDay/16
+	return valuable ||
+		(b.fitsLocked(tenant, bytes, b.bytesPerDay/4*3, day) && b.fitsLocked(tenant, 1, b.bytesPerDay/16, hour))
 }
 
-// Spend records a write. Negative bytes refund a recent write that did not take place.
-func (b *WriteBudget) Spend(now time.Time, bytes int64) {
+// fitsLocked reports whether a write fits the tenant's share of a limit, or else what the shares of the
+// others leave of it. spent selects the period that the limit applies to.
+func (b *WriteBudget) fitsLocked(tenant string, bytes, limit int64, spent func(writeTotals) int64) bool {
+	var reserved int64
+	for _, name := range b.tenants {
+		unused := limit / int64(2*len(b.tenants))
+		if writes := b.byTenant[name]; writes != nil {
+			unused = max(0, unused-spent(writes.writeTotals))
+		}
+
+		if name != tenant {
+			reserved += unused
+		} else if bytes <= unused {
+			return true
+		}
+	}
+	return spent(b.total)+reserved+bytes <= limit
+}
+
+// Spend records a tenant's write.
+func (b *WriteBudget) Spend(now time.Time, tenant string, bytes int64) {
 	if b == nil {
 		return
 	}
@@ -79,9 +126,18 @@ func (b *WriteBudget) Spend(now time.Time, bytes int64) {
 	defer b.mu.Unlock()
 
 	b.advanceLocked(now)
-	bytes = max(bytes, -b.history.Bytes[0])
-	b.history.Bytes[0] += bytes
-	b.spent += bytes
+	if b.byTenant[tenant] == nil {
+		b.byTenant[tenant] = new(tenantWrites)
+	}
+	writes := b.byTenant[tenant]
+	writes.buckets[0] += bytes
+	writes.add(writeTotals{bytes, bytes})
+	b.total.add(writeTotals{bytes, bytes})
+}
+
+func (t *writeTotals) add(other writeTotals) {
+	t.day += other.day
+	t.hour += other.hour
 }
 
 // Usage returns the bytes written in the last 24 hours and the limit. Both are 0 if b is unlimited.
@@ -94,41 +150,64 @@ func (b *WriteBudget) Usage(now time.Time) (spent, bytesPerDay int64) {
 	defer b.mu.Unlock()
 
 	b.advanceLocked(now)
-	return b.spent, b.bytesPerDay
+	return b.total.day, b.bytesPerDay
 }
 
 // History returns the state to persist. b must not be nil.
 func (b *WriteBudget) History() WriteHistory {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.history
+
+	history := WriteHistory{Newest: b.newest, Tenants: map[string][budgetBuckets]int64{}}
+	for tenant, writes := range b.byTenant {
+		history.Tenants[tenant] = writes.buckets
+	}
+	return history
 }
 
 // Restore replaces the state with an earlier History. b must not be nil.
 func (b *WriteBudget) Restore(history WriteHistory) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.history = history
-	b.spent = sumBuckets(history.Bytes[:])
+
+	b.newest = history.Newest
+	clear(b.byTenant)
+	for tenant, buckets := range history.Tenants {
+		b.byTenant[tenant] = &tenantWrites{buckets: buckets}
+	}
+	b.sumLocked()
+}
+
+// sumLocked recomputes the totals from the buckets, and forgets tenants without recent writes.
+func (b *WriteBudget) sumLocked() {
+	b.total = writeTotals{}
+	for tenant, writes := range b.byTenant {
+		writes.day, writes.hour = sumBuckets(writes.buckets[:]), sumBuckets(writes.buckets[:budgetBucketsPerHour])
+		b.total.add(writes.writeTotals)
+		if writes.day == 0 {
+			delete(b.byTenant, tenant)
+		}
+	}
 }
 
 // advanceLocked shifts the buckets so that the first one covers now.
 func (b *WriteBudget) advanceLocked(now time.Time) {
 	bucket := now.Unix() / budgetBucketSeconds
-	elapsed := bucket - b.history.Newest
+	elapsed := bucket - b.newest
 	switch {
 	case elapsed > 0:
-		buckets := b.history.Bytes[:]
 		shift := min(elapsed, budgetBuckets)
-		copy(buckets[shift:], buckets)
-		clear(buckets[:shift])
-		b.history.Newest = bucket
-		b.spent = sumBuckets(buckets)
+		for _, writes := range b.byTenant {
+			copy(writes.buckets[shift:], writes.buckets[:])
+			clear(writes.buckets[:shift])
+		}
+		b.newest = bucket
+		b.sumLocked()
 
 	case elapsed < -1:
 		// The clock was set back. The writes keep their age, so that they still expire within a
 		// day. (A difference of one bucket only means that the caller read the clock a moment ago.)
-		b.history.Newest = bucket
+		b.newest = bucket
 	}
 }
 

@@ -20,8 +20,8 @@ func TestWriteBudget(t *testing.T) {
 	expectAllowed := func(step string, isValuable bool, want int) {
 		t.Helper()
 		got := 0
-		for ; got <= 1600 && budget.Allows(now, 1, isValuable); got++ {
-			budget.Spend(now, 1)
+		for ; got <= 1600 && budget.Allows(now, "a", 1, isValuable); got++ {
+			budget.Spend(now, "a", 1)
 		}
 		if got != want {
 			t.Fatalf("%s: wrote %d bytes, want %d", step, got, want)
@@ -48,7 +48,38 @@ func TestWriteBudget(t *testing.T) {
 	now = now.Add(25 * time.Hour)
 	expectAllowed("a day later", valuable, 1600)
 
-	if unlimited := tier.NewWriteBudget(0); !unlimited.Allows(now, 1<<60, ordinary) {
+	if unlimited := tier.NewWriteBudget(0); !unlimited.Allows(now, "a", 1<<60, ordinary) {
 		t.Error("an unlimited budget refused a write")
+	}
+}
+
+// Whatever one of two tenants writes, the other can still use a quarter of each limit, also after a
+// restart.
+func TestWriteBudgetIsShared(t *testing.T) {
+	t.Parallel()
+	now := time.Unix(1_800_000_000, 0)
+	for _, tc := range []struct {
+		hogValuable, valuable bool
+		wantHog, want         int
+	}{
+		{true, true, 1200, 400},
+		{true, false, 1200, 25},
+		{false, false, 75, 25},
+	} {
+		budget := tier.NewWriteBudget(1600)
+		write := func(tenant string, valuable bool) (bytes int) {
+			history := budget.History()
+			budget = tier.NewWriteBudget(1600)
+			budget.SetTenants([]string{"hog", "a"})
+			budget.Restore(history)
+			for ; bytes <= 1600 && budget.Allows(now, tenant, 1, valuable); bytes++ {
+				budget.Spend(now, tenant, 1)
+			}
+			return bytes
+		}
+
+		if hog, got := write("hog", tc.hogValuable), write("a", tc.valuable); hog != tc.wantHog || got != tc.want {
+			t.Errorf("%+v: the tenants wrote %d and %d bytes", tc, hog, got)
+		}
 	}
 }

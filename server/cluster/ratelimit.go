@@ -6,6 +6,7 @@ import (
 	"time"
 
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 
 	"github.com/cockroachdb/tokenbucket"
 )
@@ -14,8 +15,9 @@ import (
 // transfer stays within the rate, and rate changes apply to callers that are already waiting. A nil
 // RateLimiter is unlimited. It is safe for concurrent use.
 type RateLimiter struct {
-	rate      func() int64  // current bytes per second; 0 means unlimited
-	queueHead chan struct{} // held by the caller at the head of the queue
+	rate      func() int64   // current bytes per second; 0 means unlimited
+	queueHead chan struct{}  // held by the caller at the head of the queue
+	tenants   fairslots.Pool // one slot, held by the tenant whose turn it is
 
 	mu     sync.Mutex
 	bucket tokenbucket.TokenBucket
@@ -38,7 +40,7 @@ func NewRateLimiter(bytesPerSecond int64) *RateLimiter {
 
 // newDynamicLimiter returns a limiter that calls rate for the current limit.
 func newDynamicLimiter(rate func() int64) *RateLimiter {
-	l := &RateLimiter{rate: rate, queueHead: make(chan struct{}, 1)}
+	l := &RateLimiter{rate: rate, queueHead: make(chan struct{}, 1), tenants: fairslots.Pool{Slots: 1}}
 	l.bucket.Init(0, 0)
 	return l
 }
@@ -76,20 +78,46 @@ func (l *RateLimiter) Wait(ctx context.Context, bytes int64) error {
 	}
 
 	// Go into debt and wait until it is paid off. This also works for amounts above the burst.
-	l.adjust(-bytes)
+	l.adjust(-bytes, 0)
+	if err := l.awaitBalance(ctx, 0); err != nil {
+		l.Refund(bytes) // later callers must not pay for these bytes
+		return err
+	}
+	return nil
+}
+
+// WaitAs is Wait on behalf of a tenant or of fairslots.Operator. Tenants take turns, and get only the
+// rate that callers of Wait leave unused.
+func (l *RateLimiter) WaitAs(ctx context.Context, owner string, bytes int64) error {
+	if owner == fairslots.Operator || l.Rate() == 0 {
+		return l.Wait(ctx, bytes)
+	}
+
+	release, err := l.tenants.Acquire(ctx, owner)
+	if err != nil {
+		return err
+	}
+	defer release()
+
+	// Tokens accumulate only while no caller of Wait is in debt.
+	if err := l.awaitBalance(ctx, bytes); err != nil {
+		return err
+	}
+	return l.Wait(ctx, bytes)
+}
+
+// awaitBalance waits until the bucket holds the given bytes, or half of its burst if that is less.
+func (l *RateLimiter) awaitBalance(ctx context.Context, bytes int64) error {
 	for {
-		delay := l.adjust(0)
+		delay := l.adjust(0, bytes)
 		if delay <= 0 {
 			return nil
 		}
 
 		// Wake at least once per ratePollInterval, because the rate may have been raised or lifted.
-		timer := time.NewTimer(min(delay, ratePollInterval))
 		select {
-		case <-timer.C:
+		case <-time.After(min(delay, ratePollInterval)):
 		case <-ctx.Done():
-			timer.Stop()
-			l.Refund(bytes) // later callers must not pay for these bytes
 			return ctx.Err()
 		}
 	}
@@ -100,11 +128,12 @@ func (l *RateLimiter) Refund(bytes int64) {
 	if l == nil || bytes <= 0 {
 		return
 	}
-	l.adjust(bytes)
+	l.adjust(bytes, 0)
 }
 
-// adjust applies the current rate, adds delta tokens and returns the time until any debt is paid.
-func (l *RateLimiter) adjust(delta int64) time.Duration {
+// adjust applies the current rate, adds delta tokens and returns the time until the balance reaches
+// wanted; see awaitBalance.
+func (l *RateLimiter) adjust(delta, wanted int64) time.Duration {
 	rate := float64(l.Rate())
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -120,8 +149,8 @@ func (l *RateLimiter) adjust(delta int64) time.Duration {
 	l.bucket.UpdateConfig(tokenbucket.TokensPerSecond(rate), tokenbucket.Tokens(rate*burstWindow.Seconds()))
 	l.bucket.Adjust(balance - l.bucket.Available())
 
-	_, wait := l.bucket.TryToFulfill(0)
-	return wait
+	missing := min(float64(wanted), rate*burstWindow.Seconds()/2) - float64(l.bucket.Available())
+	return time.Duration(missing / rate * float64(time.Second))
 }
 
 // RateLimiter returns the limiter shared by all migrations and drains leaving this node. Its rate

@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"errors"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -130,4 +131,42 @@ func TestRateLimiterRefund(t *testing.T) {
 			t.Errorf("net 200 bytes at 100 B/s took %v, want 2s", took)
 		}
 	})
+}
+
+// Tenants share the rate equally however many transfers each runs, and only get what the operator
+// leaves.
+func TestRateIsSharedByOwner(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string]map[string]int64{
+		"one tenant":   {"hog": 100},
+		"two tenants":  {"hog": 50, "a": 50},
+		"the operator": {"hog": 0, fairslots.Operator: 100},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			limiter := NewRateLimiter(1000)
+			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+			defer cancel()
+
+			var senders sync.WaitGroup
+			chunks := map[string]*atomic.Int64{}
+			for owner := range want {
+				sent := new(atomic.Int64)
+				chunks[owner] = sent
+				for i := 0; i == 0 || (owner == "hog" && i < 8); i++ {
+					senders.Go(func() {
+						for limiter.WaitAs(ctx, owner, 100) == nil {
+							sent.Add(1)
+						}
+					})
+				}
+			}
+			senders.Wait()
+
+			for owner, share := range want {
+				if got := chunks[owner].Load(); got < share-3 || got > share+3 {
+					t.Errorf("%s: %q sent %d chunks, want about %d", name, owner, got, share)
+				}
+			}
+		})
+	}
 }

@@ -153,7 +153,7 @@ func (mg *migration) replicate(
 		size := batchBytes.Load()
 		var next batch
 		next, rows = missing.nextBatch(rows, min(mg.limiter.ChunkBytes(size), nodeLimiter.ChunkBytes(size)))
-		if mg.limiter.Wait(sendCtx, next.bytes) != nil || nodeLimiter.Wait(sendCtx, next.bytes) != nil {
+		if mg.limiter.Wait(sendCtx, next.bytes) != nil || nodeLimiter.WaitAs(sendCtx, mg.owner(), next.bytes) != nil {
 			break
 		}
 

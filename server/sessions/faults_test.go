@@ -138,7 +138,7 @@ func (tc *testCluster) waitIdleWithin(d time.Duration) {
 			m.svc.migrator.mu.Unlock()
 
 			held := m.Tiers.Metrics()
-			migrating := running != 0 || len(m.svc.migrator.permits) != 0
+			migrating := running != 0 || m.svc.migrator.slots.Held() != 0
 			holdsMemory := held.PinnedSets != 0 || held.LeasedBytes != 0 || held.Reservations != 0 ||
 				held.InFlightBytes != 0
 			if migrating || holdsMemory {

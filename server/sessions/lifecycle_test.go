@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
 )
 
@@ -267,8 +268,10 @@ func TestLatePrepare(t *testing.T) {
 
 		// Take every migration permit, so that the stray prepare arrives while a requested
 		// migration is queued.
-		for range cap(source.svc.migrator.permits) {
-			source.svc.migrator.permits <- struct{}{}
+		var releases []func()
+		for range source.svc.migrator.slots.Slots {
+			release, _ := source.svc.migrator.slots.Acquire(t.Context(), fairslots.Operator)
+			releases = append(releases, release)
 		}
 
 		if err := source.svc.StartMigration(t.Context(), "t/s", target.ID, noRateLimit, time.Minute); err != nil {
@@ -277,8 +280,8 @@ func TestLatePrepare(t *testing.T) {
 
 		proposeStrayPrepare(other)
 		time.Sleep(100 * time.Millisecond)
-		for range cap(source.svc.migrator.permits) {
-			<-source.svc.migrator.permits
+		for _, release := range releases {
+			release()
 		}
 
 		tc.Eventually(10*time.Second, "the migration to end", func() bool {

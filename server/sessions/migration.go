@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -18,6 +19,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
 )
 
@@ -97,25 +99,45 @@ func (mg *migration) abort(reason string) {
 	}
 }
 
-// waitForPermit waits until the migration may run. If it is cancelled or times out first,
-// waitForPermit finishes it and returns false.
-func (mg *migration) waitForPermit() bool {
-	wait := time.NewTimer(mg.opts.remaining())
-	defer wait.Stop()
+// owner returns the tenant whose share the migration uses, or fairslots.Operator if an operator or a
+// plan has requested it.
+func (mg *migration) owner() string {
+	if strings.HasPrefix(mg.opts.requester, dirstate.EnginePrefix) {
+		return dirstate.TenantOf(mg.fullName)
+	}
+	return fairslots.Operator
+}
+
+// waitForSlot waits until the migration may run. If it is cancelled or times out first, waitForSlot
+// finishes it and returns nil.
+func (mg *migration) waitForSlot() (release func()) {
+	ctx, cancel := context.WithTimeout(mg.migrator.ctx, mg.opts.remaining())
+	defer cancel()
+	result := make(chan func(), 1)
+	go func() {
+		release, _ := mg.migrator.slots.Acquire(ctx, mg.owner()) // nil once ctx has ended
+		result <- release
+	}()
 
 	reason := "timed out waiting for other migrations"
 	select {
-	case mg.migrator.permits <- struct{}{}:
-		return true
+	case release = <-result:
+		if release != nil {
+			return release
+		}
+		if mg.migrator.ctx.Err() != nil {
+			reason = "the node is shutting down"
+		}
 	case reason = <-mg.cancel:
-	case <-wait.C:
-	case <-mg.migrator.ctx.Done():
-		reason = "the node is shutting down"
+		cancel()
+		if release = <-result; release != nil {
+			release()
+		}
 	}
 
 	mg.migrator.auditFailure(mg.opts.requester, auditAborted, mg.fullName, mg.auditDetail(reason))
 	mg.migrator.finish(mg, &kvtierv1.MigrationProgress{State: migrate.Aborted.String(), Ended: true, Reason: reason})
-	return false
+	return nil
 }
 
 // auditDetail formats a failure for the audit log.

@@ -17,11 +17,12 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
 )
 
 const (
-	maxRunningMigrations    = 1024 // running or queued
+	maxRunningMigrations    = 1024 // running or queued; for the tenants together, and again for operators
 	maxEndedMigrations      = 1024 // finished migrations whose result is kept
 	defaultMigrationTimeout = 10 * time.Minute
 	maxMigrationTimeout     = 24 * time.Hour
@@ -41,8 +42,8 @@ type migrator struct {
 	records *recordView
 	hashes  *hashStore
 
-	permits   chan struct{} // one permit per running migration
-	longPolls chan struct{} // one permit per long poll
+	slots     fairslots.Pool // one per running migration
+	longPolls chan struct{}  // one permit per long poll
 	wg        sync.WaitGroup
 
 	mu         sync.Mutex
@@ -60,7 +61,7 @@ func newMigrator(e *env, records *recordView, hashes *hashStore) *migrator {
 		env:       e,
 		records:   records,
 		hashes:    hashes,
-		permits:   make(chan struct{}, e.cfg.MaxMigrations),
+		slots:     fairslots.Pool{Slots: e.cfg.MaxMigrations, Overcommit: true},
 		longPolls: make(chan struct{}, maxLongPolls),
 		running:   map[string]*migration{},
 		ended:     map[string]*kvtierv1.MigrationProgress{},
@@ -283,8 +284,12 @@ func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, req
 			return nil
 		}
 
-		if ctx.Err() != nil || m.ctx.Err() != nil {
+		if m.ctx.Err() != nil {
 			return err
+		}
+		if ctx.Err() != nil {
+			return fmt.Errorf("session %q is still migrating here, or is queued on its owner; try again: %w: %w",
+				req.GetSession(), paging.ErrUnavailable, ctx.Err())
 		}
 		if !m.isServing(owner) {
 			return nil // the caller takes it over instead
@@ -442,10 +447,11 @@ func (m *migrator) launch(rec *dirstate.Session, to ids.NodeID, opts migrationOp
 
 	go func() {
 		defer m.wg.Done()
-		if !mg.waitForPermit() {
+		release := mg.waitForSlot()
+		if release == nil {
 			return
 		}
-		defer func() { <-m.permits }()
+		defer release()
 		limits := m.cfg.Limits
 		limits.Timeout = opts.remaining() // time spent in the queue counts
 		fsm, actions := migrate.Start(mg.id, toMigrateRecord(rec), to, limits, time.Now())
@@ -466,8 +472,11 @@ func (m *migrator) register(mg *migration) error {
 			name, other.to.Short(), paging.ErrInvalid)
 	}
 
-	if len(m.running) >= maxRunningMigrations || m.closed {
-		return fmt.Errorf("%d migrations are already running or queued: %w", len(m.running), paging.ErrUnavailable)
+	if m.closed {
+		return fmt.Errorf("this node is shutting down: %w", paging.ErrUnavailable)
+	}
+	if err := m.checkShareLocked(mg.owner()); err != nil {
+		return err
 	}
 
 	m.running[mg.fullName] = mg
@@ -477,6 +486,28 @@ func (m *migrator) register(mg *migration) error {
 	if !mg.orphan && m.ended[mg.fullName] != nil {
 		delete(m.ended, mg.fullName)
 		m.endedOrder = slices.DeleteFunc(m.endedOrder, func(fullName string) bool { return fullName == mg.fullName })
+	}
+	return nil
+}
+
+// checkShareLocked returns paging.ErrUnavailable if an owner may queue no further migration.
+func (m *migrator) checkShareLocked(owner string) error {
+	var own, byTenants int64
+	for _, mg := range m.running {
+		if mg.owner() == owner {
+			own++
+		}
+		if mg.owner() != fairslots.Operator {
+			byTenants++
+		}
+	}
+
+	fits := own < maxRunningMigrations
+	if owner != fairslots.Operator {
+		fits = paging.WithinShare(own, byTenants, 1, maxRunningMigrations)
+	}
+	if !fits {
+		return fmt.Errorf("%d such migrations are already running or queued: %w", own, paging.ErrUnavailable)
 	}
 	return nil
 }

@@ -7,11 +7,10 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/semaphore"
-
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"github.com/kvtier/kvtier/server/internal/loglimit"
 )
 
@@ -27,18 +26,19 @@ const (
 // enough: a drained node does not list them in the directory, and is about to stop.
 type blockPuller struct {
 	*env
-	queued  *semaphore.Weighted // blocks waiting or being copied
-	running *semaphore.Weighted
+	running fairslots.Pool
 
-	mu       sync.Mutex
-	warnings loglimit.Limiter
+	mu          sync.Mutex
+	queued      map[string]int64 // blocks waiting or being copied, by tenant
+	queuedTotal int64
+	warnings    loglimit.Limiter
 }
 
 func newBlockPuller(e *env) *blockPuller {
 	return &blockPuller{
 		env:      e,
-		queued:   semaphore.NewWeighted(maxQueuedPullBlocks),
-		running:  semaphore.NewWeighted(maxRunningPulls),
+		queued:   map[string]int64{},
+		running:  fairslots.Pool{Slots: maxRunningPulls},
 		warnings: loglimit.Limiter{Interval: time.Minute},
 	}
 }
@@ -66,6 +66,22 @@ func (p *blockPuller) pull(rec *dirstate.Session, source ids.NodeID, first uint6
 	}
 }
 
+// addQueued adds blocks, which may be negative, to a tenant's part of the queue. It returns false if
+// they exceed the tenant's share.
+func (p *blockPuller) addQueued(tenant string, blocks int64) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if blocks > 0 && !paging.WithinShare(p.queued[tenant], p.queuedTotal, blocks, maxQueuedPullBlocks) {
+		return false
+	}
+	p.queuedTotal += blocks
+	if p.queued[tenant] += blocks; p.queued[tenant] == 0 {
+		delete(p.queued, tenant)
+	}
+	return true
+}
+
 // tryPull waits for a permit and copies the blocks. It fails at once if the queue is full.
 func (p *blockPuller) tryPull(
 	id paging.NamespaceID,
@@ -73,24 +89,26 @@ func (p *blockPuller) tryPull(
 	first uint64,
 	hashes []paging.BlockHash,
 ) error {
-	weight := int64(max(len(hashes), minPullWeight))
-	if !p.queued.TryAcquire(weight) {
-		return fmt.Errorf("too many blocks are waiting to be copied: %w", paging.ErrUnavailable)
-	}
-	defer p.queued.Release(weight)
-
-	// The timeout includes the wait for a permit.
-	ctx, cancel := context.WithTimeout(p.ctx, pullTimeout)
-	defer cancel()
-	if err := p.running.Acquire(ctx, 1); err != nil {
-		return err
-	}
-	defer p.running.Release(1)
-
 	ns, err := p.namespace(id)
 	if err != nil {
 		return err
 	}
+
+	weight := int64(max(len(hashes), minPullWeight))
+	if !p.addQueued(ns.Tenant, weight) {
+		return fmt.Errorf("too many blocks are waiting to be copied: %w", paging.ErrUnavailable)
+	}
+	defer p.addQueued(ns.Tenant, -weight)
+
+	// The timeout includes the wait for a permit.
+	ctx, cancel := context.WithTimeout(p.ctx, pullTimeout)
+	defer cancel()
+	release, err := p.running.Acquire(ctx, ns.Tenant)
+	if err != nil {
+		return err
+	}
+	defer release()
+
 	reasons, err := p.cluster.PullFrom(ctx, source, ns, uint32(first), hashes)
 	if err != nil {
 		return err

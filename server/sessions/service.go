@@ -45,7 +45,8 @@ type Config struct {
 	MaxPerTenant int // sessions per tenant; the default is config.DefaultMaxSessions
 
 	// MaxMigrations limits concurrent outgoing migrations; further ones queue. The default is 4.
-	// Migrations that resume after a restart do not count against it.
+	// Each tenant gets its share at once, and operators get all of it; see fairslots.Pool. Migrations
+	// that resume after a restart do not count against it.
 	MaxMigrations int
 	Limits        migrate.Limits
 

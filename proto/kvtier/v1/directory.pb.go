@@ -3788,7 +3788,9 @@ type AuditRecord struct {
 	// Subject.
 	Subject string `protobuf:"bytes,5,opt,name=subject,proto3" json:"subject,omitempty"`
 	// Outcome.
-	Outcome       string `protobuf:"bytes,6,opt,name=outcome,proto3" json:"outcome,omitempty"`
+	Outcome string `protobuf:"bytes,6,opt,name=outcome,proto3" json:"outcome,omitempty"`
+	// The actor was an engine. Such records never displace others.
+	ByEngine      bool `protobuf:"varint,7,opt,name=by_engine,json=byEngine,proto3" json:"by_engine,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3863,6 +3865,13 @@ func (x *AuditRecord) GetOutcome() string {
 		return x.Outcome
 	}
 	return ""
+}
+
+func (x *AuditRecord) GetByEngine() bool {
+	if x != nil {
+		return x.ByEngine
+	}
+	return false
 }
 
 // AuditRecords are consecutive records.
@@ -5013,14 +5022,15 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\trequester\x18\x01 \x01(\tR\trequester\x12\x16\n" +
 	"\x06action\x18\x02 \x01(\tR\x06action\x12\x18\n" +
 	"\asubject\x18\x03 \x01(\tR\asubject\x12\x18\n" +
-	"\aoutcome\x18\x04 \x01(\tR\aoutcome\"\xa8\x01\n" +
+	"\aoutcome\x18\x04 \x01(\tR\aoutcome\"\xc5\x01\n" +
 	"\vAuditRecord\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x1c\n" +
 	"\trequester\x18\x03 \x01(\tR\trequester\x12\x16\n" +
 	"\x06action\x18\x04 \x01(\tR\x06action\x12\x18\n" +
 	"\asubject\x18\x05 \x01(\tR\asubject\x12\x18\n" +
-	"\aoutcome\x18\x06 \x01(\tR\aoutcome\"@\n" +
+	"\aoutcome\x18\x06 \x01(\tR\aoutcome\x12\x1b\n" +
+	"\tby_engine\x18\a \x01(\bR\bbyEngine\"@\n" +
 	"\fAuditRecords\x120\n" +
 	"\arecords\x18\x01 \x03(\v2\x16.kvtier.v1.AuditRecordR\arecords\"\xe5\x03\n" +
 	"\x0fDirectoryRecord\x123\n" +

@@ -210,7 +210,7 @@ func (s *Service) CancelPlan(
 // Limits of ListAudit.
 const (
 	defaultAuditLimit = 100
-	maxAuditLimit     = 10_000
+	maxAuditLimit     = 15_000
 )
 
 // ListAudit returns audit log records.

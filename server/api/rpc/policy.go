@@ -5,6 +5,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/kvtier/kvtier/server/auth"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -215,6 +216,11 @@ func bindSessionRequest(caller auth.Caller, m sessionRequest) error {
 	requester := ""
 	if audited {
 		requester = caller.String()
+	}
+
+	// Opening a session is an engine's call, even if the engine runs as an administrator.
+	if _, opens := m.(*kvtierv1.OpenSessionRequest); audited && (opens || !caller.Admin) {
+		requester = dirstate.EnginePrefix + requester
 	}
 	setField(m, "requester", requester)
 	return nil

@@ -20,7 +20,8 @@ func newAudit(out *cli.Output) *cobra.Command {
 		Use:   "audit",
 		Short: "Show the cluster's audit log",
 		Long: `Show recent audit records, oldest first: operator actions, session migrations and
-takeovers, and node state changes. The cluster keeps 5,000 session records and 5,000 others.`,
+takeovers, and node state changes. The cluster keeps 5,000 records caused by engines,
+5,000 other session moves and 5,000 other actions.`,
 		Example: "  kvtier audit\n  kvtier audit --since 1h --limit 1000 -o json",
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -55,6 +56,6 @@ takeovers, and node state changes. The cluster keeps 5,000 session records and 5
 
 	target.Bind(cmd)
 	cmd.Flags().DurationVar(&since, "since", 0, "show only records newer than this; 0 for all")
-	cmd.Flags().IntVar(&limit, "limit", 100, "maximum number of recent records, up to 10000")
+	cmd.Flags().IntVar(&limit, "limit", 100, "maximum number of recent records, up to 15000")
 	return cmd
 }

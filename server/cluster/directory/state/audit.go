@@ -3,6 +3,7 @@ package state
 import (
 	"bytes"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -29,11 +30,18 @@ const (
 // AuditRecord is an immutable entry of the audit log.
 type AuditRecord = kvtierv1.AuditRecord
 
-// auditLog keeps the most recent records. Ownership changes have their own ring, because they come
-// by the thousand and would otherwise push out operator actions.
+// EnginePrefix starts the requester of a command that an engine has caused. It is not part of the
+// audit record.
+const EnginePrefix = "engine:"
+
+// auditLog keeps the most recent records of three kinds, so that neither engines nor the ownership
+// changes of a drain, which come by the thousand, can push out operator actions.
 type auditLog struct {
 	actions, ownerChanges auditRing
 	lastNumber            uint64 // number of the last record
+
+	engines      []*AuditRecord // up to maxAuditRecords, oldest first
+	engineCounts map[string]int // by tenant
 }
 
 // auditRing holds up to maxAuditRecords records.
@@ -52,44 +60,68 @@ func (l *auditLog) ringFor(r *AuditRecord) *auditRing {
 
 // add appends a record to its ring, overwriting the oldest one if the ring is full.
 func (l *auditLog) add(r *AuditRecord) {
-	if ring := l.ringFor(r); len(ring.ring) < maxAuditRecords {
+	switch ring := l.ringFor(r); {
+	case r.GetByEngine():
+		l.addEngineRecord(r)
+	case len(ring.ring) < maxAuditRecords:
 		ring.ring = append(ring.ring, r)
-	} else {
+	default:
 		ring.ring[ring.next] = r
 		ring.next = (ring.next + 1) % maxAuditRecords
 	}
 	l.lastNumber = r.Number
 }
 
-// at returns the i-th oldest record, or nil at the end.
-func (l *auditRing) at(i int) *AuditRecord {
-	if i == len(l.ring) {
-		return nil
+// addEngineRecord appends a record about a session. If there are too many, it drops the oldest of the
+// tenants that have the most.
+func (l *auditLog) addEngineRecord(r *AuditRecord) {
+	if l.engineCounts == nil {
+		l.engineCounts = map[string]int{}
 	}
-	return l.ring[(l.next+i)%len(l.ring)]
+	l.engines = append(l.engines, r)
+	l.engineCounts[TenantOf(r.GetSubject())]++
+	if len(l.engines) <= maxAuditRecords {
+		return
+	}
+
+	most := slices.Max(slices.Collect(maps.Values(l.engineCounts)))
+	i := slices.IndexFunc(
+		l.engines,
+		func(r *AuditRecord) bool { return l.engineCounts[TenantOf(r.GetSubject())] == most },
+	)
+	tenant := TenantOf(l.engines[i].GetSubject())
+	l.engines = slices.Delete(l.engines, i, i+1)
+	if l.engineCounts[tenant]--; l.engineCounts[tenant] == 0 {
+		delete(l.engineCounts, tenant)
+	}
 }
 
-// each merges the two rings, oldest first.
+// inOrder returns the ring's records, oldest first.
+func (l *auditRing) inOrder() []*AuditRecord { return slices.Concat(l.ring[l.next:], l.ring[:l.next]) }
+
+// each merges the three kinds of records, oldest first.
 func (l *auditLog) each(f func(*AuditRecord)) {
-	for i, k := 0, 0; ; {
-		action := l.actions.at(i)
-		owner := l.ownerChanges.at(k)
-		switch {
-		case action == nil && owner == nil:
-			return
-		case owner == nil || (action != nil && action.GetNumber() < owner.GetNumber()):
-			f(action)
-			i++
-		default:
-			f(owner)
-			k++
+	lists := [][]*AuditRecord{l.actions.inOrder(), l.ownerChanges.inOrder(), l.engines}
+	for {
+		oldest := -1
+		for i, list := range lists {
+			if len(list) > 0 && (oldest < 0 || list[0].GetNumber() < lists[oldest][0].GetNumber()) {
+				oldest = i
+			}
 		}
+		if oldest < 0 {
+			return
+		}
+		f(lists[oldest][0])
+		lists[oldest] = lists[oldest][1:]
 	}
 }
 
 // audit appends a record with the current command's time.
 func (s *State) audit(requester, action, subject, outcome string) {
+	requester, byEngine := strings.CutPrefix(requester, EnginePrefix)
 	s.auditLog.add(&AuditRecord{
+		ByEngine:  byEngine,
 		Number:    s.auditLog.lastNumber + 1,
 		UnixMs:    s.nowMillis,
 		Requester: truncate(requester, maxAuditRequester),
@@ -168,7 +200,11 @@ func (s *State) migrationRequester(rec *Session) (requester, reason string) {
 // restoreAudit loads audit records from a snapshot. It returns false if they are invalid.
 func (s *State) restoreAudit(r *kvtierv1.AuditRecords) bool {
 	for _, rec := range r.GetRecords() {
-		if rec.GetNumber() <= s.auditLog.lastNumber || len(s.auditLog.ringFor(rec).ring) == maxAuditRecords {
+		kept := s.auditLog.ringFor(rec).ring
+		if rec.GetByEngine() {
+			kept = s.auditLog.engines
+		}
+		if rec.GetNumber() <= s.auditLog.lastNumber || len(kept) == maxAuditRecords {
 			return false
 		}
 		s.auditLog.add(rec)

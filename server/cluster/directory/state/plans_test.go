@@ -561,3 +561,25 @@ func TestMigrationRate(t *testing.T) {
 	f.mustApply(OK, withLimits(startDrain(plan6, node3), math.MaxUint64, 0))
 	checkRates(0, 0, math.MaxInt64, 0)
 }
+
+// One tenant's engines displace neither an operator's records nor those of another tenant.
+func TestEnginesCannotFlushTheAuditLog(t *testing.T) {
+	s := New(1)
+	s.audit("maria", "purge", "all namespaces", "")
+	s.audit("maria", sessionMigrated, "hog/s", "")
+	s.audit(EnginePrefix+"engine of a", sessionClosed, "a/s", "")
+	for range maxAuditRecords + 10 {
+		s.audit(EnginePrefix+"engine of hog", sessionClosed, "hog/s", "")
+		s.audit(EnginePrefix+"engine of hog", sessionMigrated, "hog/s", "")
+	}
+
+	var saved bytes.Buffer
+	if err := s.Snapshot().Write(&saved); err != nil {
+		t.Fatal(err)
+	}
+	counts := map[string]int{}
+	mustRestore(t, saved.Bytes()).Audit(func(r *AuditRecord) { counts[r.GetRequester()]++ })
+	if counts["maria"] != 2 || counts["engine of a"] != 1 || counts["engine of hog"] != maxAuditRecords-1 {
+		t.Errorf("got records by requester %v, want all but the hog's oldest", counts)
+	}
+}

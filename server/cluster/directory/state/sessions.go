@@ -33,7 +33,7 @@ const (
 	maxSessions        = 4 << 20
 	MaxSessionBytes    = 96 // length of a full name
 	maxPriority        = 100
-	maxRequesterBytes  = 64
+	maxRequesterBytes  = 64 + len(EnginePrefix)
 	maxMigrationMillis = 366 * 24 * 3600 * 1000
 	rejoinMillis       = 10_000 // a returning node is marked up within this time; see isOwnerAlive
 )

@@ -626,20 +626,22 @@ class AppendAudit(_message.Message):
     def __init__(self, requester: _Optional[str] = ..., action: _Optional[str] = ..., subject: _Optional[str] = ..., outcome: _Optional[str] = ...) -> None: ...
 
 class AuditRecord(_message.Message):
-    __slots__ = ("number", "unix_ms", "requester", "action", "subject", "outcome")
+    __slots__ = ("number", "unix_ms", "requester", "action", "subject", "outcome", "by_engine")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    BY_ENGINE_FIELD_NUMBER: _ClassVar[int]
     number: int
     unix_ms: int
     requester: str
     action: str
     subject: str
     outcome: str
-    def __init__(self, number: _Optional[int] = ..., unix_ms: _Optional[int] = ..., requester: _Optional[str] = ..., action: _Optional[str] = ..., subject: _Optional[str] = ..., outcome: _Optional[str] = ...) -> None: ...
+    by_engine: bool
+    def __init__(self, number: _Optional[int] = ..., unix_ms: _Optional[int] = ..., requester: _Optional[str] = ..., action: _Optional[str] = ..., subject: _Optional[str] = ..., outcome: _Optional[str] = ..., by_engine: bool = ...) -> None: ...
 
 class AuditRecords(_message.Message):
     __slots__ = ("records",)

@@ -1,0 +1,122 @@
+// Package fairslots divides a few slots for long-running work among tenants.
+package fairslots
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+)
+
+// Operator is the owner of work that an operator has requested. It goes before any tenant's.
+const Operator = ""
+
+// Pool is a semaphore whose free slots go to the owner that holds the fewest. A sole owner can use
+// all slots. It is safe for concurrent use.
+type Pool struct {
+	// Slots is the number of slots.
+	Slots int
+
+	// Overcommit is for work that can hold a slot for hours. An owner then gets its share at once,
+	// even if others have borrowed it, and the pool exceeds Slots until they finish. A tenant's share
+	// is an equal part, but at least one slot. The Operator's is all of Slots.
+	Overcommit bool
+
+	mu     sync.Mutex
+	owners map[string]*owner // those that hold or wait for a slot
+	held   int
+	turn   uint64 // counts the grants
+}
+
+type owner struct {
+	name     string
+	held     int
+	lastTurn uint64
+	waiters  []chan struct{} // first in, first out; closed on a grant
+}
+
+// Acquire waits for a slot, or returns ctx's error. The caller must call release exactly once.
+func (p *Pool) Acquire(ctx context.Context, name string) (release func(), err error) {
+	granted := make(chan struct{})
+	p.mu.Lock()
+	if p.owners == nil {
+		p.owners = map[string]*owner{}
+	}
+	o := cmp.Or(p.owners[name], &owner{name: name})
+	p.owners[name] = o
+	o.waiters = append(o.waiters, granted)
+	p.grantLocked()
+	p.mu.Unlock()
+
+	// leave returns the slot or, if none was granted, leaves the queue.
+	leave := func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		if i := slices.Index(o.waiters, granted); i >= 0 {
+			o.waiters = slices.Delete(o.waiters, i, i+1)
+		} else {
+			o.held--
+			p.held--
+		}
+		if o.held == 0 && len(o.waiters) == 0 {
+			delete(p.owners, name)
+		}
+		p.grantLocked()
+	}
+
+	select {
+	case <-granted:
+		return leave, nil
+	case <-ctx.Done():
+		leave()
+		return nil, ctx.Err()
+	}
+}
+
+// Held returns the number of slots in use.
+func (p *Pool) Held() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.held
+}
+
+// grantLocked admits waiters for as long as any is eligible.
+func (p *Pool) grantLocked() {
+	for {
+		var next *owner
+		for _, o := range p.owners {
+			eligible := len(o.waiters) > 0 && (p.held < p.Slots || o.held < p.guaranteedLocked(o))
+			if eligible && (next == nil || o.goesBefore(next)) {
+				next = o
+			}
+		}
+		if next == nil {
+			return
+		}
+
+		close(next.waiters[0])
+		next.waiters = next.waiters[1:]
+		next.held++
+		p.held++
+		p.turn++
+		next.lastTurn = p.turn
+	}
+}
+
+// guaranteedLocked returns how many slots o may hold even if the pool is full.
+func (p *Pool) guaranteedLocked(o *owner) int {
+	switch {
+	case !p.Overcommit:
+		return 0
+	case o.name == Operator:
+		return p.Slots
+	}
+	return max(1, p.Slots/len(p.owners))
+}
+
+func (o *owner) goesBefore(other *owner) bool {
+	if o.name == Operator || other.name == Operator {
+		return o.name == Operator
+	}
+	return cmp.Or(cmp.Compare(o.held, other.held), cmp.Compare(o.lastTurn, other.lastTurn)) < 0
+}
