@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 )
 
 // TestRulesMatchTheMethods checks that every registered method has a rule, and every rule a method.
@@ -81,6 +82,9 @@ func TestBindSessionRequest(t *testing.T) {
 		}
 		if c.audited {
 			want = c.caller.String()
+		}
+		if c.audited && !c.caller.Admin {
+			want = dirstate.EnginePrefix + want
 		}
 		if c.request.GetTenant() != c.wantTenant || requester != want {
 			t.Errorf("case %d: got tenant %q and requester %q, want %q and %q",
