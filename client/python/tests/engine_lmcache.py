@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 import torch
 from conftest import Node, Nodes, chain, eventually, token_counts
+from lmcache.integration.vllm.lmcache_mp_connector import _DCP_LAYOUT_NAMESPACE
 from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, ObjectKey, PrefetchTaskSpec
 from lmcache.v1.distributed.config import (
     EvictionConfig,
@@ -137,6 +138,23 @@ def load(l2_adapter: Any, keys: list[Any], objects: list[Any]) -> list[int]:
 
 def same_contents(a: list[Any], b: list[Any]) -> bool:
     return all(torch.equal(x.raw_data, y.raw_data) for x, y in zip(a, b, strict=True))
+
+
+def test_context_parallel_model_keeps_its_names_and_weights(adapter: Any, tmp_path: Path) -> None:
+    snapshot = tmp_path / "models--org--tiny/snapshots/0123"
+    snapshot.mkdir(parents=True)
+    (snapshot / "model.safetensors").write_bytes(b"1" * 10_000)
+    keys = object_keys(1, seed=99, model_name=f"{snapshot}{_DCP_LAYOUT_NAMESPACE}d2-interleave1")
+    l2_adapter = adapter(served_model_names={"org/tiny": ["chat"]})
+    store(l2_adapter, keys, memory_objects(1, seed=1))
+    (ns,) = l2_adapter._namespaces.values()
+    assert set(ns.layout.aliases) == {str(snapshot), "org/tiny", "chat"}
+
+    assert lookup(adapter(), keys) == [0]
+    (snapshot / "model.safetensors").write_bytes(b"2" * 10_000)
+    assert lookup(adapter(), keys) == []
+    with pytest.raises(kvtier.InvalidError, match="served_model_names"):
+        adapter(served_model_names=["chat"])
 
 
 def test_store_lookup_and_load(adapter: Any) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
+import prometheus_client
 import pytest
 import torch
 from conftest import ROOT, Node, Nodes, eventually, lease_count, local_client, token_counts
@@ -315,6 +316,7 @@ def test_untested_release_runs_without_the_cache(
     engine.compute(tokens)
     engine.flush()
     assert "running WITHOUT the cache" in caplog.text
+    assert prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_disabled") == 1
     with pytest.raises(kvtier.IncompatibleError, match=r"works with SGLang 1\.0"):
         engines(node, fail_on_untested_version=True)
 

@@ -27,6 +27,7 @@ from servers import (
     command,
     new_prompt,
     offline_environment,
+    stored_blocks,
     token_of,
 )
 from test_session_tracker import CLUSTER, find_session
@@ -118,6 +119,22 @@ class TestLinkerServer(AdapterChecks):
         (tmp_path / "prompt").write_text(json.dumps(prompt))
         explained = command(node, "explain", f"--namespace={name}", str(tmp_path / "prompt"))
         assert "9 of 9 blocks" in explained.stdout, explained
+
+    @pytest.mark.parametrize("cached", [False, True], ids=["with a lookup", "without"])
+    def test_request_that_began_before_a_purge_stores_nothing(self, engine: SGLang, node: Node, cached: bool) -> None:
+        prompt = new_prompt()
+        engine.generate(prompt if cached else new_prompt(), new=1)
+        sampling = {"temperature": 0, "max_new_tokens": 1500, "ignore_eos": True}
+        request = {"rid": "long", "input_ids": prompt, "sampling_params": sampling, "stream": True}
+        with engine.open("/generate", request) as stream:
+            events = (json.loads(line[5:]) for line in stream if line.startswith(b"data: {"))
+            next(event for event in events if event["meta_info"]["completion_tokens"] > 2 * BLOCK_TOKENS)
+            assert command(node, "purge", "--tenant=chat", "--yes").returncode == 0
+            assert engine.request("/v1/loads")["loads"][0]["num_running_reqs"] == 1
+            engine.open("/abort_request", {"rid": "long"}).close()  # SGLang caches what it has generated
+            list(events)
+        engine.forget()
+        assert stored_blocks(node) == 0
 
     def test_session_id_records_a_session(self, engine: SGLang, node: Node) -> None:
         prompt = new_prompt()

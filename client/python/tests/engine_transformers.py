@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from conftest import Node, Nodes, eventually, local_client
+from servers import command
 from torch.utils._pytree import tree_map_only
 
 import kvtier
@@ -80,6 +81,17 @@ def test_generation_that_began_before_a_purge_is_not_saved(node: Node, client: k
     eventually("the client to learn of the purge", client.latest_purge)
     assert_same_output(model, prefixes, ids, hit_tokens=0)
     assert_same_output(model, prefixes, ids, hit_tokens=96)
+
+
+@pytest.mark.parametrize("model_id", ["", "renamed"])
+def test_purge_accepts_the_hub_name_of_a_snapshot(node: Node, client: kvtier.Client, model_id: str) -> None:
+    model = models.make("gqa")
+    model.config.name_or_path = "/hub/models--org--tiny/snapshots/0123"
+    prefixes = PrefixCache(client, model, block_tokens=BLOCK, model_id=model_id)
+    ids = models.prompt(100, seed=79)
+    assert_same_output(model, prefixes, ids, hit_tokens=0)
+    assert command(node, "purge", "--model=org/tiny", "--yes").returncode == 0
+    assert prefixes.restore(ids).tokens == 0
 
 
 def test_shared_prefixes_that_diverge(model: Any, client: kvtier.Client) -> None:

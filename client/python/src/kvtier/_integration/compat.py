@@ -54,6 +54,8 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinkerWrapper": (
         *("cache", "prefetch", "_start_prefetch_load", "_offload_node"),
     ),
+    "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache": ("_checkpoint_into_tree",),
+    "sglang.srt.observability.req_time_stats:SchedulerReqTimeStats": ("scheduler_recv_time",),
 }
 SGLANG_STORAGE: Requirements = {
     "sglang.srt.mem_cache.hicache_storage:HiCacheStorageConfig": (

@@ -1,8 +1,9 @@
 """Reads the context of a linker call from SGLang's stack frames.
 
 SGLang passes a linker only the keys of the pages to transfer. But the node evicts by a block's
-position in its chain, and a session lists a chain from its first block. The calling frame has both.
-Nothing is modified, and nothing read here selects a page: without it, pages are still cached.
+position in its chain, a session lists a chain from its first block, and a purge stops the requests
+that began before it. The calling frames have all three. Nothing is modified, and nothing read here
+selects a page: without it, pages are still cached.
 """
 
 from __future__ import annotations
@@ -21,19 +22,20 @@ class Chain:
     keys: list[str]
     first: int = 0  # index of the call's first key
     session: str = ""  # the request's session_id
+    request: Any = None  # SGLang's Req, if known
 
 
 def lookup_chain(keys: list[str]) -> Chain:
     """Return the chain of the lookup that SGLang is making."""
     if caller := _wrapper_locals("prefetch"):
-        return _after_node(caller, caller["req"].last_node, keys, caller["req"].session_id)
+        return _after_node(caller, caller["req"].last_node, keys, caller["req"])
     return Chain(keys)
 
 
 def load_chain(keys: list[str]) -> Chain:
     """Return the chain of the load that SGLang is starting."""
     if caller := _wrapper_locals("_start_prefetch_load"):
-        return _after_node(caller, caller["state"].anchor_node_id, keys, caller["state"].req.session_id)
+        return _after_node(caller, caller["state"].anchor_node_id, keys, caller["state"].req)
     return Chain(keys)
 
 
@@ -41,7 +43,8 @@ def offload_chain(keys: list[str], session: str | None) -> Chain:
     """Return the chain of the offload that SGLang is starting. keys are the last ones of a tree node."""
     if caller := _wrapper_locals("_offload_node"):
         prefix = _path_keys(caller, caller["node_id"])[: -len(keys)]
-        return Chain(prefix + keys, len(prefix), session or "")
+        inserter = _locals("unified_radix_cache", "_checkpoint_into_tree") or {}
+        return Chain(prefix + keys, len(prefix), session or "", inserter.get("req"))
     return Chain(keys)
 
 
@@ -50,9 +53,9 @@ def is_updating_weights() -> bool:
     return _locals("weight_updater", "flush_cache_after_weight_update") is not None
 
 
-def _after_node(caller: dict[str, Any], node: Any, keys: list[str], session: str | None) -> Chain:
+def _after_node(caller: dict[str, Any], node: Any, keys: list[str], request: Any) -> Chain:
     prefix = _path_keys(caller, node)
-    return Chain(prefix + keys, len(prefix), session or "")
+    return Chain(prefix + keys, len(prefix), request.session_id or "", request)
 
 
 def _path_keys(caller: dict[str, Any], node: Any) -> list[str]:

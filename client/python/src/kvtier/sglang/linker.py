@@ -33,6 +33,7 @@ from kvtier._integration.settings import CommonSettings, Options
 from kvtier.hashing import SGLANG
 from kvtier.sglang import callers, keys
 from kvtier.sglang.device_pools import DevicePools
+from kvtier.sglang.purges import PurgeFence
 from kvtier.sglang.release import Release
 from kvtier.sglang.transfers import Pages, Transfers, copy_slots, finished
 from kvtier.types import BLOCK_HASH_BYTES, EngineInstance, Layout, Retention, unpack_hashes
@@ -95,6 +96,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._transfers = Transfers(link, pools, register_memory)
         self._sessions = SessionTracker(self._client, link.namespace) if pools.rank == 0 else None
         self._session_retention = Retention(0, session_ttl, refresh_on_hit=True) if session_ttl else None
+        self._purges = PurgeFence(self._client)
         self._offload_ids = itertools.count()
         self._fetch_timeout = settings.fetch_timeout
         self._seconds_per_page = 0 if options.is_set("fetch_timeout") else _LOAD_SECONDS_PER_TOKEN * params.page_size
@@ -121,6 +123,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
     def _begin_lookup(self, transfers: list[Any]) -> tuple[bytes, int]:
         """Open the request's session. Returns its hashes, and how many of them SGLang has."""
         chain = callers.lookup_chain(_keys_of(transfers))
+        self._purges.begin(chain.request)
         hashes = keys.hash_keys(chain.keys)
         self._record(chain.session, hashes[: chain.first * BLOCK_HASH_BYTES], prompt=hashes)
         return hashes, chain.first
@@ -187,7 +190,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         try:
             chain = callers.offload_chain(_keys_of(transfers), session_id)
             hashes = keys.hash_keys(chain.keys)
-            save = self._transfers.save(job_id, self._pages(chain, hashes, transfers))
+            began_after = self._purges.began_after(chain.request)
+            save = self._transfers.save(job_id, self._pages(chain, hashes, transfers), began_after)
             self._offloads.append((save, chain.session, hashes if chain.session else b""))
         except Exception as e:
             log_failure("save", e)
@@ -209,11 +213,15 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         SGLang does not report the end of a request, so each call stands for a request of its own.
         """
-        if session and self._sessions is not None:
+        if not session or self._sessions is None:
+            return
+        try:
             request = self._sessions.begin(SessionParams(session, self._session_retention), unpack_hashes(prompt))
             if request is not None:
                 request.saved(0, unpack_hashes(stored))
                 request.end()
+        except Exception as e:
+            log_failure("recording a session", e)
 
     # Flushes and shutdown.
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
+from typing import Any
 
 import sglang
 
@@ -46,5 +48,15 @@ class Release:
             check_engine(adapter, SGLANG | requirements, f"SGLang {TESTED_RELEASE}", problems)
         except IncompatibleError as e:
             run_without_cache(str(e), self.fatal)
+            _disabled_gauge().set(1)
             return False
         return True
+
+
+@functools.cache
+def _disabled_gauge() -> Any:
+    """Create a series that SGLang's /metrics collects from all its processes."""
+    from prometheus_client import Gauge  # imported late, once SGLang has chosen the directory for that
+
+    help_text = "1 if the engine runs without kvtier because its release is untested."
+    return Gauge("sglang:kvtier_disabled", help_text, multiprocess_mode="max")

@@ -114,12 +114,12 @@ class Transfers:
 
         return self._start("load", pages, start)
 
-    def save(self, job_id: int, pages: Pages) -> Future[bool]:
+    def save(self, job_id: int, pages: Pages, began_after: int | None) -> Future[bool]:
         """Start a save. All ranks must give it the same ID, which selects the writer of replicated pages."""
 
         def start(hashes: list[bytes], ids: BlockIDs, result: Future[bool]) -> None:
             self._saves[job_id] = result
-            self._saver.submit(SaveJob(job_id, pages.first, hashes, ids), pages.ready)
+            self._saver.submit(SaveJob(job_id, pages.first, hashes, ids, began_after=began_after), pages.ready)
 
         return self._start("save", pages, start)
 
