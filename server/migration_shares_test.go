@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"errors"
 	"fmt"
 	"testing"
 	"time"
@@ -9,6 +10,8 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/node/config"
 )
@@ -54,7 +57,8 @@ func TestSlowMigrationsOfOneTenantBlockNobodyElse(t *testing.T) {
 		return func() bool { return must(stream.Recv()).GetProgress().GetState() == "done" }
 	}
 
-	for range 5 {
+	throttled := migrate(tokenB, tokenB, 1)
+	for range 4 {
 		migrate(tokenB, tokenB, 1)
 	}
 	testutil.Eventually(t, "tenant a's session moves", migrate(tokenA, tokenA, 0))
@@ -69,4 +73,29 @@ func TestSlowMigrationsOfOneTenantBlockNobodyElse(t *testing.T) {
 		}
 		return fmt.Sprint(byEngine) == "[true false]"
 	})
+
+	// An engine cannot cancel an operator's migration.
+	migrate(tokenB, tokenOperator, 1)
+	cancelAs := func(token string) error {
+		sessions := kvtierv1.NewSessionsServiceClient(dialRaw(t, source.Config.Socket, token))
+		_, err := sessions.CancelMigration(
+			t.Context(),
+			&kvtierv1.CancelMigrationRequest{Session: fmt.Sprint("s", next)},
+		)
+		return kvstatus.Err(err)
+	}
+	sessions := kvtierv1.NewSessionsServiceClient(dialRaw(t, source.Config.Socket, tokenB))
+	testutil.Eventually(t, "the migration has begun", func() bool {
+		resp := must(sessions.GetSession(t.Context(), &kvtierv1.GetSessionRequest{Session: fmt.Sprint("s", next)}))
+		return resp.GetSession().GetState() == kvtierv1.SessionState_SESSION_STATE_MIGRATING
+	})
+	if byEngine, byOperator := cancelAs(tokenB), cancelAs(tokenOperator); !errors.Is(byEngine, paging.ErrDenied) ||
+		byOperator != nil {
+		t.Errorf("cancel by the engine: %v; by the operator: %v; want ErrDenied and success", byEngine, byOperator)
+	}
+
+	// A drain lifts the tenant's limits.
+	admin := kvtierv1.NewAdminServiceClient(dialRaw(t, source.Config.Socket, tokenOperator))
+	must(admin.DrainNode(t.Context(), &kvtierv1.DrainNodeRequest{Node: "source"}))
+	testutil.Eventually(t, "a throttled migration finishes", throttled)
 }

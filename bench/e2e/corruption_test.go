@@ -109,6 +109,7 @@ func TestCorruptionMatrix(t *testing.T) {
 	c.expectCLI(cliSucceeds, "", "purge", "--model", "kvtier/purged", "--yes", "--socket", c.Nodes[0].Daemon.Socket())
 
 	// A restore makes every replica store a Raft snapshot.
+	c.appendToAllSessions()
 	var saved bytes.Buffer
 	leader := c.admin(c.awaitHealthy())
 	_, err = leader.SaveSnapshot(t.Context(), &saved)

@@ -161,7 +161,7 @@ func New(cfg Config) (_ *Node, err error) {
 	cfg = cfg.withDefaults()
 	n := &Node{cfg: cfg, log: cfg.Logger, opened: time.Now(), suspectPages: make(chan paging.PageID, maxSuspectPages)}
 	n.migrationBandwidth.Store(cfg.MigrationBandwidth)
-	n.limiter = newDynamicLimiter(n.migrationRate)
+	n.limiter = NewDynamicLimiter(n.migrationRate)
 	n.announcer.pending = make(chan *paging.Namespace, maxPendingNamespaces)
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 

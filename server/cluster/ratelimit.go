@@ -35,11 +35,11 @@ func NewRateLimiter(bytesPerSecond int64) *RateLimiter {
 	if bytesPerSecond <= 0 {
 		return nil
 	}
-	return newDynamicLimiter(func() int64 { return bytesPerSecond })
+	return NewDynamicLimiter(func() int64 { return bytesPerSecond })
 }
 
-// newDynamicLimiter returns a limiter that calls rate for the current limit.
-func newDynamicLimiter(rate func() int64) *RateLimiter {
+// NewDynamicLimiter returns a limiter that calls rate for the current limit.
+func NewDynamicLimiter(rate func() int64) *RateLimiter {
 	l := &RateLimiter{rate: rate, queueHead: make(chan struct{}, 1), tenants: fairslots.Pool{Slots: 1}}
 	l.bucket.Init(0, 0)
 	return l

@@ -23,7 +23,7 @@ func TestRateLimiterIsShared(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var rate, totalBytes atomic.Int64
-		limiter := newDynamicLimiter(rate.Load)
+		limiter := NewDynamicLimiter(rate.Load)
 		rate.Store(1000)
 		ctx, cancel := context.WithCancel(t.Context())
 		var consumers sync.WaitGroup
@@ -66,7 +66,7 @@ func TestRateLimiterCancelAndRateChange(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var rate atomic.Int64
-		limiter := newDynamicLimiter(rate.Load)
+		limiter := NewDynamicLimiter(rate.Load)
 		timeWait := func(timeout time.Duration, bytes int64) (time.Duration, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()

@@ -70,7 +70,6 @@ func newMigration(m *migrator, fullName string, to ids.NodeID, o migrationOption
 		fullName:    fullName,
 		to:          to,
 		opts:        o,
-		limiter:     cluster.NewRateLimiter(o.rate),
 		changed:     make(chan struct{}, 1),
 		events:      make(chan migrate.Event, 16),
 		cancel:      make(chan string, 1),
@@ -80,7 +79,20 @@ func newMigration(m *migrator, fullName string, to ids.NodeID, o migrationOption
 		bytesCopied: new(atomic.Int64),
 	}
 	_, _ = rand.Read(mg.id[:]) // never fails
+	if o.rate > 0 {
+		mg.limiter = cluster.NewDynamicLimiter(mg.rate)
+	}
 	return mg
+}
+
+// rate returns the migration's own limit in bytes per second, or 0. A drain waits for the session to
+// leave, so a tenant's limit does not apply during one.
+func (mg *migration) rate() int64 {
+	self, _ := mg.migrator.nodeRecord(mg.migrator.cfg.Self)
+	if self.Cordoned() && mg.owner() != fairslots.Operator {
+		return 0
+	}
+	return mg.opts.rate
 }
 
 // wake notifies run that the session's record may have changed.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -12,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
 )
 
@@ -156,6 +158,18 @@ func (s *Service) CancelMigration(
 	rec := s.records.lookup(ctx, fullName)
 	if rec == nil {
 		return nil, s.unknownSessionError(fullName)
+	}
+
+	// An engine must not be able to hold up an operator.
+	if strings.HasPrefix(req.GetRequester(), dirstate.EnginePrefix) && len(rec.GetMigration()) > 0 {
+		source, _ := s.nodeRecord(ownerOf(rec))
+		if source.Cordoned() || !strings.HasPrefix(rec.GetMigrationRequester(), dirstate.EnginePrefix) {
+			return nil, fmt.Errorf(
+				"session %q is being moved for an operator, and only an operator can cancel that: %w",
+				req.GetSession(),
+				paging.ErrDenied,
+			)
+		}
 	}
 
 	// Read the progress before aborting, so that the audit log records only the cancellation of a
