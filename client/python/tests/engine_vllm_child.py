@@ -89,7 +89,7 @@ def run_child(weights: str, socket: str, prompts: list[list[int]], **options: An
 
 
 def parse_report(child: subprocess.CompletedProcess[str], label: str) -> Any:
-    """Return the child's RESULT or METRICS."""
+    """Return the child's SCORES, RESULT or METRICS."""
     lines = [line for line in child.stdout.splitlines() if line.startswith(label)]
     assert lines, f"{child.stdout[-3000:]}\n{child.stderr[-6000:]}"
     return json.loads(lines[0].removeprefix(label))
@@ -132,6 +132,7 @@ def main() -> None:
     params = options.pop("params", None)
     kill_during_last_load = options.pop("kill_during_last_load", False)
     force_chunks = options.pop("force_chunks", False)
+    score = options.pop("score", False)
     llm = start_engine(checkpoint, socket, **options)
     if force_chunks:  # the CPU platform turns chunked prefill off for MLA
         scheduler(llm).scheduler_config.enable_chunked_prefill = True
@@ -142,6 +143,15 @@ def main() -> None:
         step_until_idle(llm)
         assert llm.reset_prefix_cache()
         return results
+
+    if score:
+        scoring = sampling(8, None)
+        scoring.logprobs = 0
+        outputs = [llm.generate({"prompt_token_ids": prompt}, scoring, use_tqdm=False)[0] for prompt in prompts]
+        scores = [(o.outputs[0].token_ids, o.num_cached_tokens, o.outputs[0].cumulative_logprob) for o in outputs]
+        print("SCORES", json.dumps(scores))
+        step_until_idle(llm)
+        assert llm.reset_prefix_cache()
 
     print("RESULT", json.dumps([run_round(), run_round()]))
     print("METRICS", json.dumps(scheduler(llm).connector.scheduler.metrics.values), flush=True)

@@ -18,9 +18,10 @@ from engine_vllm_child import BLOCK, ENVIRONMENT, options
 
 import kvtier
 from kvtier.vllm import compat
-from kvtier.vllm.layout import describe_shard, layout_builder, stored_groups
+from kvtier.vllm.layout import layout_builder, stored_groups
 from kvtier.vllm.salts import HashSalts
 from kvtier.vllm.settings import Settings
+from kvtier.vllm.shards import describe_shard
 
 
 @pytest.fixture(scope="module")
@@ -49,9 +50,7 @@ def caches(config: Any) -> Any:
 def layout(config: Any, caches: Any) -> kvtier.Layout:
     """Return the layout that the connector would build for a single rank."""
     groups = stored_groups(config, caches)
-    return layout_builder(config, caches, groups)(
-        [describe_shard(group, rank=0, tensor_parallel=1) for group in groups]
-    )
+    return layout_builder(config, caches, groups)([describe_shard(config, group, 0, {}) for group in groups])
 
 
 def test_layouts_differ(config: Any, caches: Any) -> None:
@@ -194,7 +193,7 @@ def test_unsupported_configs_are_rejected(config: Any, caches: Any, monkeypatch:
     from vllm.config import PoolerConfig
 
     for changes, message in (
-        ({"parallel_config__decode_context_parallel_size": 2}, "works with 1$"),
+        ({"parallel_config__prefill_context_parallel_size": 2}, "works with 1$"),
         ({"model_config__pooler_config": PoolerConfig(seq_pooling_type="MEAN")}, "without this connector$"),
         ({"cache_config__prefix_caching_hash_algo": "xxhash_cbor"}, "PYTHONHASHSEED"),
     ):

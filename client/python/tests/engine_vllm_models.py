@@ -10,6 +10,7 @@ from typing import Any
 
 import engine_models as models
 import pytest
+import safetensors.torch
 import torch
 import transformers as hf
 from conftest import Nodes
@@ -110,3 +111,47 @@ def test_two_ranks_read_from_their_own_devices(nodes: Nodes, tmp_path: Path) -> 
     weights = save_checkpoint(tmp_path, models.make("gqa"))
     child = run_child(weights, node.socket, [prompt(200, seed=1)], tensor_parallel_size=2, kv_transfer_config=transfer)
     check_warm_equals_cold(child, "in_place_bytes")
+
+
+def test_pages_serve_another_tensor_parallel_size(nodes: Nodes, tmp_path: Path) -> None:
+    """Each size reads what the other wrote. Rounding differs, so log probabilities are only close."""
+    node, weights = nodes(), save_checkpoint(tmp_path, models.make("gqa"))
+    first, second = prompt(200, seed=1), prompt(200, seed=2)
+
+    def score(size: int, *prompts: list[int]) -> list[Any]:
+        child = run_child(weights, node.socket, list(prompts), tensor_parallel_size=size, score=True)
+        return parse_report(child, "SCORES")
+
+    (first_cold,) = score(2, first)
+    first_warm, second_cold = score(1, first, second)
+    (second_warm,) = score(2, second)
+    for cold, warm in ((first_cold, first_warm), (second_cold, second_warm)):
+        assert cold[1] == 0
+        assert warm == [cold[0], 192, pytest.approx(cold[2], abs=0.01)]
+
+
+def test_replicated_head_is_stored_once(nodes: Nodes, tmp_path: Path) -> None:
+    torch.manual_seed(3)
+    weights = save_checkpoint(tmp_path, models.llama(kv_heads=1))
+    child = run_child(weights, nodes().socket, [prompt(200, seed=1)], tensor_parallel_size=2)
+    check_warm_equals_cold(child, "in_place_bytes")
+    assert parse_report(child, "METRICS")["saved_bytes"] == 192 * 4 * 2 * 32 * 4  # tokens, layers, K and V, floats
+
+
+def test_eagle_speculation(nodes: Nodes, tmp_path: Path) -> None:
+    weights = save_checkpoint(tmp_path / "target", models.make("gqa"))
+    head = models.llama(layers=1)
+    head.config.architectures = ["LlamaForCausalLM"]
+    head.config.save_pretrained(tmp_path / "head")
+    tensors = {
+        name: t
+        for name, t in head.model.state_dict().items()
+        if "input_layernorm" not in name and name != "norm.weight"
+    }
+    safetensors.torch.save_file(
+        tensors | {"fc.weight": torch.randn(256, 512) / 20}, tmp_path / "head" / "model.safetensors"
+    )
+
+    speculation = {"method": "eagle", "model": str(tmp_path / "head"), "num_speculative_tokens": 2}
+    child = run_child(weights, nodes().socket, [prompt(200, seed=1)], speculative_config=speculation)
+    check_warm_equals_cold(child, "copied_bytes")

@@ -117,7 +117,7 @@ MODELS = {
     "window": [Layer("window")] * 2,
     "full+window": [Layer(), Layer("window")] * 2,
     "mla": [Layer("mla")] * 3,
-    "mla+indexer": [Layer("mla"), Layer("mla", head_size=4)] * 2,
+    "mla+indexer": [Layer("mla"), Layer("indexer")] * 2,
     "full+chunked": [Layer("chunked"), Layer()] * 2,
     "mamba": [Layer("mamba")] * 2,
     "full+mamba": [Layer("mamba"), Layer("mamba"), Layer()],
@@ -833,17 +833,6 @@ def test_wrong_socket_warns_and_requests_succeed(start: Start, node: Node, vllm_
     engine.wait_attached()
     assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 96]
     assert engine.metric("attached") == 1
-
-
-@pytest.mark.parametrize("version", ["0.31.0", "0.99.0", "dev"])
-def test_untested_release_is_refused_at_startup(
-    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, version: str
-) -> None:
-    engine = start(node)
-    connector = engine.scheduler.connector
-    monkeypatch.setattr("vllm.__version__", version)
-    with pytest.raises(kvtier.IncompatibleError, match="is untested"):
-        type(connector)(engine.core.vllm_config, connector.role, engine.scheduler.kv_cache_config)
 
 
 def test_events_announce_saved_blocks(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

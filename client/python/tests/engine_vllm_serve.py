@@ -16,10 +16,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import engine_models as models
 import pytest
 import servers
+import torch
+import transformers as hf
 from conftest import ROOT, Node, Nodes, eventually
-from engine_vllm import prompt
+from engine_vllm import prompt, save_checkpoint
 from engine_vllm_child import ENVIRONMENT, transfer_config
 from servers import HTTPServer, metric_total
 from test_session_tracker import start_two_nodes
@@ -198,3 +201,26 @@ def test_prefill_hands_over_to_decode_on_another_node(nodes: Nodes, weights: str
 
         assert handover["kvtier_handover"]["blocks"] == CACHED_TOKENS // BLOCK_TOKENS
         assert (counts["kvtier_hit_tokens"], decode.metrics()["kvtier_saved_bytes"]) == (CACHED_TOKENS, 0)
+
+
+def test_data_parallel_ranks_share_pages(node: Node, tmp_path: Path) -> None:
+    """Attention is data parallel, and the ranks step together for the experts."""
+    torch.manual_seed(3)
+    sizes = models.COMMON | models.ATTENTION | {"num_key_value_heads": 2, "num_hidden_layers": 2}
+    experts = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+    weights = save_checkpoint(tmp_path / "model", hf.Qwen3MoeForCausalLM(hf.Qwen3MoeConfig(**sizes, **experts)))
+    flags = ["--data-parallel-size=2", "--enforce-eager", "--skip-tokenizer-init", "--max-model-len=1024"]
+    flags += ["--api-server-count=1", "--worker-extension-cls=engine_vllm_collectives.Extension"]
+    flags += ["--served-model-name", "prod", "canary", *readme_flags()]
+
+    ids = prompt(TOKENS, seed=3)
+    with contextlib.closing(Server(node, weights, tmp_path, flags)) as server:
+        eventually("vLLM to be ready", server.ready, 600)
+        outputs = []
+        for rank, hit in ((0, 0), (1, CACHED_TOKENS)):
+            server.headers["X-data-parallel-rank"] = str(rank)
+            with server.counting() as counts:
+                outputs.append(server.complete(ids))
+            assert counts["kvtier_hit_tokens"] == hit
+        assert outputs[0] == outputs[1]
+        assert [router_hit(node, name, ids) for name in (weights, "prod", "canary")] == [CACHED_TOKENS] * 3

@@ -2,7 +2,8 @@
 
 Cache planning, scheduling, hashing, the KV tensors and the model runner's calls into the connector
 are vLLM's. Only the model is replaced: it writes bytes that depend on a token's whole prefix, its
-layer and its rank, and in every step it checks all the bytes that attention would read.
+layer and its KV head, and in every step it checks all the bytes that attention would read. Which
+heads and tokens a rank holds comes from vLLM's canonical_mapping.py.
 """
 
 from __future__ import annotations
@@ -30,13 +31,14 @@ from vllm import SamplingParams
 from vllm.config import set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading import canonical_mapping
 from vllm.engine.arg_utils import EngineArgs
 from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.abstract import Executor
 from vllm.v1.kv_cache_layout import KVCacheLayout
-from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.outputs import DraftTokenIds, ModelRunnerOutput
 from vllm.v1.request import Request
 from vllm.v1.worker.gpu import kv_connector
 from vllm.v1.worker.utils import allocate_kv_cache
@@ -52,19 +54,24 @@ CHUNK = 4 * BLOCK
 class Layer:
     """A layer of the simulated model."""
 
-    kind: str = "full"  # or mla, window, chunked or mamba
+    kind: str = "full"  # or mla, indexer, window, chunked or mamba
     head_size: int = 8
+    is_draft: bool = False  # as with EAGLE and MTP, a token's entry depends on the next token too
+    extra: tuple[tuple[str, Any], ...] = ()  # further fields of its spec
 
-    def config(self) -> Any:
+    def config(self, kv_heads: int) -> Any:
         """Return what an attention layer of this kind reports to vLLM."""
-        shape = {"block_size": BLOCK, "num_kv_heads": 2, "head_size": self.head_size, "dtype": torch.float32}
+        shape = {"block_size": BLOCK, "num_kv_heads": kv_heads, "head_size": self.head_size, "dtype": torch.float32}
+        shape |= self.extra
         latent = shape | {"num_kv_heads": 1, "max_tp_shards": 1}
+        indexer = latent | {"head_size": 132, "dtype": torch.uint8, "cache_role": specs.SparseCacheRole.INDEXER}
         state = {"block_size": BLOCK, "shapes": ((3, 50), (500,)), "dtypes": (torch.float32,) * 2}
         state["page_size_padded"] = 4096
-        if compat.release() < (0, 35):
+        if not hasattr(managers.FullAttentionManager, "layer_config"):
             return {
                 "full": specs.FullAttentionSpec(**shape),
                 "mla": specs.MLAAttentionSpec(**latent),
+                "indexer": specs.MLAAttentionSpec(**indexer),
                 "window": specs.SlidingWindowSpec(**shape, sliding_window=WINDOW),
                 "chunked": specs.ChunkedLocalAttentionSpec(**shape, attention_chunk_size=CHUNK),
                 "mamba": specs.MambaSpec(**state, mamba_cache_mode="align"),
@@ -74,6 +81,7 @@ class Layer:
         return {
             "full": managers.FullAttentionManager.layer_config(spec),
             "mla": managers.FullAttentionManager.layer_config(specs.MLAAttentionSpec(**latent)),
+            "indexer": managers.FullAttentionManager.layer_config(specs.MLAAttentionSpec(**indexer)),
             "window": managers.SlidingWindowManager.layer_config(spec, sliding_window=WINDOW),
             "chunked": managers.ChunkedLocalAttentionManager.layer_config(spec, attention_chunk_size=CHUNK),
             "mamba": managers.MambaManager.layer_config(specs.MambaSpec(**state), enable_prefix_caching=True),
@@ -93,7 +101,13 @@ class _Kernel:
     def forward(self, layer: Any, query: Any, key: Any, value: Any, cache: torch.Tensor, entry: int) -> np.ndarray:
         """Read a block by pointer arithmetic, as attention kernels do."""
         address = cache.data_ptr() + entry * cache.stride(0) * cache.element_size()
-        return np.frombuffer(ctypes.string_at(address, cache[0].nbytes), np.uint32).reshape(*cache.shape[1:3], -1)
+        return _view_block(np.frombuffer(ctypes.string_at(address, cache[0].nbytes), np.uint32), cache)
+
+
+def _view_block(words: np.ndarray, cache: torch.Tensor) -> np.ndarray:
+    """View one block's 32-bit words as (head, token, word), with the strides of cache."""
+    block = cache.view(torch.int32)[0]
+    return np.lib.stride_tricks.as_strided(words, block.shape, [stride * words.itemsize for stride in block.stride()])
 
 
 class _Builder(SimpleNamespace):
@@ -106,6 +120,7 @@ class _Builder(SimpleNamespace):
 class _Backend:
     """Stands in for an attention backend."""
 
+    get_name = staticmethod(lambda: "FLASH_ATTN")
     get_impl_cls = staticmethod(lambda: _Kernel)
     get_builder_cls = staticmethod(lambda: _Builder)
 
@@ -126,7 +141,8 @@ def _extend_digest(digest: int, token: int) -> int:
 class SimulatedWorker:
     """One rank, with the methods that the engine core calls on a worker."""
 
-    def __init__(self, config: Any, rank: int, model: Sequence[Layer]) -> None:
+    def __init__(self, config: Any, rank: int, model: Sequence[Layer], order: str) -> None:
+        self.order = order
         self.config = copy.copy(config)
         self.config.compilation_config = copy.copy(config.compilation_config)
         self.rank = rank
@@ -136,12 +152,13 @@ class SimulatedWorker:
         self.sequences: dict[str, _Sequence] = {}
 
     def get_kv_cache_spec(self) -> dict[str, Any]:
-        return {name: layer.config() for name, layer in self.layers.items()}
+        kv_heads = self.config.model_config.get_num_kv_heads(self.config.parallel_config)
+        return {name: layer.config(kv_heads) for name, layer in self.layers.items()}
 
     get_kv_cache_layer_configs = get_kv_cache_spec
 
     def get_supported_kv_cache_layouts(self) -> list[str]:
-        return ["LBHNC", "BLHNC"]
+        return ["LB" + self.order, "BL" + self.order]
 
     def determine_available_memory(self) -> int:
         return 1 << 30
@@ -150,7 +167,10 @@ class SimulatedWorker:
         cache = configs[self.rank]
         self.groups = compat.cache_groups(cache)
         backend = make_in_place_backend(_Backend)
-        self.modules = {name: SimpleNamespace(impl=backend.get_impl_cls()(), kv_cache=None) for name in self.layers}
+        self.modules = {
+            name: SimpleNamespace(impl=backend.get_impl_cls()(), kv_cache=None, get_attn_backend=lambda: backend)
+            for name in self.layers
+        }
         self.config.compilation_config.static_forward_context = self.modules
         self.builders = {
             name: backend.get_builder_cls()(vllm_config=self.config, layer_names=[name]) for name in self.layers
@@ -165,6 +185,38 @@ class SimulatedWorker:
             mock.patch("kvtier.vllm.worker.current_rank", return_value=self.rank),
         ):
             self.hooks = kv_connector.ActiveKVConnector(self.config, self.caches)
+        self.placements = {name: self._place(name, spec) for group in self.groups for name, spec in group.specs.items()}
+
+    def _place(self, name: str, spec: Any) -> tuple[np.ndarray, np.ndarray, int]:
+        """Return the model's heads and a block's tokens that this rank holds, and the tokens of a whole block."""
+        cache, parallel = self.caches[name], self.config.parallel_config
+        context = canonical_mapping._RankContext(
+            tp_size=parallel.tensor_parallel_size,
+            dcp_size=parallel.decode_context_parallel_size if spec.dcp_sharded else 1,
+            pcp_size=1,
+            interleave=parallel.cp_kv_cache_interleave_size,
+            total_kv_heads=self.config.model_config.get_total_num_kv_heads(),
+            rank=self.shard,
+        )
+        block_tokens = spec.block_size * context.dcp_size
+        mapping = canonical_mapping._layer_mapping(spec, cache, len(cache), context)
+        if mapping is None:  # its bytes are private to the rank
+            assert context.dcp_size == 1
+            return np.arange(cache.shape[1]) + 100 * self.shard, np.arange(cache.shape[2]), block_tokens
+
+        # Find each word's index in the canonical page, which has all heads and all tokens.
+        canonical = np.empty(mapping.local_page_size_bytes // 4, np.int64)
+        for run in mapping.runs:
+            for i in range(run.num_fragments):
+                local, words = (run.local_offset + i * run.local_stride) // 4, run.fragment_size // 4
+                canonical[local : local + words] = (run.canonical_offset + i * run.canonical_stride) // 4 + np.arange(
+                    words
+                )
+        entries = _view_block(canonical, cache)[:, :, 0] // (cache[0, 0, 0].nbytes // 4)
+        heads = mapping.canonical_page_size_bytes // cache[0, 0, 0].nbytes // block_tokens
+        if self.order == "NHC":
+            return entries[:, 0] % heads, entries[0] // heads, block_tokens
+        return entries[:, 0] // block_tokens, entries[0] % block_tokens, block_tokens
 
     def execute(self, step: Any, prompts: Callable[[str], Sequence[int]]) -> Any:
         """Run one scheduler step and return its ModelRunnerOutput. prompts maps a request ID to its tokens."""
@@ -191,7 +243,11 @@ class SimulatedWorker:
             cache[step.new_block_ids_to_zero or []] = 0
         self.hooks.pre_forward(step)
         names = list(step.num_scheduled_tokens)
-        sampled = [self._compute(self.sequences[name], step.num_scheduled_tokens[name]) for name in names]
+        drafts = step.scheduled_spec_decode_tokens
+        sampled = [
+            self._compute(self.sequences[name], step.num_scheduled_tokens[name], drafts.get(name, ())) for name in names
+        ]
+        self._decoding = [name for name, tokens in zip(names, sampled, strict=True) if tokens]
 
         # The output's fields differ between vLLM releases.
         output = {
@@ -206,48 +262,61 @@ class SimulatedWorker:
             add_polled_results(result)
         return result
 
-    def _compute(self, sequence: _Sequence, tokens: int) -> list[int]:
-        """Run all layers over the next tokens. Returns the sampled token, or none during a partial prefill."""
+    def propose(self) -> Any:
+        """Return two draft tokens per request. The second is wrong, and so is every other first."""
+        drafts = []
+        for name in self._decoding:
+            token = self.sequences[name].digests[-1] % 500
+            drafts.append([token + token % 2, 500])
+        return DraftTokenIds(self._decoding, drafts)
+
+    def _compute(self, sequence: _Sequence, tokens: int, drafts: Sequence[int]) -> list[int]:
+        """Run all layers over the next tokens. Returns the sampled tokens, or none during a partial prefill."""
         end = sequence.computed + tokens
+        digests = sequence.digests
+        with_drafts = [*digests[:-1], *itertools.accumulate(drafts, _extend_digest, initial=digests[-1])]
+
+        sampled = []
+        for draft in (*drafts, None) if end >= len(digests) else ():
+            sampled.append(digests[-1] % 500)
+            digests.append(_extend_digest(digests[-1], sampled[-1]))
+            if draft != sampled[-1]:
+                break
+
         for group, table in zip(self.groups, sequence.tables, strict=True):
             for name in group.specs:
-                self._attend(name, table, group.block_tokens, sequence, end)
+                if self.layers[name].is_draft:
+                    self._attend(name, table, digests[1:], sequence.computed, min(end, len(digests) - 1))
+                else:
+                    self._attend(name, table, with_drafts, sequence.computed, end)
+        return sampled
 
-        if end < len(sequence.digests):
-            return []
-        token = sequence.digests[-1] % 500
-        sequence.digests.append(_extend_digest(sequence.digests[-1], token))
-        return [token]
-
-    def _attend(self, name: str, table: list[int], block_tokens: int, sequence: _Sequence, end: int) -> None:
+    def _attend(self, name: str, table: list[int], digests: list[int], computed: int, end: int) -> None:
         """Verify the KV entries that one layer would read, then write those of the tokens up to end."""
         layer = self.layers[name]
         cache = self.caches[name]
         words = cache.view(torch.int32).numpy().view(np.uint32)  # block, head, token, word
+        heads, tokens, block_tokens = self.placements[name]
 
-        # Each expected word depends on the token's prefix, the layer, the rank (except with MLA,
-        # where ranks hold the same bytes) and its own position in the entry.
-        seed = zlib.crc32(f"{name} {0 if layer.kind == 'mla' else self.shard}".encode())
-        offsets = np.arange(words[0, :, :1].size, dtype=np.uint32).reshape(words.shape[1], 1, -1)
-        want = (np.array(sequence.digests, np.uint32) ^ np.uint32(seed))[None, :, None] + offsets
+        # Each expected word depends on the token's prefix, the layer, the head and its own position in the entry.
+        offsets = (heads[:, None, None] * words.shape[3] + np.arange(words.shape[3])).astype(np.uint32)
+        want = (np.array(digests, np.uint32) ^ np.uint32(zlib.crc32(name.encode())))[None, :, None] + offsets
 
         def split_by_block(start: int, stop: int) -> Any:
             """Yield the block index, the slots in that block and the expected values for a range of tokens."""
             for index in range(start // block_tokens, -(-stop // block_tokens) if start < stop else 0):
-                low, high = max(start, index * block_tokens), min(stop, (index + 1) * block_tokens)
-                if layer.kind == "mamba":  # a block holds a single state
-                    slots = slice(0, 1)
-                else:
-                    slots = slice(low - index * block_tokens, high - index * block_tokens)
-                yield index, slots, want[:, low:high]
+                # A Mamba block holds a single state.
+                positions = np.array([start]) if layer.kind == "mamba" else index * block_tokens + tokens
+                (slots,) = np.nonzero((start <= positions) & (positions < stop))
+                yield index, slots, want[:, positions[slots]]
 
         entries = self.builders[name].build(table).block_table[0].tolist()
-        for index, slots, values in split_by_block(layer.first_read(sequence.computed), sequence.computed):
+        for index, slots, values in split_by_block(layer.first_read(computed), computed):
             block = self.modules[name].impl.forward(None, None, None, None, cache, entries[index])
             if not np.array_equal(block[:, slots], values):
                 raise WrongPageError(f"rank {self.rank}, {name}, position {index}, block {table[index]}")
-        for index, slots, values in split_by_block(end - 1 if layer.kind == "mamba" else sequence.computed, end):
-            words[table[index], :, slots] = values
+        for index, slots, values in split_by_block(end - 1 if layer.kind == "mamba" else computed, end):
+            words[table[index]][:, slots] = values
 
     def shutdown(self) -> None:
         if hasattr(self, "connector"):
@@ -282,6 +351,9 @@ class _SimulatedExecutor(Executor):
             output = None
         return _completed_future(output) if non_block else output
 
+    def take_draft_token_ids(self) -> Any:
+        return self._workers[0].propose()
+
     def sample_tokens(self, grammar_output: Any, non_block: bool = False) -> Any:
         output = self._unsampled.popleft()
         return _completed_future(output) if non_block else output
@@ -303,18 +375,22 @@ class SimulatedEngine:
         model: Sequence[Layer] = (Layer(),) * 3,
         *,
         overlap: bool = False,
+        kv_heads: int = 0,
+        order: str = "HNC",
         engine: dict[str, Any] | None = None,
         **settings: Any,
     ) -> None:
         """Start the engine core and its workers.
 
         overlap enables asynchronous scheduling. engine holds vLLM's options, and settings holds the
-        connector's.
+        connector's. kv_heads is the model's total, by default two per rank. order is that of a block.
         """
         os.environ.update(ENVIRONMENT)
         defaults = {"num_gpu_blocks_override": 100, "max_model_len": 600, "max_num_seqs": 8}
         defaults["kv_transfer_config"] = transfer_config(socket, **settings)
         arguments = options(weights, socket) | defaults | (engine or {})
+        kv_heads = kv_heads or 2 * arguments.get("tensor_parallel_size", 1)
+        arguments["hf_overrides"] = {"num_key_value_heads": kv_heads} | arguments.get("hf_overrides", {})
         config = EngineArgs(**arguments).create_engine_config()
         config.scheduler_config.async_scheduling = overlap  # the CPU platform turns it off
         if any(layer.kind == "mamba" for layer in model):
@@ -324,7 +400,9 @@ class SimulatedEngine:
         self.requests: dict[str, Any] = {}
         self.params: dict[str, Any] = {}  # the kv_transfer_params of each response
         self.first_computed: dict[str, int] = {}  # by request, the tokens cached at its first step
-        self.workers = [SimulatedWorker(config, rank, model) for rank in range(config.parallel_config.world_size)]
+        self.workers = [
+            SimulatedWorker(config, rank, model, order) for rank in range(config.parallel_config.world_size)
+        ]
         self.core = EngineCore(config, lambda c: _SimulatedExecutor(c, self.workers, self._tokens), True)
         self.scheduler = self.core.scheduler
         self.pool = self.scheduler.kv_cache_manager.block_pool

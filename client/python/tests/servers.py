@@ -40,6 +40,7 @@ class HTTPServer:
     def __init__(self, command: list[str], env: Mapping[str, str], log: Path, flag_prefix: str = "--") -> None:
         port = reserve_address().rpartition(":")[2]
         self.url = f"http://127.0.0.1:{port}"
+        self.headers = {"Content-Type": "application/json"}
         self._log = log
         address = [f"{flag_prefix}host=127.0.0.1", f"{flag_prefix}port={port}"]
         with open(log, "w") as out:
@@ -47,7 +48,8 @@ class HTTPServer:
 
     def open(self, path: str, body: Any = None) -> Any:
         request = urllib.request.Request(self.url + path, json.dumps(body).encode() if body is not None else None)
-        request.add_header("Content-Type", "application/json")
+        for name, value in self.headers.items():
+            request.add_header(name, value)
         return urllib.request.urlopen(request, timeout=600)
 
     def request(self, path: str, body: Any = None) -> Any:

@@ -55,11 +55,12 @@ def test_adapter_weights_are_part_of_block_hashes(tmp_path: Path) -> None:
     assert salt(2) not in (None, first)
 
     write_adapter(tmp_path, b"1" * 4096)
-    assert salt(3) == salt(2, inplace=True) == first
+    assert salt(3) == first
+    assert salt(2, inplace=True) not in (None, first), "vLLM's own cache still has blocks of the replaced adapter"
 
     # Now the files are newer than the engine, which may have loaded older ones.
     salts._started_ns = 0
-    assert (salt(4), salt(3), salt(4, inplace=True)) == (None, first, first)
+    assert (salt(4), salt(3), salt(5, inplace=True)) == (None, first, first)
     assert salt(9, path="org/adapter") is None
 
 

@@ -402,7 +402,9 @@ class Client:
 
     # Reading.
 
-    def peek(self, ns: Namespace, hashes: Hashes, *, first_block: int = 0, counted: bool = True) -> Prefix | None:
+    def peek(
+        self, ns: Namespace, hashes: Hashes, *, first_block: int = 0, counted: bool = True, all_tiers: bool = False
+    ) -> Prefix | None:
         """Look up a prefix of all parts in the node's presence index. Never blocks or makes an RPC.
 
         A miss is final. A hit is a hint that `fetch` confirms.
@@ -412,10 +414,10 @@ class Client:
             hashes: Block hashes from the start of the chain.
             first_block: The caller has the blocks before this one, so they need not be stored.
             counted: Count the misses in the node's hit rate, in the background.
+            all_tiers: Report the tiers of blocks beyond the usable prefix too. Otherwise they may be NONE.
 
         Returns:
-            What `lookup` would return, or None if only the node can tell. Blocks beyond the usable
-            prefix may have tier NONE although they are stored.
+            What `lookup` would return, or None if only the node can tell.
 
         Raises:
             InvalidError: An argument is invalid.
@@ -425,7 +427,7 @@ class Client:
             return Prefix(0, 0, ())
 
         request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
-        return self._lookup_in_index(ns, request, 0, report=counted, prefix_only=True)
+        return self._lookup_in_index(ns, request, 0, report=counted, prefix_only=not all_tiers)
 
     def _lookup_in_index(
         self, ns: Namespace, request: Fields, parts: int, report: bool, prefix_only: bool

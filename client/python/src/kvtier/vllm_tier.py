@@ -1,5 +1,66 @@
-"""The module path to use in vLLM's offloading configuration. See `kvtier.vllm.offloading`."""
+"""The module path to use in vLLM's offloading configuration. See `kvtier.vllm.offloading`.
 
-from kvtier.vllm.offloading import KvtierTier, OffloadingConnector
+It imports the tier on demand, so that an engine of an untested release can start without it.
+"""
 
-__all__ = ["KvtierTier", "OffloadingConnector"]
+from __future__ import annotations
+
+from typing import Any
+
+from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole, offloading_connector
+
+from kvtier._integration.compat import run_without_cache
+from kvtier._integration.logs import use_vllm_logger
+from kvtier.vllm import release
+
+_TIER = "KvtierTier"
+
+
+class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ignore[misc]
+    """vLLM's OffloadingConnector, extended to pass the engine's identity to KvtierTier.
+
+    The class name must not change: vLLM looks up connectors and their metrics by name.
+    """
+
+    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+        if role == KVConnectorRole.SCHEDULER:  # tiers exist only in the scheduler
+            tiers = vllm_config.kv_transfer_config.kv_connector_extra_config.get("secondary_tiers", [])
+            tiers[:] = [
+                tier for tier in tiers if tier.get("type") != _TIER or _prepare(tier, vllm_config, kv_cache_config)
+            ]
+        super().__init__(vllm_config, role, kv_cache_config)
+
+
+def _prepare(tier: dict[str, Any], vllm_config: Any, kv_cache_config: Any) -> bool:
+    """Complete a tier's configuration, and return whether the engine can use the tier."""
+    reason = release.untested_reason("allow_untested_version")
+    if release.is_tested() or tier.get("allow_untested_version") is True:
+        try:
+            from kvtier.vllm import offloading
+
+            offloading.prepare_tier(tier, vllm_config, kv_cache_config)
+            return True
+        except Exception as e:
+            if release.is_tested():
+                raise
+            reason = f"the tier does not fit vLLM {release.name()} ({e}): use {release.SUPPORTED_VERSIONS}"
+
+    use_vllm_logger()
+    run_without_cache(reason, fatal=tier.get("fail_on_untested_version") is True)
+    return False
+
+
+def __getattr__(name: str) -> Any:
+    if name != _TIER:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    try:
+        from kvtier.vllm.offloading import KvtierTier
+    except (ImportError, AttributeError):
+        if release.is_tested():
+            raise
+
+        # vLLM's API server only asks the class for its metrics.
+        from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
+
+        return SecondaryTierManager
+    return KvtierTier

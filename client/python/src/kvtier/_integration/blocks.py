@@ -17,6 +17,7 @@ import torch
 
 from kvtier._integration.logs import log_failure
 from kvtier._integration.pinning import Pinner
+from kvtier._integration.reshard import HeadSlice
 from kvtier._memory.cuda import CudaError, Device
 from kvtier._memory.extents import ByteArray
 from kvtier._util.threads import start_pool
@@ -81,6 +82,20 @@ class Blocks:
             _, layers, size = view.shape
             yield view, pages[:, start : start + layers * size].reshape(len(pages), layers, size)
             start += layers * size
+
+
+def _paired_heads(blocks: Blocks, pages: Any, heads: HeadSlice) -> Iterator[tuple[torch.Tensor, Any]]:
+    """Yield the heads in each view of blocks, and in pages: a tensor or array with one source page per row."""
+    start = 0
+    for view in blocks.views:
+        _, layers, size = view.shape
+        end = start + layers * size // heads.target_heads * heads.source_heads
+        source = pages[:, start:end].reshape(len(pages), layers, heads.runs, heads.source_heads, -1)
+        yield (
+            view.unflatten(2, (heads.runs, heads.target_heads, -1))[:, :, :, heads.target],
+            source[:, :, :, heads.source],
+        )
+        start = end
 
 
 def block_rows(name: str, caches: Mapping[str, torch.Tensor], block_bytes: int, count: int) -> torch.Tensor:
@@ -163,6 +178,9 @@ class Copier(Protocol):
     def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, on_device: bool = False) -> None:
         """Copy the page at each address to its block. on_device means that the pages are in the device pool."""
 
+    def load_heads(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, heads: HeadSlice) -> None:
+        """Copy some heads from the page at each address, which is in RAM, to its block."""
+
     def close(self) -> None:
         """Release the memory that copies used."""
 
@@ -177,6 +195,14 @@ class HostCopier:
     def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, on_device: bool = False) -> None:
         for cache, pages in self._paired_views(blocks, ids, addresses):
             cache[:] = pages
+
+    def load_heads(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, heads: HeadSlice) -> None:
+        blocks.check(ids)
+        for start, end in _contiguous_runs(np.diff(addresses) == heads.page_bytes):
+            for cache, pages in _paired_heads(
+                blocks, _view_memory(addresses[start], end - start, heads.page_bytes), heads
+            ):
+                cache.numpy()[ids[start:end]] = pages
 
     def _paired_views(
         self, blocks: Blocks, ids: Int64Array, addresses: Int64Array
@@ -221,7 +247,7 @@ class DeviceCopier:
         with self._copying(addresses) as direct:
             for index, batch, targets in self._batches(blocks, ids[direct], addresses[direct]):
                 torch.index_select(blocks.pieces, 0, index, out=batch)
-                starts, buffered, sizes = self._runs(blocks, targets)
+                starts, buffered, sizes = self._runs(blocks.page_bytes, targets)
                 self._transfer(starts, buffered, sizes)
 
             for index, batch, targets in self._batches(blocks, ids[~direct], addresses[~direct]):
@@ -235,7 +261,7 @@ class DeviceCopier:
         with self._copying(addresses) as direct:
             direct |= on_device and self._pinner is not None  # without a driver, the pool is emulated
             for index, batch, sources in self._batches(blocks, ids[direct], addresses[direct]):
-                starts, buffered, sizes = self._runs(blocks, sources)
+                starts, buffered, sizes = self._runs(blocks.page_bytes, sources)
                 self._transfer(buffered, starts, sizes)
                 blocks.pieces.index_copy_(0, index, batch)
 
@@ -249,6 +275,30 @@ class DeviceCopier:
                 batch.copy_(pinned, non_blocking=True)
                 transferred.append(record_event(self._device))
                 blocks.pieces.index_copy_(0, index, batch)
+
+    def load_heads(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, heads: HeadSlice) -> None:
+        """Whole pages cross the bus, because a head's share is too small for DMA."""
+        blocks.check(ids)
+        with self._copying(addresses) as direct:
+            if len(self._buffer) < heads.page_bytes:
+                self._buffer, self._pinned = self._buffer.new_empty(heads.page_bytes), []
+
+            count = len(self._buffer) // heads.page_bytes
+            for rows in (slice(start, start + count) for start in range(0, len(ids), count)):
+                sources = addresses[rows]
+                batch = self._buffer[: len(sources) * heads.page_bytes].view(len(sources), -1)
+                if direct[rows].all():
+                    starts, buffered, sizes = self._runs(heads.page_bytes, sources)
+                    self._transfer(buffered, starts, sizes)
+                else:
+                    record_event(self._device).synchronize()  # the previous batch may still be in the pinned buffer
+                    pinned = self._pinned_buffer(0, batch)
+                    self._copy_on_cpu(pinned, sources, to_pages=False)
+                    batch.copy_(pinned, non_blocking=True)
+
+                device_ids = torch.from_numpy(ids[rows]).to(self._device)
+                for cache, pages in _paired_heads(blocks, batch, heads):
+                    cache.index_copy_(0, device_ids, pages)
 
     @contextlib.contextmanager
     def _copying(self, addresses: Int64Array) -> Iterator[npt.NDArray[np.bool_]]:
@@ -281,11 +331,11 @@ class DeviceCopier:
             index = torch.addcmul(first, batch_ids, strides).view(-1)
             yield index, buffer[: len(index)], addresses[i * count : (i + 1) * count]
 
-    def _runs(self, blocks: Blocks, addresses: Int64Array) -> tuple[Int64Array, Int64Array, Int64Array]:
+    def _runs(self, page_bytes: int, addresses: Int64Array) -> tuple[Int64Array, Int64Array, Int64Array]:
         """Return each run of adjacent pages as its address, its address in the device buffer and its size."""
-        starts = np.flatnonzero(np.diff(addresses, prepend=addresses[0]) != blocks.page_bytes)
-        sizes = np.diff(starts, append=len(addresses)) * blocks.page_bytes
-        return addresses[starts], self._buffer.data_ptr() + starts * blocks.page_bytes, sizes
+        starts = np.flatnonzero(np.diff(addresses, prepend=addresses[0]) != page_bytes)
+        sizes = np.diff(starts, append=len(addresses)) * page_bytes
+        return addresses[starts], self._buffer.data_ptr() + starts * page_bytes, sizes
 
     def _transfer(self, targets: Int64Array, sources: Int64Array, sizes: Int64Array) -> None:
         assert self._pinner is not None

@@ -32,6 +32,7 @@ _SAMPLE_BYTES = 4096
 _MAX_SAMPLES = 4096  # per checkpoint, but at least one per tensor or unindexed file
 _MAX_SAMPLES_PER_TENSOR = 8
 _MAX_HEADER_BYTES = 100 << 20  # the safetensors limit
+_MAX_NAMES_BYTES = 1024  # of all aliases, so that they fit in an engine's registration for routing
 _READERS = 8  # parallel readers hide the latency of network filesystems
 
 
@@ -54,7 +55,13 @@ def model_aliases(model: str, *names: str | None) -> tuple[str, ...]:
     snapshot = re.search(r"/models--([^/]+)/snapshots/[^/]+/?$", model)
     hub_name = snapshot[1].replace("--", "/") if snapshot else None
     wanted = [name for name in dict.fromkeys((hub_name, *names)) if name and name != model]
-    aliases = [name for name in wanted if name.isprintable() and len(name.encode()) <= MAX_ALIAS_BYTES][:MAX_ALIASES]
+    aliases: list[str] = []
+    for name in wanted:
+        fits = (
+            len(aliases) < MAX_ALIASES and len("".join([*aliases, name]).encode(errors="replace")) <= _MAX_NAMES_BYTES
+        )
+        if fits and name.isprintable() and len(name.encode()) <= MAX_ALIAS_BYTES:
+            aliases.append(name)
     if dropped := [name for name in wanted if name not in aliases]:
         log.warning("model %s has too many or too long names; commands and routers do not know %s", model, dropped)
     return tuple(aliases)

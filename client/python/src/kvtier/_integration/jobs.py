@@ -22,6 +22,7 @@ class Shard:
     page_bytes: int
     layers: int
     digest: str  # of the layers' order and shapes
+    head_runs: int = 1  # separate runs of bytes that one head has in one layer of a block; 0 if layers differ
 
     @property
     def name(self) -> str:
@@ -43,6 +44,7 @@ class LoadJob:
     keeps_prefix: bool  # if a page is missing, the request can use the blocks before it
     mapping_id: int = 0  # if nonzero, the pages are mapped at virtual_blocks and nothing is copied
     virtual_blocks: BlockIDs = field(default_factory=dict)
+    sources: tuple[int, ...] = ()  # if any hash is resharded: each one's tensor-parallel size, or 0 for the engine's
 
 
 @dataclass

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import blake3
 
+from kvtier._integration import reshard
 from kvtier.client import Client
 from kvtier.errors import UnavailableError
 from kvtier.types import Layout, Namespace
@@ -23,6 +26,7 @@ class NodeLink:
         self.layout = layout  # vLLM's is set after its first step
         self._salt = salt
         self.registered: Namespace | None = None  # set by the first successful call to `namespace`
+        self._siblings: dict[int, Namespace | None] = {}
 
     def namespace(self) -> Namespace:
         """Return the namespace. It may call the node, so use it only on background threads."""
@@ -31,6 +35,13 @@ class NodeLink:
                 raise UnavailableError("the workers have not described their KV caches yet")
             self.registered = self.client.register(self.layout, self._salt)
         return self.registered
+
+    def sibling(self, size: int) -> Namespace | None:
+        """Return the namespace of another tensor-parallel size, if there can be one. It may call the node."""
+        if size not in self._siblings:
+            layout = reshard.sibling_layout(self.namespace().layout, size)
+            self._siblings[size] = self.client.register(layout, self._salt) if layout else None
+        return self._siblings[size]
 
     def part(self, name: str) -> int:
         """Return the index of the named part, which is one rank's share of a KV cache group.
@@ -41,4 +52,7 @@ class NodeLink:
 
     def fingerprint(self) -> str:
         """Return a value that is equal for engines that can share pages, without calling the node."""
-        return blake3.blake3(repr((self.layout, self._salt)).encode()).hexdigest(8)
+        layout = self.layout
+        if layout is not None and layout.reshard_format:
+            layout = dataclasses.replace(layout, tensor_parallel=0, parts=())
+        return blake3.blake3(repr((layout, self._salt)).encode()).hexdigest(8)

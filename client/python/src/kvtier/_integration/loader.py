@@ -3,6 +3,8 @@
 A load first copies the pages that are in the device pool or in RAM. If some are missing, it moves to
 other threads and fetches them one window at a time, so that a prompt may be larger than the node's RAM
 and a load that waits for a disk or a peer never delays a hit in memory.
+
+Some runs of a job's blocks may be stored at another tensor-parallel size. Each run has its own fetches.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from kvtier._integration import reshard
 from kvtier._integration.blocks import Blocks, Copier, Int64Array
 from kvtier._integration.jobs import LoadJob, Shard
 from kvtier._integration.link import NodeLink
@@ -21,7 +24,7 @@ from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import InvalidError, NotFoundError
 from kvtier.lease import Lease
-from kvtier.types import Tier, pack_hashes
+from kvtier.types import Namespace, Tier, pack_hashes
 
 _WAITING_THREADS = 8  # loads that wait for the node at once; the others wait their turn
 _MIN_TIMEOUT = 0.001  # of an overdue load's last fetch; with 0, the node would not report why it missed
@@ -46,12 +49,18 @@ class Load:
         self.pages: list[tuple[Int64Array, Int64Array]] = []
         self.lease: Lease | None = None
         self.counts: list[tuple[str, float]] = []
+        self._sources = np.array(job.sources)
 
     @property
     def loaded_rows(self) -> int:
         """The number of leading rows that lack no page."""
         first_missing = [int(np.argmax(ids != 0)) for ids in self.missing.values() if ids.any()]
         return min(first_missing, default=len(self.job.hashes))
+
+    def run_end(self, row: int) -> int:
+        """Return the end of the run of rows, from `row` on, that have the same source."""
+        others = np.flatnonzero(self._sources[row:] != self._sources[row : row + 1])
+        return row + int(others[0]) if len(others) else len(self.job.hashes)
 
     @property
     def complete(self) -> bool:
@@ -109,13 +118,16 @@ class Loader:
     def _copy_resident(self, load: Load) -> bool:
         """Copy what the node can serve without waiting, and pass the load on if that is not all."""
         shards, row = list(self._shards), 0
-        if self._has_pool():
+        if not load.job.sources and self._has_pool():
             try:
                 row = self._copy_window(load, shards, row, Tier.HBM, timeout=0)
             except Exception as e:  # RAM has the pages too
                 log_failure("loading from the HBM tier", e)
-        if not load.complete:
+        while not load.complete and row < len(load.job.hashes):
+            end = load.run_end(row)
             row = self._copy_window(load, shards, row, Tier.RAM, timeout=0)
+            if row < end:
+                break
 
         if load.complete:
             return True
@@ -151,7 +163,10 @@ class Loader:
         """
         if not timeout:
             load.writable.synchronize()  # before the fetch, so that no lease waits for the model
-        lease = self._fetch(load, shards, row, tier, timeout, windowed=True)
+        if load.job.sources and load.job.sources[row]:
+            return self._reshard_window(load, shards, row, timeout)
+
+        lease = self._fetch(load, self._link.namespace(), self._parts(shards), row, tier, timeout, windowed=True)
         if timeout and not lease.usable_blocks:
             raise _missed(load, row, lease)
 
@@ -172,9 +187,40 @@ class Loader:
                 load.counts.append(("device_copied_bytes", len(rows) * shard.page_bytes))
         return row + lease.usable_blocks
 
+    def _reshard_window(self, load: Load, shards: Sequence[Shard], row: int, timeout: float) -> int:
+        """Like _copy_window, for rows that are stored at another tensor-parallel size."""
+        (shard,) = shards
+        sibling = self._link.sibling(load.job.sources[row])
+        assert sibling is not None
+        slices = reshard.head_slices(self._link.namespace().layout, shard, sibling.layout)
+        lease = self._fetch(load, sibling, sum(1 << part for part in slices), row, Tier.RAM, timeout, windowed=True)
+        if timeout and not lease.usable_blocks:
+            raise _missed(load, row, lease)
+
+        ids = load.missing[shard][row : row + lease.usable_blocks]
+        copier = self._idle_copiers.get()
+        try:
+            for part, heads in slices.items() if len(ids) else ():
+                copier.load_heads(self._shards[shard], ids, lease.addresses(part)[: len(ids)], heads)
+        finally:
+            self._idle_copiers.put(copier)
+            lease.release(device_idle=True)  # raises LostError if a slot was reused during the copy
+
+        ids[:] = 0
+        load.counts += [(name, len(ids) * shard.page_bytes) for name in ("copied_bytes", "resharded_bytes")]
+        return row + len(ids)
+
     def _lease_for_mapping(self, load: Load) -> bool:
         """Lease all pages at once. Raises NotFoundError if one is missing."""
-        lease = self._fetch(load, list(self._shards), 0, self._in_place_tier, load.job.timeout, windowed=False)
+        lease = self._fetch(
+            load,
+            self._link.namespace(),
+            self._parts(list(self._shards)),
+            0,
+            self._in_place_tier,
+            load.job.timeout,
+            windowed=False,
+        )
         pages = {shard: self._locate_pages(load, shard, 0, lease) for shard in self._shards}
         if any(len(rows) < np.count_nonzero(load.missing[shard]) for shard, (rows, _) in pages.items()):
             lease.release(wait=False, device_idle=True)
@@ -187,15 +233,18 @@ class Loader:
             load.missing[shard][rows] = 0
         return True
 
+    def _parts(self, shards: Sequence[Shard]) -> int:
+        return sum(1 << self._link.part(shard.name) for shard in shards)
+
     def _fetch(
-        self, load: Load, shards: Sequence[Shard], row: int, tier: Tier, timeout: float, windowed: bool
+        self, load: Load, ns: Namespace, parts: int, row: int, tier: Tier, timeout: float, windowed: bool
     ) -> Lease:
         job = load.job
         return self._link.client.fetch(
-            self._link.namespace(),
-            pack_hashes(job.hashes[row:]),
+            ns,
+            pack_hashes(job.hashes[row : load.run_end(row)]),
             first_block=job.first + row,
-            parts=sum(1 << self._link.part(shard.name) for shard in shards),
+            parts=parts,
             target_tier=tier,
             timeout=timeout,
             windowed=windowed,

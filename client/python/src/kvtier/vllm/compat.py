@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from typing import Any
 
-import vllm
 from vllm.v1 import kv_cache_interface
 
 from kvtier._integration.compat import Requirements, check_engine
-from kvtier.errors import IncompatibleError
-
-OLDEST = (0, 32)
-NEWEST = (0, 35)
-SUPPORTED_VERSIONS = "vLLM {}.{} to {}.{}".format(*OLDEST, *NEWEST)
+from kvtier.vllm.release import SUPPORTED_VERSIONS
 
 CONNECTOR: Requirements = {
     "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1": (
@@ -39,7 +33,7 @@ CONNECTOR: Requirements = {
     "vllm.v1.core.kv_cache_manager:KVCacheManager": ("get_blocks", "block_pool", "coordinator", "reset_prefix_cache"),
     "vllm.v1.core.single_type_kv_cache_manager:SingleTypeKVCacheManager": ("req_to_blocks",),
     "vllm.v1.core.block_pool:BlockPool": ("blocks", "num_gpu_blocks", "touch", "free_blocks", "evict_blocks"),
-    "vllm.v1.core.kv_cache_utils:KVCacheBlock": ("block_id", "ref_cnt"),
+    "vllm.v1.core.kv_cache_utils:KVCacheBlock": ("block_id", "ref_cnt", "block_hash_num_tokens"),
     "vllm.v1.kv_cache_interface:KVCacheConfig": (
         *("kv_cache_groups", "prefix_cacheable_group_ids", "hash_block_size", "kv_cache_layout", "num_blocks"),
     ),
@@ -57,26 +51,6 @@ TIER: Requirements = {
 }
 
 
-def release() -> tuple[int, int]:
-    """Return vLLM's major and minor version, or (0, 0) for a build without one."""
-    match = re.match(r"(\d+)\.(\d+)", vllm.__version__)
-    return (int(match[1]), int(match[2])) if match else (0, 0)
-
-
-def release_name() -> str:
-    """Return the release for use in a namespace. Releases may change a layout without renaming it."""
-    return "{}.{}".format(*release())
-
-
-def check_release(allow_untested: bool, setting: str) -> None:
-    """Raise IncompatibleError for an untested release, which might otherwise fail only while serving."""
-    if not (OLDEST <= release() <= NEWEST or allow_untested):
-        raise IncompatibleError(
-            f"vLLM {vllm.__version__} is untested; this adapter works with {SUPPORTED_VERSIONS}: install one of "
-            f'them, upgrade kvtier, or set "{setting}": true'
-        )
-
-
 def check_interface(adapter: type, required: Requirements) -> None:
     """Raise IncompatibleError if the installed vLLM lacks something that the adapter uses."""
     check_engine(adapter, required, SUPPORTED_VERSIONS)
@@ -89,7 +63,8 @@ class CacheGroup:
     manager: str  # class name of its block manager, such as "SlidingWindowManager"
     policy: Any  # has that manager's parameters, such as sliding_window
     kind: str  # its name in KV events
-    block_tokens: int
+    block_tokens: int  # on one rank
+    is_context_sharded: bool  # under decode context parallelism, each rank has other tokens of a larger block
     specs: dict[str, Any]  # KVCacheSpec by layer, for this pipeline stage only
 
     @property
@@ -111,7 +86,14 @@ def _cache_group(group: Any) -> CacheGroup:
 
         kind = get_kv_cache_kind(group.manager_config, group.distinct_specs)
         params = group.manager_config.params
-        return CacheGroup(group.manager_cls.__name__, params, kind.value, group.block_size, dict(group.kv_cache_specs))
+        return CacheGroup(
+            group.manager_cls.__name__,
+            params,
+            kind.value,
+            group.block_size,
+            group.dcp_sharded,
+            dict(group.kv_cache_specs),
+        )
 
     from vllm.v1.kv_cache_spec_registry import KVCacheSpecRegistry
 
@@ -123,6 +105,7 @@ def _cache_group(group: Any) -> CacheGroup:
         first_spec,
         kv_cache_interface.get_kv_cache_spec_kind(spec).value,
         spec.block_size,
+        first_spec.dcp_sharded,
         {name: by_layer.get(name, spec) for name in group.layer_names},
     )
 
@@ -137,6 +120,16 @@ def has_non_causal_layers(vllm_config: Any, kv_cache_config: Any) -> bool:
 def has_extensible_cache(vllm_config: Any) -> bool:
     """Return whether vLLM creates connectors only after it has captured its CUDA graphs."""
     return bool(getattr(vllm_config.cache_config, "enable_extensible_kv_cache", False))
+
+
+def hash_lookahead(vllm_config: Any) -> int:
+    """Return how many tokens after a block its hash covers. Since 0.33, some do with EAGLE and MTP."""
+    return int(getattr(vllm_config, "num_hash_lookahead_tokens", 0))
+
+
+def cache_reply_state(manager: Any, group: int, request: Any) -> None:
+    """Make vLLM mark the state at the last block boundary of a reply, as it does since 0.35 when it frees it."""
+    getattr(manager.coordinator.single_type_managers[group], "cache_blocks_on_free", lambda _: None)(request)
 
 
 def tier_request_context() -> Any:

@@ -51,7 +51,6 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         super().__init__(vllm_config=vllm_config, role=role, kv_cache_config=kv_cache_config)
         use_vllm_logger()
         self._settings = Settings.from_config(vllm_config)
-        compat.check_release(self._settings.allow_untested_version, "kvtier.allow_untested_version")
 
         # Inside a MultiConnector, vllm_config is a copy. Only workers can see the original.
         top_level_config = get_current_vllm_config_or_none() or vllm_config

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import logging
 import os
 import platform
+import sys
 from collections.abc import Iterator
 from dataclasses import fields
 from typing import Any
 
 import blake3
 import torch
+import yaml
 from vllm.platforms import current_platform
 
-from kvtier._integration.checkpoint import checkpoint_digest
+from kvtier._integration.checkpoint import checkpoint_digest, model_aliases
 from kvtier.errors import IncompatibleError
 from kvtier.hashing import VLLM_DEFAULT_SEED
 from kvtier.vllm.compat import cache_groups, has_non_causal_layers
@@ -46,7 +49,7 @@ def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
         )
 
 
-def engine_identity(vllm_config: Any, kv_cache_config: Any) -> dict[str, str]:
+def engine_identity(vllm_config: Any, kv_cache_config: Any) -> dict[str, Any]:
     """Return the namespace inputs that an offloading tier needs but vLLM does not pass to it."""
     lora = lora_settings(vllm_config)
     # The device determines the attention backend, and therefore the format of a block.
@@ -55,6 +58,7 @@ def engine_identity(vllm_config: Any, kv_cache_config: Any) -> dict[str, str]:
     block_format = "\n".join(map(repr, (device, vllm_config.attention_config, lora, *specs)))
     return {
         "model": checkpoint_name(vllm_config.model_config),
+        "aliases": aliases(vllm_config.model_config),
         "revision": content_revision(vllm_config),
         "blocks": blake3.blake3(block_format.encode()).hexdigest(16),
     }
@@ -62,7 +66,53 @@ def engine_identity(vllm_config: Any, kv_cache_config: Any) -> dict[str, str]:
 
 def content_revision(vllm_config: Any) -> str:
     """Combine the checkpoint's revision with a fingerprint of its contents and settings."""
-    return "+".join(filter(None, (_revision(vllm_config.model_config), _fingerprint(vllm_config))))
+    model = vllm_config.model_config
+    names = [_revision(model), _fingerprint(vllm_config, model)]
+    if (draft := draft_model(vllm_config)) is not None:
+        speculative = vllm_config.speculative_config
+        kv_dtype = getattr(speculative, "kv_cache_dtype", None)
+        inputs = (
+            speculative.method,
+            checkpoint_name(draft),
+            _revision(draft),
+            kv_dtype,
+            _fingerprint(vllm_config, draft),
+        )
+        names.append("draft-" + blake3.blake3(repr(inputs).encode()).hexdigest(16))
+    return "+".join(filter(None, names))
+
+
+def draft_model(vllm_config: Any) -> Any:
+    """Return the ModelConfig of the model that speculates, or None if no model does."""
+    speculative = vllm_config.speculative_config
+    if speculative is None or speculative.method in ("ngram", "ngram_gpu", "suffix"):
+        return None
+    return speculative.draft_model_config
+
+
+def aliases(model: Any) -> tuple[str, ...]:
+    """Return the names that users know a model by, other than `checkpoint_name`."""
+    # vLLM's configuration keeps only the first served name. Its processes inherit the command line.
+    served = _served_names(sys.argv[1:])
+    others = served[1:] if served[:1] == [model.served_model_name] else []
+    return model_aliases(checkpoint_name(model), model.served_model_name, *others)
+
+
+def _served_names(arguments: list[str]) -> list[str]:
+    """Return the values of --served-model-name on a vLLM command line or in its --config file."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
+    parser.add_argument("--served-model-name", "--served_model_name", nargs="+")
+    parser.add_argument("--config")
+    try:
+        flags, _ = parser.parse_known_args(arguments)
+        names = flags.served_model_name
+        if names is None and flags.config:
+            with open(flags.config, encoding="utf-8") as file:
+                config = yaml.safe_load(file)
+            names = config.get("served-model-name", config.get("served_model_name"))
+    except (argparse.ArgumentError, OSError, yaml.YAMLError, AttributeError, ValueError):  # not vLLM's command line
+        return []
+    return [str(name) for name in names] if isinstance(names, list) else []
 
 
 def checkpoint_name(model: Any) -> str:
@@ -96,9 +146,8 @@ def cpu_isa() -> str:
     return f"{platform.machine()}/{torch.backends.cpu.get_cpu_capability()}{'/amx' if amx else ''}"
 
 
-def _fingerprint(vllm_config: Any) -> str:
-    """Hash the model's config and, for a local checkpoint, a sample of its weights."""
-    model = vllm_config.model_config
+def _fingerprint(vllm_config: Any, model: Any) -> str:
+    """Hash a model's config and, for a local checkpoint, a sample of its weights."""
     config = model.hf_config.to_dict()
     for ignored_key in ("_name_or_path", "transformers_version", "architectures", "_commit_hash"):
         config.pop(ignored_key, None)
@@ -136,7 +185,7 @@ def _length_dependent_settings(model: Any, config: Any) -> list[Any]:
     """
     max_len = _initial_max_len(model)
     settings = []
-    for section in _nested_dicts(config):
+    for section in nested_dicts(config):
         if section.get("rope_type") == "longrope":  # separate factors for short and long prompts
             settings.append(max_len > section["original_max_position_embeddings"])
         elif section.get("rope_type") == "dynamic":  # some models scale by the maximum length
@@ -155,12 +204,12 @@ def _initial_max_len(model: Any) -> int:
     return int(model.get_and_verify_max_len(configured) if configured == -1 else model.max_model_len)
 
 
-def _nested_dicts(value: Any) -> Iterator[dict[str, Any]]:
+def nested_dicts(value: Any) -> Iterator[dict[str, Any]]:
     """Yield every dict in a JSON-like value, parents first."""
     if isinstance(value, dict):
         yield value
         for inner in value.values():
-            yield from _nested_dicts(inner)
+            yield from nested_dicts(inner)
     elif isinstance(value, list):
         for inner in value:
-            yield from _nested_dicts(inner)
+            yield from nested_dicts(inner)

@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from typing import Any
 
 import blake3
-from vllm import envs
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import compute_layer_kv_cache_shape_bytes
 
 from kvtier._integration.jobs import Shard
 from kvtier.errors import IncompatibleError
 from kvtier.types import MAX_PARTS, Layout, Part
-from kvtier.vllm import compat, identity
+from kvtier.vllm import compat, identity, release
+from kvtier.vllm.settings import Settings
 
 _PAGE_FORMAT_VERSION = 2  # bump when the arrangement of a page changes
 
@@ -43,6 +43,7 @@ class Group:
     last_blocks: int  # trailing hash blocks that a prefix needs; 0 means all
     window: int | None  # sliding window in tokens
     specs: dict[str, Any]  # KVCacheSpec by layer; exact only in a worker
+    order: str  # of heads (H), tokens (N) and contents (C) in a layer's block
 
     @property
     def recurrent(self) -> bool:
@@ -62,13 +63,20 @@ class Group:
         return ids
 
 
+@dataclass(frozen=True, kw_only=True)
+class WorkerShard(Shard):
+    """A shard, with what the scheduler needs to decide who can share it."""
+
+    kv_heads: int  # of all ranks together; 0 if it is not known how they are divided
+    backends: frozenset[str]  # of its layers; "" stands for any format other than plain attention
+
+
 def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
     """Return the groups to store. Raises IncompatibleError for unsupported configurations."""
     identity.check_causal(vllm_config, kv_cache_config)
     parallel = vllm_config.parallel_config
-    for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
-        if (size := getattr(parallel, name)) != 1:
-            raise IncompatibleError(f"{name} is {size}; this connector works with 1")
+    if (size := parallel.prefill_context_parallel_size) != 1:
+        raise IncompatibleError(f"prefill_context_parallel_size is {size}; this connector works with 1")
     if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
         raise IncompatibleError("external_launcher runs a scheduler per rank, whose hits would differ: use mp or ray")
     if vllm_config.model_config.runner_type == "pooling" and parallel.pipeline_parallel_size > 1:
@@ -89,10 +97,13 @@ def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
         if index not in kv_cache_config.prefix_cacheable_group_ids:
             continue  # vLLM rebuilds these after any prefix hit
 
-        span = group.block_tokens // kv_cache_config.hash_block_size
-        last_blocks = -(-_trailing_tokens_needed(group) // group.block_tokens) * span
+        block_tokens = group.block_tokens * _context_shards(group, parallel.decode_context_parallel_size)
+        span = block_tokens // kv_cache_config.hash_block_size
+        last_blocks = -(-_trailing_tokens_needed(group) // block_tokens) * span
         window = group.policy.sliding_window if group.manager == "SlidingWindowManager" else None
-        groups.append(Group(index, group.kind, span, last_blocks, window, group.specs))
+        groups.append(
+            Group(index, group.kind, span, last_blocks, window, group.specs, kv_cache_config.kv_cache_layout[2:])
+        )
 
     ranks = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
     if not groups:
@@ -102,6 +113,20 @@ def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
             f"{len(groups)} groups on {ranks} ranks exceed the {MAX_PARTS} parts of a namespace: use kvtier.vllm_tier"
         )
     return groups
+
+
+def _context_shards(group: compat.CacheGroup, context_parallel: int) -> int:
+    """Return over how many ranks the tokens of a group's block are spread."""
+    if context_parallel == 1 or not group.is_context_sharded:
+        return 1
+
+    # vLLM describes how ranks divide a block only for these.
+    if any(spec.tokens_per_state != 1 or spec.kv_quant_mode.is_per_token_head for spec in group.specs.values()):
+        raise IncompatibleError(
+            "with decode context parallelism, this connector supports neither compressed attention nor "
+            "per-token scales: use kvtier.vllm_tier"
+        )
+    return context_parallel
 
 
 def _trailing_tokens_needed(group: compat.CacheGroup) -> int:
@@ -121,24 +146,7 @@ def _trailing_tokens_needed(group: compat.CacheGroup) -> int:
     )
 
 
-def describe_shard(group: Group, rank: int, tensor_parallel: int) -> Shard:
-    """Describe a worker's layers of a group. rank is pp_rank * tp_size + tp_rank."""
-    specs = group.specs.values()
-    replicated = all(getattr(spec, "max_tp_shards", None) == 1 for spec in specs)
-    stage_start = rank - rank % tensor_parallel
-
-    # Backends can arrange blocks of the same size differently, so hash every field of the specs.
-    shapes = repr([group.specs, envs.VLLM_SSM_CONV_STATE_LAYOUT if group.recurrent else None])
-    return Shard(
-        group=group.index,
-        ranks=tuple(range(stage_start, stage_start + tensor_parallel)) if replicated else (rank,),
-        page_bytes=sum(group.layer_bytes.values()),
-        layers=len(specs),
-        digest=blake3.blake3(shapes.encode()).hexdigest(8),
-    )
-
-
-LayoutBuilder = Callable[[Sequence[Shard]], Layout]
+LayoutBuilder = Callable[[Sequence[WorkerShard]], Layout]
 
 
 def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Group]) -> LayoutBuilder:
@@ -152,8 +160,9 @@ def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Grou
     spec = next((spec for group in groups if not group.recurrent for spec in group.specs.values()), None)
 
     # Only the order inside a block is named, so that copying and in-place engines share pages.
-    order = kv_cache_config.kv_cache_layout[2:]
-    platform = current_platform.device_name  # device_type is "cuda" on AMD GPUs too
+    arrangement = f"{groups[0].order}/{current_platform.device_name}"  # device_type is "cuda" on AMD GPUs too
+    if parallel.decode_context_parallel_size > 1:
+        arrangement += f"/interleave{parallel.cp_kv_cache_interleave_size}"
     base_layout = Layout(
         model=identity.checkpoint_name(model),
         revision=identity.content_revision(vllm_config),
@@ -163,22 +172,45 @@ def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Grou
         layers=0,
         kv_heads=getattr(spec, "num_kv_heads", 0),
         head_dim=getattr(spec, "head_size", 0),
-        engine_layout=f"vllm-{compat.release_name()}/{order}/{platform}",
+        engine_layout=arrangement,
         engine_epoch=_PAGE_FORMAT_VERSION,
         tensor_parallel=parallel.tensor_parallel_size,
         pipeline_parallel=parallel.pipeline_parallel_size,
+        context_parallel=parallel.decode_context_parallel_size,
         isa=identity.cpu_isa() if vllm_config.device_config.device_type == "cpu" else "",
         hash_algorithm=algorithm,
         hash_seed=seed,
         block_tokens=kv_cache_config.hash_block_size,
         parts=(),
+        hash_lookahead=compat.hash_lookahead(vllm_config),
+        reshard_obstacle=_reshard_obstacle(vllm_config, kv_cache_config, groups),
+        aliases=identity.aliases(model),
     )
-    return functools.partial(_add_parts, base_layout, {group.index: group for group in groups})
+
+    # A draft model has cache-writing code of its own.
+    architectures = [] if identity.draft_model(vllm_config) else model.architectures
+    return functools.partial(_add_parts, base_layout, {group.index: group for group in groups}, architectures)
 
 
-def _add_parts(layout: Layout, groups: Mapping[int, Group], shards: Sequence[Shard]) -> Layout:
+def _reshard_obstacle(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Group]) -> str:
+    """Return why the configuration rules out sharing across tensor-parallel sizes, or ""."""
+    is_plain = len(kv_cache_config.kv_cache_groups) == 1 and groups[0].kind in ("full_attention", "mla_attention")
+    obstacles = {
+        "kvtier.reshard is false": not Settings.from_config(vllm_config).reshard,
+        "the vLLM release is untested": not release.is_tested(),
+        "context parallelism is in use": vllm_config.parallel_config.decode_context_parallel_size > 1,
+        "the model has layers other than full attention or MLA": not is_plain,
+    }
+    return next((reason for reason, applies in obstacles.items() if applies), "")
+
+
+def _add_parts(
+    layout: Layout, groups: Mapping[int, Group], architectures: Sequence[str], shards: Sequence[WorkerShard]
+) -> Layout:
     """Complete a layout with one part per distinct shard."""
     distinct = sorted(set(shards), key=lambda shard: (shard.group, shard.ranks))
+    if len({(shard.group, shard.ranks) for shard in distinct}) < len(distinct):
+        raise IncompatibleError("ranks that should hold the same KV heads have different scales or backends")
     parts = [
         Part(shard.name, shard.page_bytes, groups[shard.group].span, groups[shard.group].last_blocks, shard.ranks)
         for shard in distinct
@@ -186,4 +218,23 @@ def _add_parts(layout: Layout, groups: Mapping[int, Group], shards: Sequence[Sha
 
     # Count each layer once, on the first tensor-parallel rank of its pipeline stage.
     layers = sum(shard.layers for shard in distinct if shard.ranks[0] % layout.tensor_parallel == 0)
-    return dataclasses.replace(layout, layers=layers, parts=tuple(parts))
+    name = release.format_name({backend for shard in distinct for backend in shard.backends}, architectures)
+    layout = dataclasses.replace(
+        layout, layers=layers, parts=tuple(parts), engine_layout=f"vllm-{name}/{layout.engine_layout}"
+    )
+    return layout if layout.reshard_obstacle else _allow_resharding(layout, distinct)
+
+
+def _allow_resharding(layout: Layout, shards: Sequence[WorkerShard]) -> Layout:
+    """Give a layout its reshard_format, or else the obstacle that its shards have."""
+    kv_heads = {shard.kv_heads if shard.head_runs else 0 for shard in shards}
+    if len(kv_heads) != 1 or 0 in kv_heads:
+        obstacle = "the attention backend, the KV cache type or the division of heads is not a listed one"
+        return dataclasses.replace(layout, reshard_obstacle=obstacle)
+
+    digests = sorted({(shard.ranks[0] // layout.tensor_parallel, shard.digest) for shard in shards})
+    if len(digests) != len(dict(digests)):
+        return dataclasses.replace(layout, reshard_obstacle="the ranks have different KV cache scales")
+    return dataclasses.replace(
+        layout, kv_heads=kv_heads.pop(), reshard_format=blake3.blake3(repr(digests).encode()).hexdigest(16)
+    )

@@ -2,20 +2,27 @@
 
 The node's presence index answers most requests at once. For the others, a background thread asks the
 node, and the scheduler polls for the result. A match pins nothing: the workers' loads confirm it.
+
+If the namespace has siblings, a prefix may be spread over them. Each block is taken from the one that
+has it in the fastest tier.
 """
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
 
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import ExpiredError, InvalidError
-from kvtier.types import Prefix, Tier
+from kvtier.types import Namespace, Prefix, Tier, decode_tiers
 from kvtier.vllm.handover import Handover
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.settings import Settings
@@ -23,6 +30,26 @@ from kvtier.vllm.settings import Settings
 _LOOKUP_THREADS = 4
 _HANDOVER_POLL_INTERVAL = 0.005
 _MISS = Prefix(0, 0, ())
+_TIER_COST = np.array([{Tier.NONE: len(Tier), Tier.HBM: Tier.RAM}.get(tier, tier) for tier in Tier])
+
+
+@dataclass(frozen=True)
+class MixedPrefix(Prefix):
+    """A prefix with blocks from other tensor-parallel sizes."""
+
+    sources: tuple[int, ...]  # each usable block's size, or 0 for the engine's own
+
+
+def _merge(own: Prefix, siblings: dict[int, Prefix], block_tokens: int) -> Prefix:
+    """Combine the results of several sizes. The engine's own blocks win a tie, as they need no resharding."""
+    tiers = np.array([np.frombuffer(bytes(found.tiers), np.uint8) for found in (own, *siblings.values())])
+    chosen = _TIER_COST[tiers].argmin(axis=0)
+    best = tiers[chosen, np.arange(len(chosen))]
+    usable = len(best) if best.all() else int(best.argmin())
+    if not chosen[:usable].any():
+        return own
+    sources = np.array([0, *siblings])[chosen[:usable]]
+    return MixedPrefix(usable, usable * block_tokens, decode_tiers(best.tobytes()), tuple(sources.tolist()))
 
 
 @dataclass(eq=False)
@@ -61,9 +88,70 @@ class Matcher:
         self._prefetching: Future[None] | None = None
         self._attachment_without_hbm = b""  # owned by the prefetch thread
 
+        # The client's namespace_version, and the siblings as of then. Lookup threads replace the pair.
+        self._siblings: tuple[object, list[Namespace]] = (None, [])
+
     def register(self) -> None:
         """Register the namespace in the background, so that the first request can use the index."""
-        self._threads.submit(self._link.namespace)  # after a failure, the first lookup tries again
+        self._threads.submit(self._find_siblings)  # after a failure, the first lookup tries again
+
+    def _find_siblings(self) -> list[Namespace]:
+        """Return the namespace's siblings. It asks the node if they may have changed."""
+        client, ns = self._link.client, self._link.namespace()
+        if (known := self._known_siblings(ns)) is not None:
+            return known
+
+        version = client.namespace_version
+        siblings = [sibling for size in client.sibling_sizes(ns) if (sibling := self._link.sibling(size))]
+        self._siblings = version, siblings
+        return siblings
+
+    def _known_siblings(self, ns: Namespace) -> list[Namespace] | None:
+        """Return the namespace's siblings, or None if only the node can tell."""
+        version, siblings = self._siblings
+        is_current = not ns.layout.reshard_format or (version and version == self._link.client.namespace_version)
+        return siblings if is_current else None
+
+    def _peek(self, hashes: list[bytes], first: int, counted: bool) -> Prefix | None:
+        """Answer from the index, or return None if only the node can tell."""
+        client, ns = self._link.client, self._link.registered
+        if ns is None or (siblings := self._known_siblings(ns)) is None:
+            return None
+        if not siblings:
+            return client.peek(ns, hashes, first_block=first, counted=counted)
+        return self._search(partial(client.peek, all_tiers=True), [ns, *siblings], hashes, first, counted)
+
+    def _look_up(self, hashes: list[bytes], first: int, counted: bool) -> Prefix | None:
+        """Ask the node."""
+        client, ns = self._link.client, self._link.namespace()
+        if not (siblings := self._find_siblings()):
+            return client.lookup(ns, hashes, first_block=first, counted=counted, ask_node=True)
+        return self._search(partial(client.lookup, ask_node=True), [ns, *siblings], hashes, first, counted)
+
+    def _search(
+        self,
+        lookup: Callable[..., Prefix | None],
+        family: list[Namespace],
+        hashes: list[bytes],
+        first: int,
+        counted: bool,
+    ) -> Prefix | None:
+        """Combine the lookups in the engine's own namespace, which comes first, and in its siblings."""
+        results = [found for ns in family if (found := lookup(ns, hashes, first_block=first, counted=False))]
+        if len(results) < len(family):
+            return None
+        by_size = {ns.layout.tensor_parallel: found for ns, found in zip(family[1:], results[1:], strict=True)}
+        merged = _merge(results[0], by_size, family[0].layout.block_tokens)
+
+        # A block that a sibling serves is not a miss.
+        if counted:
+            lookup(family[0], hashes, first_block=first + merged.usable_blocks * isinstance(merged, MixedPrefix))
+        return merged
+
+    def stored_at_other_sizes(self, hashes: Callable[[], list[bytes]]) -> int:
+        """Return the length of a stored prefix that has blocks of other sizes, or 0. Never asks the node."""
+        found = self._peek(hashes(), 0, counted=False) if self._siblings[1] else None
+        return found.usable_blocks if isinstance(found, MixedPrefix) else 0
 
     def poll(self, match: Match) -> bool:
         """Advance a match that has no result, and return whether it now has one. A failure makes it a miss."""
@@ -92,29 +180,26 @@ class Matcher:
 
     def refresh(self, match: Match) -> None:
         """Update a match's result if the index can. Asking the node would cost the request its turn."""
-        if (ns := self._link.registered) is not None and match.handover is None:
-            found = self._link.client.peek(ns, match.block_hashes, first_block=match.first, counted=False)
-            match.prefix = found or match.prefix
+        if match.handover is None:
+            match.prefix = self._peek(match.block_hashes, match.first, counted=False) or match.prefix
 
     def _start(self, match: Match, now: float) -> None:
         """Answer from the index, or else ask the node unless the last call was too recent."""
-        client, ns = self._link.client, self._link.registered
-        client.wait_ready(0)  # raises without waiting if the node is down or hung
-        if ns is not None and match.awaited_blocks <= match.first:
-            match.prefix = client.peek(ns, match.block_hashes, first_block=match.first, counted=match.counted)
+        self._link.client.wait_ready(0)  # raises without waiting if the node is down or hung
+        if match.awaited_blocks <= match.first:
+            match.prefix = self._peek(match.block_hashes, match.first, match.counted)
         if match.prefix is None and now >= match.submitted + _HANDOVER_POLL_INTERVAL:
             match.submitted = now
             match.future = self._threads.submit(self._ask_node, match)
 
     def _ask_node(self, match: Match) -> Prefix | None:
         """Look the prefix up. Returns None while a handover's blocks are missing, for up to handover_timeout."""
-        client, ns = self._link.client, self._link.namespace()
         if match.awaited_blocks > match.first and time.monotonic() < match.started + self._settings.handover_timeout:
             awaited = match.block_hashes[: match.awaited_blocks]
-            found = client.lookup(ns, awaited, first_block=match.first, counted=False, ask_node=True)
+            found = self._look_up(awaited, match.first, counted=False) or _MISS
             if match.first + found.usable_blocks < len(awaited):
                 return None
-        return client.lookup(ns, match.block_hashes, first_block=match.first, counted=match.counted, ask_node=True)
+        return self._look_up(match.block_hashes, match.first, match.counted)
 
     def _collect(self, match: Match, future: Future[Prefix | None], now: float) -> None:
         """Take the node's answer if it has arrived. Raises ExpiredError if it is overdue."""
@@ -138,8 +223,12 @@ class Matcher:
         try:
             for block_hashes in filter(None, prompts):
                 ns = self._link.namespace()
-                found = client.peek(ns, block_hashes, counted=False)
+                self._find_siblings()
+                found = self._peek(block_hashes, 0, counted=False)
                 if found is not None and not found.usable_blocks:
+                    continue
+                if isinstance(found, MixedPrefix):
+                    self._prefetch_runs(block_hashes, found)
                     continue
 
                 if client.attachment != self._attachment_without_hbm:
@@ -150,6 +239,16 @@ class Matcher:
                 client.prefetch(ns, block_hashes)
         except Exception as e:
             log_failure("prefetch", e)
+
+    def _prefetch_runs(self, hashes: list[bytes], found: MixedPrefix) -> None:
+        """Prefetch each run of blocks that is on a disk or a peer into RAM, at its own size."""
+        first = 0
+        for size, run in itertools.groupby(found.sources):
+            end = first + len(list(run))
+            ns = self._link.sibling(size) if size else self._link.namespace()
+            if ns is not None and max(found.tiers[first:end]) > Tier.RAM:
+                self._link.client.prefetch(ns, hashes[first:end], first_block=first)
+            first = end
 
     def close(self) -> None:
         self._threads.shutdown(cancel_futures=True)

@@ -10,16 +10,18 @@ from dataclasses import dataclass, field, fields
 
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
-from kvtier._integration.jobs import LoadJob, SaveJob, Shard
+from kvtier._integration.jobs import LoadJob, SaveJob
 from kvtier.types import Layout
+from kvtier.vllm.layout import WorkerShard
 
 
 @dataclass
 class WorkerInfo:
     """A worker's description of its KV cache."""
 
-    shards: list[Shard]
+    shards: list[WorkerShard]
     max_virtual_blocks: int  # 0 if it cannot read in place
+    problem: str = ""  # why it cannot use the cache, on an untested release
 
 
 @dataclass

@@ -7,12 +7,15 @@ from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
+from kvtier.vllm import release
+
 COUNTERS = {
     "hit_tokens": "Prompt tokens loaded from kvtier.",
     "loads": "Prefixes loaded from kvtier.",
     "wait_seconds": "Time that requests waited for kvtier to fetch and load their prefixes.",
     "copied_bytes": "Bytes copied into vLLM's KV cache by loads.",
     "device_copied_bytes": "The part of copied_bytes that came from the node's HBM tier.",
+    "resharded_bytes": "The part of copied_bytes that was stored at another tensor-parallel size.",
     "in_place_bytes": "Bytes that loads made readable without copying.",
     "saved_bytes": "Bytes written to kvtier.",
     "buffered_bytes": "Bytes that the CPU copied for a GPU, because their memory was not registered.",
@@ -24,6 +27,7 @@ COUNTERS = {
 }
 GAUGES = {
     "attached": "1 if the scheduler is connected to a responsive kvtier node.",
+    "untested_version": "1 if this vLLM release is untested. The cache is then off unless attached is 1.",
     "borrowed_blocks": "Blocks that are read in place from kvtier's memory.",
     "prefill_tokens_per_second": "Prefill rate of one request, from which load timeouts are derived.",
     "pending_saves": "Saves that the workers have not finished.",
@@ -80,6 +84,10 @@ class Exporter(KVConnectorPromMetrics):  # type: ignore[misc]
                 metric = self._counter_cls(**options)
             for engine, labels in self.per_engine_labelvalues.items():
                 self._series[name, engine] = metric.labels(*labels)
+
+        # An engine without the cache reports nothing.
+        for engine in self.per_engine_labelvalues:
+            self.observe({"attached": 0, "untested_version": int(not release.is_tested())}, engine)
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         for name, value in transfer_stats_data.items():

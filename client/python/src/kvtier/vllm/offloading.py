@@ -25,7 +25,6 @@ from typing import Any
 
 import blake3
 import numpy as np
-from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole, offloading_connector
 from vllm.v1.kv_offload import base as offload
 from vllm.v1.kv_offload.tiering import base
 
@@ -36,7 +35,7 @@ from kvtier._util.threads import start_pool
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.hostrows import HostRows, find_mapping_fd
 from kvtier.types import Layout, Mode, Namespace, Part, Tier, WriteOutcome
-from kvtier.vllm import compat
+from kvtier.vllm import compat, release
 from kvtier.vllm.identity import check_causal, engine_identity
 from kvtier.vllm.offloading_events import OffloadingEvents
 from kvtier.vllm.salts import media_is_unhashed, salted_hashes
@@ -44,29 +43,19 @@ from kvtier.vllm.salts import media_is_unhashed, salted_hashes
 _PAGE_FORMAT_VERSION = 1  # bump when the contents of a page change
 _TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
 _STORE_TIMEOUT = 1.0  # seconds to wait for space; vLLM cannot reuse the rows meanwhile
-_ENGINE_KEY = "engine"  # config key injected by OffloadingConnector
+_ENGINE_KEY = "engine"  # config key injected by prepare_tier
 
 
-class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ignore[misc]
-    """vLLM's OffloadingConnector, extended to pass the engine's identity to KvtierTier.
-
-    The class name must not change: vLLM looks up connectors and their metrics by name.
-    """
-
-    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
-        if role == KVConnectorRole.SCHEDULER:  # tiers exist only in the scheduler
-            extra = vllm_config.kv_transfer_config.kv_connector_extra_config
-            tiers = [tier for tier in extra.get("secondary_tiers", ()) if tier.get("type") == KvtierTier.__name__]
-            if tiers and media_is_unhashed(vllm_config):
-                raise IncompatibleError(
-                    "vLLM does not hash media with --no-enable-prefix-caching and --mm-processor-cache-gb 0 "
-                    "together, so different inputs would collide: remove one of the two flags"
-                )
-            if tiers:
-                check_causal(vllm_config, kv_cache_config)
-            for tier in tiers:
-                tier[_ENGINE_KEY] = engine_identity(vllm_config, kv_cache_config)
-        super().__init__(vllm_config, role, kv_cache_config)
+def prepare_tier(config: dict[str, Any], vllm_config: Any, kv_cache_config: Any) -> None:
+    """Add the engine's identity to a tier's configuration. Raises IncompatibleError if it cannot have the tier."""
+    compat.check_interface(KvtierTier, compat.TIER)
+    if media_is_unhashed(vllm_config):
+        raise IncompatibleError(
+            "vLLM does not hash media with --no-enable-prefix-caching and --mm-processor-cache-gb 0 "
+            "together, so different inputs would collide: remove one of the two flags"
+        )
+    check_causal(vllm_config, kv_cache_config)
+    config[_ENGINE_KEY] = engine_identity(vllm_config, kv_cache_config)
 
 
 @dataclass
@@ -95,12 +84,12 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         engine = config.pop(_ENGINE_KEY, None)
         options = Options(config, "the tier's configuration")
         settings = CommonSettings.parse(options)
-        allow_untested = options.choice("allow_untested_version", (False, True))
+        for key in ("allow_untested_version", "fail_on_untested_version"):  # applied by kvtier.vllm_tier
+            options.choice(key, (False, True))
         locality = options.text("locality")
         events = options.choice("enable_kv_events", (False, True))
         options.reject_unknown()
 
-        compat.check_release(allow_untested, "allow_untested_version")
         super().__init__(offloading_spec, primary_kv_view, tier_type, **base_config)
         if locality:
             self.locality = offload.Locality(locality)
@@ -361,7 +350,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._rows = np.empty((0, 0), np.uint8)  # vLLM unmaps the region next
 
 
-def _build_layout(spec: Any, row_bytes: int, engine: dict[str, str]) -> Layout:
+def _build_layout(spec: Any, row_bytes: int, engine: dict[str, Any]) -> Layout:
     """Build the namespace layout. It omits the hash function, since different functions never collide."""
     config = spec.config
     parallel = config.parallel
@@ -381,11 +370,12 @@ def _build_layout(spec: Any, row_bytes: int, engine: dict[str, str]) -> Layout:
     order = getattr(config, "kv_cache_layout", None) or "default"
     return Layout(
         model=engine["model"],
+        aliases=tuple(engine.get("aliases", ())),
         revision=engine["revision"],
         kv_dtype=str(config.model.dtype).removeprefix("torch."),
         attention="hybrid" if len(groups) > 1 else "gqa",
         layers=max(sum(len(g.layer_names) for g in groups), 1),
-        engine_layout=f"vllm-{compat.release_name()}-offload/{order}/{'/'.join(shape)}/{blocks_digest}",
+        engine_layout=f"vllm-{release.name()}-offload/{order}/{'/'.join(shape)}/{blocks_digest}",
         engine_epoch=_PAGE_FORMAT_VERSION,
         tensor_parallel=max(parallel.tp_size, 1),
         pipeline_parallel=max(parallel.pp_size, 1),

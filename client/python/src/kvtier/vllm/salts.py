@@ -91,6 +91,15 @@ class HashSalts:
         adapter = self._adapter_digest(lora)
         return self._weights_salt + self._lora_settings + adapter if adapter else None
 
+    def replaces_adapter(self, request: Any) -> bool:
+        """Return whether the request makes vLLM load changed files over an adapter that it has used."""
+        lora = request.lora_request
+        if lora is None or not lora.load_inplace:
+            return False
+        files = lora.lora_path, checkpoint.file_stamps(lora.lora_path)
+        known = [(path, stamps) for (id_, path), (stamps, _) in self._adapters.items() if id_ == lora.lora_int_id]
+        return any(other != files for other in known)
+
     def _adapter_digest(self, lora: Any) -> bytes:
         """Hash an adapter's files. Returns b"" if the engine may have loaded a different version."""
         key = (lora.lora_int_id, lora.lora_path)
@@ -103,7 +112,11 @@ class HashSalts:
                 return b""
 
             # If the files changed after the engine started, vLLM may have loaded either version.
-            if not lora.load_inplace and stamps and max(stamps)[0] >= self._started_ns:
+            if cached is not None:
+                # vLLM's own cache keeps the old adapter's blocks under the same hashes. What is computed
+                # on top of them must not reach other engines.
+                digest = os.urandom(16).hex()
+            elif not lora.load_inplace and stamps and max(stamps)[0] >= self._started_ns:
                 stamps = ()
                 digest = ""
                 log.warning(

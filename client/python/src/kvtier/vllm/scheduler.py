@@ -10,17 +10,18 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from kvtier._integration.compat import run_without_cache
 from kvtier._integration.jobs import LoadJob
 from kvtier._integration.logs import log_failure
 from kvtier._integration.sessions import SessionParams, SessionTracker
-from kvtier.errors import InvalidError
+from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.types import EngineInstance, Tier
-from kvtier.vllm import handover, identity
+from kvtier.vllm import compat, handover, identity
 from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.inplace.virtual_blocks import VirtualBlockPool
 from kvtier.vllm.layout import layout_builder, stored_groups
 from kvtier.vllm.link import connect
-from kvtier.vllm.matcher import Match, Matcher
+from kvtier.vllm.matcher import Match, Matcher, MixedPrefix
 from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.metrics import Metrics, Stats
 from kvtier.vllm.prefill import PrefillRate
@@ -101,6 +102,7 @@ class Scheduler:
         parallel = vllm_config.parallel_config
         self._worker_count = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
         self._workers: list[WorkerInfo] = []
+        self._disabled = False  # the workers' KV caches cannot be stored
 
         instance = None
         if settings.engine_url:
@@ -110,6 +112,7 @@ class Scheduler:
                 url=settings.engine_url,
                 block_size=self._block_tokens,
                 dp_rank=parallel.data_parallel_index,
+                aliases=identity.aliases(vllm_config.model_config),
             )
             log.info("registering %s for route lookups of model %s", instance.url, instance.model)
         self._is_routed = instance is not None
@@ -163,11 +166,24 @@ class Scheduler:
         self._saves.set_idle(False)
         tracked = self._requests[request.request_id] = _Request(RequestSaveState(request, salt=None))
         tracked.save_state.began_after = self.link.client.latest_purge()
-        tracked.save_state.salt = self._salts.for_request(request)
+        tracked.save_state.salt = self._salt_for(request)
         if tracked.save_state.salt is not None:
             self._queued[request.request_id] = tracked
             if self.link.layout is not None:
                 self._apply_params(tracked)
+
+    def _salt_for(self, request: Any) -> bytes | None:
+        """Return a request's salt, or None if it must bypass the cache."""
+        if self._disabled:
+            return None
+
+        # The other requests of an adapter that is replaced in place continue with the new weights.
+        if self._salts.replaces_adapter(request):
+            for other in self._requests.values():
+                lora = other.save_state.request.lora_request
+                if lora is not None and lora.lora_int_id == request.lora_request.lora_int_id:
+                    other.save_state.salt = None
+        return self._salts.for_request(request)
 
     def _apply_params(self, tracked: _Request) -> None:
         """Open the request's session and accept its handover. Invalid parameters are logged and ignored."""
@@ -196,7 +212,7 @@ class Scheduler:
                 if received.namespace != self.link.fingerprint():
                     raise InvalidError(
                         f"the prefill engine on node {received.node} shares no pages with this one: use the same "
-                        "model, vLLM release, parallel sizes, block size and salt"
+                        "model, vLLM release, block size and salt, and parallel sizes that can be resharded"
                     )
                 tracked.handover = received
         except InvalidError as e:
@@ -210,7 +226,7 @@ class Scheduler:
     def match_tokens(self, request: Any, computed: int) -> int | None:
         """Return how many tokens beyond computed can be loaded, or None while that is not known."""
         if self.link.layout is None:
-            return None
+            return 0 if self._disabled else None
         tracked = self._requests[request.request_id]
         if tracked.load_failed and self._must_yield(tracked):
             return None
@@ -267,6 +283,7 @@ class Scheduler:
         tracked.has_stale_blocks = False
         match, tracked.match = tracked.match, None
         if not external_tokens:
+            self._skip_saves_of_other_sizes(tracked)
             return
 
         assert match is not None
@@ -290,13 +307,23 @@ class Scheduler:
             in_memory=not {Tier.NVME, Tier.REMOTE}.intersection(tiers),
             keeps_prefix=self._keeps_prefix,
         )
-        if not surplus_tokens:
+        if isinstance(match.prefix, MixedPrefix):
+            job.sources = match.prefix.sources[first - match.first : end - match.first]
+        elif not surplus_tokens:
             job.mapping_id, job.virtual_blocks = self._virtual_blocks.reserve(request.request_id, first, end)
 
         self._plan.loads.append(job)
         self._loads[request.request_id] = _Load(tracked, job, match.block_hashes, tiers, end - first, time.monotonic())
         tracked.loads += 1
         tracked.has_unused_load = True
+
+    def _skip_saves_of_other_sizes(self, tracked: _Request) -> None:
+        """Do not store the blocks in vLLM's own cache again if another tensor-parallel size has them."""
+        state = tracked.save_state
+        if state.salt is not None and tracked.num_cached_blocks > state.next_block_to_save:
+            stored = self._matcher.stored_at_other_sizes(lambda: state.hashes(0, tracked.num_cached_blocks))
+            if stored:
+                self._saves.on_loaded(state, state.hashes(0, stored), stored)
 
     def hit_tiers(self, request: Any) -> dict[Tier, int]:
         """Return the tokens of the request's load by the tier in which they were found."""
@@ -335,7 +362,9 @@ class Scheduler:
         self.metrics.add("loads")
         self.metrics.add("hit_tokens", loaded_blocks * self._block_tokens)
         if tracked.save_state.salt is not None:
-            self._saves.on_loaded(tracked.save_state, load.hashes[: load.job.first + loaded_blocks], load.job.first)
+            # Events do not announce resharded blocks, because their removal would go unnoticed.
+            end = load.job.first + loaded_blocks
+            self._saves.on_loaded(tracked.save_state, load.hashes[:end], end if load.job.sources else load.job.first)
 
     def _record_prefill(self, tracked: _Request) -> None:
         """Sample the prefill rate if the request has just produced its first token."""
@@ -356,6 +385,7 @@ class Scheduler:
             # speculative tokens, so take the minimum.
             computed = min(tracked.computed_tokens, request.num_computed_tokens - request.num_in_flight_tokens)
             self._saves.save_blocks(tracked.save_state, max(computed, 0), retry_now=True)
+            self._save_reply_states(tracked.save_state, max(computed, 0))
         self._saves.finish(tracked.save_state)
         self._saves.set_idle(not self._requests)
 
@@ -367,6 +397,17 @@ class Scheduler:
             return None
         blocks = min(self._max_loadable_blocks(request.num_prompt_tokens), tracked.save_state.next_block_to_save)
         return handover.Handover(node.hex(), self.link.fingerprint(), blocks).to_params()
+
+    def _save_reply_states(self, state: RequestSaveState, tokens: int) -> None:
+        """Save the recurrent states at the reply's last block boundary, which vLLM offers to no connector."""
+        for group in self._groups:
+            blocks = tokens // (group.span * self._block_tokens)
+            boundary = blocks * group.span * self._block_tokens
+            if group.recurrent and boundary > state.request.num_prompt_tokens:
+                compat.cache_reply_state(self._manager, group.index, state.request)
+                table = self._manager.get_blocks(state.request.request_id).blocks[group.index]
+                if blocks <= len(table) and table[blocks - 1].block_hash_num_tokens == boundary:
+                    self._saves.save_mamba_state(state, group.index, table[blocks - 1].block_id, blocks * group.span)
 
     def _may_save(self, tracked: _Request) -> bool:
         state = tracked.save_state
@@ -473,18 +514,31 @@ class Scheduler:
         if len(self._workers) < self._worker_count:
             return
 
-        layout = self._build_layout([shard for info in self._workers for shard in info.shards])
+        try:
+            if problem := next((info.problem for info in self._workers if info.problem), ""):
+                raise IncompatibleError(problem)
+            layout = self._build_layout([shard for info in self._workers for shard in info.shards])
+        except IncompatibleError as e:  # the engine is already serving
+            run_without_cache(str(e), fatal=False)
+            self._disabled = True
+            for tracked in self._requests.values():
+                tracked.save_state.salt = None
+            return
+
         self.link.layout = self._plan.layout = layout
         self._matcher.register()
         self._virtual_blocks.capacity = min(info.max_virtual_blocks for info in self._workers)
         log.info("caching %s in blocks of %d tokens and %d parts", layout.model, self._block_tokens, len(layout.parts))
+        if layout.reshard_obstacle:
+            log.info("engines of other tensor-parallel sizes share no pages, because %s", layout.reshard_obstacle)
         for tracked in self._queued.values():
             self._apply_params(tracked)
 
     def needs_step(self) -> bool:
         """Return whether an idle engine must step to exchange messages with its workers."""
         has_events = self.event_publisher is not None and self.event_publisher.pending()
-        return self.link.layout is None or len(self._saves) > 0 or has_events or self._virtual_blocks.has_unused()
+        is_starting = self.link.layout is None and not self._disabled
+        return is_starting or len(self._saves) > 0 or has_events or self._virtual_blocks.has_unused()
 
     def will_free_blocks(self) -> bool:
         """Return whether waiting for saves frees blocks, so that vLLM need not preempt a request."""
@@ -493,7 +547,7 @@ class Scheduler:
     def take_stats(self) -> Stats | None:
         """Return the changes to the metrics since the last call."""
         self.metrics.values.update(
-            attached=int(self.link.client.attached),
+            attached=int(self.link.client.attached and not self._disabled),
             borrowed_blocks=self._virtual_blocks.size,
             pending_saves=len(self._saves),
             prefill_tokens_per_second=self._prefill.tokens_per_second,
@@ -511,7 +565,7 @@ class Scheduler:
             tracked.has_unused_load |= tracked.match is not None and state.request.num_computed_tokens > 0
             if not tracked.has_unused_load:
                 tracked.match = None
-            state.salt = None if tracked.has_unused_load else self._salts.for_request(state.request)
+            state.salt = None if tracked.has_unused_load else self._salt_for(state.request)
             state.next_block_to_save = state.failed_mask = 0
             tracked.has_stale_blocks = True
 

@@ -20,7 +20,9 @@ class Settings:
     in_place_tier: str
     max_borrowed_bytes: int  # per worker
     register_memory: bool
+    reshard: bool
     allow_untested_version: bool
+    fail_on_untested_version: bool
     engine_url: str  # empty if the engine does not register for routing
     session_ttl: float
 
@@ -39,7 +41,9 @@ class Settings:
             in_place_tier=options.choice("in_place_tier", ("ram", "hbm") if on_cpu else ("hbm",)),
             max_borrowed_bytes=int(options.number("max_borrowed_bytes", 4 << 30)),
             register_memory=options.choice("register_memory", (True, False)),
+            reshard=options.choice("reshard", (True, False)),
             allow_untested_version=options.choice("allow_untested_version", (False, True)),
+            fail_on_untested_version=options.choice("fail_on_untested_version", (False, True)),
             engine_url=options.engine_url(),
             session_ttl=options.number("session_ttl", 3600),
         )

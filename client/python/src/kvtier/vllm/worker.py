@@ -9,22 +9,27 @@ import queue
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from vllm.distributed import parallel_state
 
 from kvtier._integration import blocks
+from kvtier._integration.compat import run_without_cache
+from kvtier._integration.jobs import Shard
 from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
 from kvtier._integration.saver import Saver
 from kvtier.errors import IncompatibleError, InvalidError, KvtierError
 from kvtier.lease import Lease
 from kvtier.types import Tier
+from kvtier.vllm import release
 from kvtier.vllm.inplace import support
 from kvtier.vllm.inplace.table import PageTable
-from kvtier.vllm.layout import Group, describe_shard
+from kvtier.vllm.layout import Group, WorkerShard
 from kvtier.vllm.link import connect
 from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.settings import Settings
+from kvtier.vllm.shards import describe_shard
 
 log = logging.getLogger("kvtier")
 
@@ -40,6 +45,31 @@ def current_rank(vllm_config: Any) -> int:
 def _device_uuid(device: torch.device) -> str:
     """Return a GPU's UUID, since the node may number devices differently. Empty for other devices."""
     return str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
+
+
+def _check_round_trip(group_blocks: blocks.Blocks, layers: Sequence[torch.Tensor], device: torch.device) -> None:
+    """Copy block 1 to a page and that to block 3, and check the result through vLLM's own tensors.
+
+    Raises:
+        IncompatibleError: Block 3 differs from block 1, or block 2 has changed.
+    """
+    by_block = [layer.unflatten(0, (group_blocks.count, -1))[1:4].view(torch.uint8) for layer in layers]
+    for layer in by_block:
+        layer.copy_(torch.from_numpy(np.random.default_rng().integers(256, size=layer.shape, dtype=np.uint8)))
+    before = [layer.clone() for layer in by_block]
+
+    page = np.empty(group_blocks.slot_bytes, np.uint8)
+    address = np.array([page.ctypes.data])
+    blocks.record_event(device).synchronize()
+    with contextlib.closing(blocks.new_copier(device, len(page))) as copier:
+        copier.save(group_blocks, np.array([1]), address)
+        copier.load(group_blocks, np.array([3]), address)
+
+    is_intact = all(torch.equal(layer, old[[0, 1, 0]]) for layer, old in zip(by_block, before, strict=True))
+    for layer in by_block:
+        layer.zero_()
+    if not is_intact:
+        raise IncompatibleError("a block did not survive a round trip")
 
 
 class Worker:
@@ -64,13 +94,23 @@ class Worker:
                 they are not supported.
         """
         rank = current_rank(vllm_config)
-        tensor_parallel = vllm_config.parallel_config.tensor_parallel_size
-        self._shards = {
-            describe_shard(group, rank, tensor_parallel): blocks.Blocks(group.layer_bytes, caches, block_count)
-            for group in groups
-            if group.specs
-        }
         self._device = next((cache.device for cache in caches.values()), torch.device("cpu"))
+        self._shards: dict[Shard, blocks.Blocks] = {}
+        self._described: list[WorkerShard] = []
+        self._problem = ""
+        try:
+            for group in filter(lambda group: group.specs, groups):
+                group_blocks = blocks.Blocks(group.layer_bytes, caches, block_count)
+                if not release.is_tested():
+                    _check_round_trip(group_blocks, [caches[name] for name in group.specs], self._device)
+                self._described.append(describe_shard(vllm_config, group, rank, caches))
+                self._shards[self._described[-1]] = group_blocks
+        except Exception as e:
+            if release.is_tested():
+                raise
+            self._problem = f"the KV cache of vLLM {release.name()} failed a check ({e})"
+            run_without_cache(self._problem, fatal=settings.fail_on_untested_version)
+
         self._table = self._enable_in_place(vllm_config, settings, groups, caches, in_place_unsupported_reason)
 
         self.link = connect(
@@ -116,7 +156,7 @@ class Worker:
         layers = vllm_config.compilation_config.static_forward_context
         shard_blocks = list(self._shards.values())
         unsupported_reason = unsupported_reason or support.cache_unsupported_reason(groups, shard_blocks, layers)
-        if unsupported_reason and settings.load_mode == "in_place":
+        if unsupported_reason and settings.load_mode == "in_place" and release.is_tested():
             raise IncompatibleError(
                 f"cannot read pages in place because {unsupported_reason}; or set kvtier.load_mode to auto"
             )
@@ -137,7 +177,9 @@ class Worker:
         self.finish_step()  # with speculative decoding, vLLM skips wait_for_save on early pipeline stages
         self._plan = plan
         if plan.describe:
-            self._reports.put(StepReport(workers=[WorkerInfo(list(self._shards), self._max_virtual_blocks())]))
+            self._reports.put(
+                StepReport(workers=[WorkerInfo(self._described, self._max_virtual_blocks(), self._problem)])
+            )
         if plan.layout is not None:
             self.link.layout = plan.layout
 

@@ -8,15 +8,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from vllm.config import get_current_vllm_config_or_none
-from vllm.utils.import_utils import resolve_obj_by_qualname
-from vllm.v1.attention.backends.registry import AttentionBackendEnum, register_backend
+from kvtier.vllm import release
 
 _BACKENDS = ("CPU_ATTN", "TRITON_ATTN")
 
 
 def register() -> None:
     """Register the backends, unless another plugin has replaced them."""
+    if not release.is_tested():
+        return
+
+    from vllm.v1.attention.backends.registry import AttentionBackendEnum, register_backend
+
     for name in _BACKENDS:
         if not AttentionBackendEnum[name].is_overridden():
             register_backend(AttentionBackendEnum[name], f"{__name__}.{name}")
@@ -25,6 +28,10 @@ def register() -> None:
 def __getattr__(name: str) -> Any:
     if name not in _BACKENDS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    from vllm.config import get_current_vllm_config_or_none
+    from vllm.utils.import_utils import resolve_obj_by_qualname
+    from vllm.v1.attention.backends.registry import AttentionBackendEnum
 
     base_backend = resolve_obj_by_qualname(AttentionBackendEnum[name].value)
     config = get_current_vllm_config_or_none()

@@ -14,7 +14,7 @@ from vllm.platforms import current_platform
 
 from kvtier._integration.blocks import Blocks
 from kvtier.types import UNIT_BYTES
-from kvtier.vllm import compat, identity
+from kvtier.vllm import compat, identity, release
 from kvtier.vllm.inplace.backends import TranslatedReads
 from kvtier.vllm.layout import Group
 from kvtier.vllm.settings import Settings
@@ -34,8 +34,8 @@ def unverified_platform(vllm_config: Any) -> str:
     """Describe the platform, such as "on GPU hardware", if no engine test covers it. Otherwise ""."""
     if vllm_config.device_config.device_type != "cpu":
         return "on GPU hardware"
-    if compat.release() != compat.OLDEST:
-        return f"with the CPU kernels of vLLM {compat.release_name()}"
+    if release.current() != release.OLDEST:
+        return f"with the CPU kernels of vLLM {release.name()}"
     uses_amx = identity.cpu_isa().endswith("/amx") and vllm_config.model_config.dtype is torch.bfloat16
     if platform.machine() != "x86_64" or uses_amx:
         return f"with the CPU kernels for {identity.cpu_isa()}"
@@ -46,6 +46,8 @@ def config_unsupported_reason(vllm_config: Any, settings: Settings) -> str:
     """Return why the engine's configuration does not support in-place reads, or "" if it does."""
     if settings.load_mode == "copy":
         return "kvtier.load_mode is copy"
+    if not release.is_tested():
+        return "this vLLM release is untested"
     if settings.load_mode == "auto" and (where := unverified_platform(vllm_config)):
         return f"in-place attention is unverified {where}"
 
@@ -60,6 +62,7 @@ def config_unsupported_reason(vllm_config: Any, settings: Settings) -> str:
         "the model uses chunked local attention": model.attention_chunk_size,
         "speculative decoding is enabled": vllm_config.speculative_config is not None,
         "the KV cache is quantized": cache.cache_dtype not in ("auto", "float16", "bfloat16"),
+        "context parallelism is enabled": vllm_config.parallel_config.decode_context_parallel_size > 1,
         "sleep mode is enabled": model.enable_sleep_mode,
         "microbatching is enabled": vllm_config.parallel_config.use_ubatching,
         "the KV cache is extensible: add --no-enable-extensible-kv-cache": compat.has_extensible_cache(vllm_config),

@@ -1,0 +1,186 @@
+"""Tests the names of a model, and what happens when vLLM's release changes."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import urllib.request
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import huggingface_hub
+import prometheus_client
+import pytest
+import transformers as hf
+from conftest import Node
+from engine_vllm_parallel import CBOR, explain, layout_of, query, run_kvtier, tp
+from engine_vllm_scheduling import MODELS, Start, node, prompt, start, vllm_log, weights  # noqa: F401
+from engine_vllm_sim import SimulatedEngine, _Backend
+from vllm.lora.request import LoRARequest
+
+import kvtier
+from kvtier._integration import blocks
+from kvtier.vllm import compat, identity, release
+
+# ruff: noqa: F811
+
+
+def test_installed_release_is_tested() -> None:
+    assert release.is_tested(), "see Supporting a new vLLM release in CONTRIBUTING.md"
+
+
+@pytest.mark.parametrize("name", ["acme/tiny", "prod", "canary"])
+def test_offline_model_has_all_its_names(
+    start: Start, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    repository, commit = tmp_path / "models--acme--tiny", "ab" * 20
+    hf.LlamaConfig(architectures=["LlamaForCausalLM"]).save_pretrained(repository / "snapshots" / commit)
+    (repository / "refs").mkdir()
+    (repository / "refs" / "main").write_text(commit)
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path))
+
+    # Served names do not separate engines.
+    start(node, engine={"model": "acme/tiny", **CBOR}).run(prompt(100))
+    monkeypatch.setattr(
+        sys, "argv", ["vllm", "serve", "acme/tiny", "--served-model-name", "prod", "canary", "-tp", "1"]
+    )
+    options = {"model": "acme/tiny", "served_model_name": ["prod", "canary"], **CBOR}
+    engine = start(node, engine=options, engine_url="http://engine:8000")
+    assert layout_of(engine).model.endswith(commit)
+    assert engine.run(prompt(100)) == [96]
+
+    assert query(node, name, prompt(100)) == 96
+    assert "3 of 3 blocks" in explain(node, name, prompt(100), tmp_path)
+    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/route?model={name}", timeout=60) as response:
+        assert response.headers["X-Kvtier-Engine"] == "http://engine:8000"
+    run_kvtier(node, "purge", "--model", name, "--yes")
+    assert engine.run(prompt(100)) == [0]
+
+
+def test_equal_served_names_cause_no_sharing(start: Start, node: Node, tmp_path: Path) -> None:
+    for directory in "ab":
+        hf.LlamaConfig(architectures=["LlamaForCausalLM"]).save_pretrained(tmp_path / directory)
+        engine = start(node, engine={"model": str(tmp_path / directory), "served_model_name": "prod"})
+        assert engine.run(prompt(100)) == [0]
+
+
+def test_served_names_in_a_config_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "serve.yaml").write_text("served-model-name: [prod, canary]\n")
+    monkeypatch.setattr(sys, "argv", ["vllm", "serve", "--config", str(tmp_path / "serve.yaml")])
+    assert identity.aliases(SimpleNamespace(model="m", served_model_name="prod")) == ("prod", "canary")
+    assert identity.aliases(SimpleNamespace(model="m", served_model_name="other")) == ("other",)
+
+
+def test_replaced_adapter_stores_nothing_under_either_version(start: Start, node: Node, tmp_path: Path) -> None:
+    """After load_inplace, running requests and vLLM's own cache mix the two adapters' results."""
+    files = tmp_path / "adapter_model.bin"
+
+    def add(engine: SimulatedEngine, seed: int, new: int = 1) -> Any:
+        lora = LoRARequest("a", 1, str(tmp_path), load_inplace=True)
+        return engine.add(prompt(100, seed), new, lora_request=lora)
+
+    files.write_bytes(b"old")
+    engine = start(node)
+    running = add(engine, seed=0, new=100)
+    engine.step_until(lambda: running.num_output_tokens > 2)
+    files.write_bytes(b"new weights")
+    add(engine, seed=1)
+    engine.drain()
+
+    for contents, tokens, hit in ((b"new weights", prompt(100, 1), 0), (b"old", list(running.all_token_ids), 96)):
+        files.write_bytes(contents)
+        other = start(node)
+        request = other.add(tokens, 1, lora_request=running.lora_request)
+        other.drain()
+        assert other.first_computed[request.request_id] == hit
+
+
+@pytest.fixture
+def pretend(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Makes the adapter see another version of the installed vLLM."""
+    return lambda version: monkeypatch.setattr(release, "vllm", SimpleNamespace(__version__=version))
+
+
+def exported_gauges(engine: SimulatedEngine) -> dict[str, float]:
+    """Return the connector's gauges in a new API server."""
+    registry = prometheus_client.CollectorRegistry()
+    kinds = (prometheus_client.Gauge, prometheus_client.Counter, prometheus_client.Histogram)
+    types = {kind: functools.partial(kind, registry=registry) for kind in kinds}
+    type(engine.scheduler.connector).build_prom_metrics(engine.core.vllm_config, types, ["engine"], {0: ["0"]})
+    names = ("attached", "untested_version")
+    return {name: registry.get_sample_value(f"vllm:kvtier_{name}", {"engine": "0"}) for name in names}
+
+
+@pytest.mark.parametrize(("version", "message"), [("0.31.0", "too old"), ("0.99.0", "untested"), ("dev", "untested")])
+def test_untested_release_runs_without_the_cache(
+    start: Start, node: Node, pretend: Any, vllm_log: Any, version: str, message: str
+) -> None:
+    start(node, MODELS["full+mamba"]).run(prompt(100))
+    pretend(version)
+    engine = start(node, MODELS["full+mamba"])
+    assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 0]
+    assert f"WITHOUT the cache: vLLM {version} is {message}" in vllm_log.text
+    assert exported_gauges(engine) == {"attached": 0, "untested_version": 1}
+
+    with pytest.raises(kvtier.IncompatibleError, match=message):
+        start(node, fail_on_untested_version=True)
+
+
+def test_allowed_release_copies_in_its_own_namespace(start: Start, node: Node, pretend: Any) -> None:
+    start(node).run(prompt(100))
+    for version in ("0.99.0", "0.99.1"):
+        pretend(version)
+        engine = start(node, allow_untested_version=True, load_mode="in_place")
+        assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 96]
+        assert engine.metric("copied_bytes") > 0
+        assert not layout_of(engine).reshard_format
+
+
+@pytest.mark.parametrize("fault", ["interface", "round trip"])
+def test_allowed_release_that_fails_a_check_runs_without_the_cache(
+    start: Start, node: Node, pretend: Any, vllm_log: Any, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    pretend("0.99.0")
+    if fault == "interface":
+        monkeypatch.setitem(compat.CONNECTOR, "vllm.v1.request:Request", ("interface",))
+    else:  # the connector assumes blocks of half the size
+        real = blocks.block_rows
+        monkeypatch.setattr(blocks, "block_rows", lambda *args: real(*args).view(2 * args[3], -1)[: args[3]])
+
+    engine = start(node, allow_untested_version=True, engine=tp(2))
+    assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 0]
+    assert "WITHOUT the cache" in vllm_log.text
+    assert fault in vllm_log.text
+    with pytest.raises(kvtier.IncompatibleError, match=fault):
+        start(node, allow_untested_version=True, fail_on_untested_version=True)
+
+
+@pytest.mark.parametrize(
+    ("versions", "model", "backend", "hit"),
+    [
+        (("0.33.0", "0.35.1"), "full", "FLASH_ATTN", 96),
+        (("0.34.0", "0.35.0"), "full+window", "TRITON_ATTN", 96),
+        (("0.32.0", "0.33.0"), "full", "FLASH_ATTN", 0),
+        (("0.34.0", "0.35.0"), "full", "CPU_ATTN", 0),
+        (("0.34.0", "0.35.0"), "mla", "FLASH_ATTN", 0),
+        (("0.34.0", "0.35.0"), "full+mamba", "FLASH_ATTN", 0),
+    ],
+)
+def test_only_listed_releases_share(
+    start: Start,
+    node: Node,
+    pretend: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    versions: Any,
+    model: str,
+    backend: str,
+    hit: int,
+) -> None:
+    monkeypatch.setattr(_Backend, "get_name", staticmethod(lambda: backend))
+    hits = []
+    for version in versions:
+        pretend(version)
+        hits += start(node, MODELS[model]).run(prompt(100))
+    assert hits == [0, hit]

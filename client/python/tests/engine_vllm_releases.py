@@ -1,0 +1,115 @@
+"""The evidence for SHARED_FORMATS: the listed vLLM releases have the same code for hashing and for writing KV.
+
+It downloads each release's source from PyPI, and needs no engine.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import html
+import re
+import sys
+import tarfile
+import urllib.parse
+import urllib.request
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+with mock.patch.dict(sys.modules, vllm=SimpleNamespace()):
+    from kvtier.vllm.release import SHARED_FORMATS
+
+INDEX = "https://pypi.org/simple/vllm/"
+
+# Definitions, as FILE:NAME, that all releases of a format must share.
+_KEYS = ("generate_block_hash_extra_keys", "_gen_mm_extra_hash_keys", "_gen_lora_extra_hash_keys")
+COMMON = [
+    *(f"vllm/v1/core/kv_cache_utils.py:{name}" for name in ("hash_block_tokens", "init_none_hash", *_KEYS)),
+    "vllm/v1/core/kv_cache_utils.py:_gen_prompt_embeds_extra_hash_keys",
+    *(f"vllm/utils/hashing.py:{name}" for name in ("sha256", "sha256_cbor", "xxhash", "xxhash_cbor")),
+    "vllm/model_executor/layers/rotary_embedding/base.py:RotaryEmbedding.forward_static",
+    "vllm/model_executor/layers/rotary_embedding/base.py:RotaryEmbeddingBase._compute_cos_sin_cache",
+    "vllm/model_executor/layers/rotary_embedding/base.py:RotaryEmbeddingBase._compute_inv_freq",
+    "vllm/model_executor/layers/rotary_embedding/llama3_rope.py:Llama3RotaryEmbedding",
+    "vllm/model_executor/layers/rotary_embedding/yarn_scaling_rope.py:YaRNScalingRotaryEmbedding",
+]
+_CUDA = [
+    "vllm/_custom_ops.py:reshape_and_cache_flash",
+    "csrc/cache_kernels.cu:reshape_and_cache_flash_kernel",
+    "csrc/cache_kernels.cu:CopyWithScaleOp",
+]
+EVIDENCE = {
+    "FLASH_ATTN": ["vllm/v1/attention/backends/flash_attn.py:FlashAttentionImpl.do_kv_cache_update", *_CUDA],
+    "FLASHINFER": ["vllm/v1/attention/backends/flashinfer.py:FlashInferImpl.do_kv_cache_update", *_CUDA],
+    "TRITON_ATTN": [
+        "vllm/v1/attention/backends/triton_attn.py:TritonAttentionImpl.do_kv_cache_update",
+        "vllm/v1/attention/ops/triton_reshape_and_cache_flash.py:triton_reshape_and_cache_flash",
+        "vllm/v1/attention/ops/triton_reshape_and_cache_flash.py:reshape_and_cache_kernel_flash",
+    ],
+    "LlamaForCausalLM": ["vllm/model_executor/models/llama.py:LlamaAttention.forward"],
+    "MistralForCausalLM": ["vllm/model_executor/models/mistral.py:MistralAttention.forward"],
+    "MixtralForCausalLM": ["vllm/model_executor/models/mixtral.py:MixtralAttention.forward"],
+    "Qwen3MoeForCausalLM": ["vllm/model_executor/models/qwen3_moe.py:Qwen3MoeAttention.forward"],
+    "Gemma3ForCausalLM": ["vllm/model_executor/models/gemma3.py:Gemma3Attention.forward"],
+    "GptOssForCausalLM": ["vllm/model_executor/models/gpt_oss.py:OAIAttention.forward"],
+    "Glm4MoeForCausalLM": ["vllm/model_executor/models/glm4_moe.py:Glm4MoeAttention.forward"],
+    "MiniMaxM2ForCausalLM": ["vllm/model_executor/models/minimax_m2.py:MiniMaxM2Attention.forward"],
+}
+CHANGED = "vllm/model_executor/models/qwen3.py:Qwen3Attention.forward"  # in 0.35
+
+
+@functools.cache
+def sources(release: tuple[int, int]) -> dict[str, str]:
+    """Return the files that the evidence names, from the first version of a release."""
+    wanted = {item.partition(":")[0] for items in (COMMON, [CHANGED], *EVIDENCE.values()) for item in items}
+    with urllib.request.urlopen(INDEX, timeout=180) as response:
+        link = re.search(r'href="([^"]*vllm-{}\.{}\.0\.tar\.gz)'.format(*release), response.read().decode())
+    assert link is not None, f"vLLM {release} has no source distribution"
+
+    with (
+        urllib.request.urlopen(urllib.parse.urljoin(INDEX, html.unescape(link[1])), timeout=180) as response,
+        tarfile.open(fileobj=response, mode="r|gz") as archive,
+    ):
+        return {
+            path: archive.extractfile(member).read().decode()
+            for member in archive
+            if (path := member.name.partition("/")[2]) in wanted
+        }
+
+
+def definition(release: tuple[int, int], item: str) -> str:
+    """Return a definition's code. That of a Python one has no comments or docstrings."""
+    path, _, name = item.partition(":")
+    text = sources(release)[path]
+    if path.endswith(".cu"):
+        return re.search(rf"(?ms)^(__global__ void|struct) {name}\b.*?^}}", text)[0]
+
+    node = ast.parse(text)
+    for part in name.split("."):
+        node = next(child for child in node.body if getattr(child, "name", "") == part)
+    for inner in ast.walk(node):
+        if isinstance(inner, ast.FunctionDef | ast.ClassDef) and ast.get_docstring(inner):
+            inner.body[0] = ast.Pass()
+    return ast.unparse(node)
+
+
+@pytest.mark.parametrize(
+    ("releases", "items"),
+    [
+        pytest.param(
+            shared.releases, EVIDENCE[subject] if subject else COMMON, id=f"{shared.name} {subject or 'common'}"
+        )
+        for shared in SHARED_FORMATS
+        for subject in ("", *shared.backends, *shared.architectures)
+    ],
+)
+def test_listed_releases_have_the_same_code(releases: tuple[tuple[int, int], ...], items: list[str]) -> None:
+    for item in items:
+        for release in releases[1:]:
+            assert definition(release, item) == definition(releases[0], item), f"{item} has changed in {release}"
+
+
+def test_changed_code_is_noticed() -> None:
+    assert definition((0, 34), CHANGED) != definition((0, 35), CHANGED)
