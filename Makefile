@@ -13,6 +13,7 @@ export GOFLAGS     := $(sort $(shell $(GO) env GOFLAGS) -trimpath)
 # Everything that make generates or installs goes under bin/.
 PYENV     := bin/python
 ENGINES   := bin/engines
+PINNED    := bin/engines-pinned
 LATEST    := bin/engines-latest
 PEERS     := bin/peers
 TOOLS     := bin/tools
@@ -32,7 +33,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 .PHONY: build static demo demo-engine demo-migration gpu-check dist clean help \
 	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
-	test-engines test-budgets test-console test-deploy test-monitoring test-all soak torture fuzz engines \
+	test-engines test-vllm-releases test-budgets test-console test-deploy test-monitoring test-all soak torture fuzz engines \
 	lint lint-go lint-python lint-cuda fmt docs docs-reference proto proto-python proto-check ptx ptx-check
 
 # --- Build and run
@@ -175,7 +176,7 @@ tests-events       := engine_vllm_events.py
 # Cached bytecode halves an engine's startup time.
 ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
 
-test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) demo-migration ## Test the adapters with real engines (installs two environments, 15 GB in total)
+test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) test-vllm-releases demo-migration ## Test the adapters with real engines (installs two environments, 15 GB in total)
 
 test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
@@ -185,18 +186,23 @@ test-engine-events: $(ENGINES)/llmd
 
 # vLLM's official wheel has no CPU kernels. These variables make it use host tensors and run Triton
 # kernels in the interpreter.
-LATEST_PYTEST := VLLM_TARGET_DEVICE=cpu CUDA_VISIBLE_DEVICES= TRITON_INTERPRET=1 $(WITH_STUB) $(WITH_DAEMON) \
-	PYTHONDONTWRITEBYTECODE= $(LATEST)/bin/python -m pytest -rs --durations=3 $(PYTESTFLAGS)
+WHEEL_ENV := VLLM_TARGET_DEVICE=cpu CUDA_VISIBLE_DEVICES= TRITON_INTERPRET=1 $(WITH_STUB) $(WITH_DAEMON) \
+	PYTHONDONTWRITEBYTECODE=
+LATEST_PYTEST := $(WHEEL_ENV) $(LATEST)/bin/python -m pytest -rs --durations=3 $(PYTESTFLAGS)
 
-test-engine-latest: build $(CUDA_STUB) $(LATEST)/ready ## Test the vLLM adapters with the newest official wheel
+test-engine-latest: build $(CUDA_STUB) ## Test the vLLM adapters with the newest release, even an unsupported one
+	$(call install-vllm,$(LATEST),--upgrade-package vllm vllm)
 	$(LATEST_PYTEST) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py)
 	$(LATEST_PYTEST) client/python/tests/engine_vllm_triton.py
 
+test-vllm-releases: $(PYENV)/ready ## Compare the source of the vLLM releases that share pages
+	$(PYENV)/bin/python -m pytest $(PYTESTFLAGS) client/python/tests/engine_vllm_releases.py
+
 # These run the CUDA build of PyTorch on a recording CUDA runtime, which must be loaded first.
-test-budgets: build $(LATEST)/ready $(ENGINES)/ready ## Check what the vLLM connector and the SGLang linker cost, in counts
-	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(LATEST)/bin/python -m pytest $(PYTESTFLAGS) \
+test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM connector and the SGLang linker cost, in counts
+	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_vllm_copy_budgets.py
-	$(LATEST_PYTEST) client/python/tests/engine_vllm_budgets.py
+	$(WHEEL_ENV) $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) client/python/tests/engine_vllm_budgets.py
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_sglang_budgets.py
 
@@ -367,11 +373,16 @@ $(PEERS)/ready: bench/scripts/requirements-peers.txt client/python/pyproject.tom
 	$(PEERS)/bin/uv pip install -q --python $(PEERS)/bin/python -r $< -e client/python
 	touch $@
 
-# The newest vLLM release that the kvtier package's vllm extra allows. The budgets depend on it.
-$(LATEST)/ready: client/python/pyproject.toml
-	$(PYTHON) -m venv $(LATEST)
-	$(LATEST)/$(PIP_INSTALL) uv
-	$(LATEST)/bin/uv pip install -q --python $(LATEST)/bin/python vllm==0.35.0 -e 'client/python[dev,vllm]'
+# Installs the requirement $2 in the environment $1.
+define install-vllm
+	$(PYTHON) -m venv $1
+	$1/$(PIP_INSTALL) uv
+	$1/bin/uv pip install -q --python $1/bin/python $2 -e 'client/python[dev]'
+endef
+
+# The newest supported vLLM release. The budgets depend on it.
+$(PINNED)/ready: client/python/pyproject.toml
+	$(call install-vllm,$(PINNED),vllm==0.35.0)
 	touch $@
 
 # The KV event indexer of llm-d's router. It needs a newer Go, which the go command downloads.
