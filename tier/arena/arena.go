@@ -84,13 +84,14 @@ type Config[M Memory] struct {
 // Arena implements all of tier.Arena except access to the bytes, and is safe for concurrent use.
 type Arena[M Memory] struct {
 	// Immutable.
-	cfg      Config[M]
-	capacity int64 // the part of the budget for extents
-	cancel   context.CancelFunc
-	workers  sync.WaitGroup
-	grow     chan struct{} // wakes growLoop
-	release  chan struct{} // wakes releaseLoop
-	notify   chan struct{} // wakes notifyLoop
+	cfg          Config[M]
+	capacity     int64 // the part of the budget for extents
+	startedShort bool  // CheckMemory rejected the whole budget in Open
+	cancel       context.CancelFunc
+	workers      sync.WaitGroup
+	grow         chan struct{} // wakes growLoop
+	release      chan struct{} // wakes releaseLoop
+	notify       chan struct{} // wakes notifyLoop
 
 	table atomic.Pointer[[]*extent[M]] // indexed by extent.tableKey; copy-on-write, so hits need no lock
 
@@ -119,7 +120,7 @@ type Arena[M Memory] struct {
 
 // Open creates the first extent and continues with the others in the background. It fails if
 // CheckQuotas rejects the quotas, CheckMemory rejects the whole budget (see AllowShortfall), or
-// the first extent cannot be created.
+// the first extent cannot be created for a reason other than a shortfall.
 func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	if len(cfg.NUMANodes) == 0 {
 		cfg.NUMANodes = []int{tier.AnyNUMANode}
@@ -146,10 +147,12 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	if err := a.SetQuotas(cfg.Quotas); err != nil {
 		return nil, err
 	}
-	if err := cfg.CheckMemory(cfg.BudgetBytes); err != nil && !cfg.AllowShortfall {
-		return nil, err
+	shortfall := cfg.CheckMemory(cfg.BudgetBytes)
+	if shortfall != nil && !cfg.AllowShortfall {
+		return nil, shortfall
 	}
-	if err := a.create(ctx, a.startCreateLocked(a.mu.spareSize, nil)); err != nil {
+	a.startedShort = shortfall != nil
+	if err := a.createFirst(ctx); err != nil {
 		return nil, err
 	}
 

@@ -2,6 +2,7 @@ package arena
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -111,14 +112,34 @@ func (a *Arena[M]) startCreateLocked(bytes int64, t *tenant[M]) growStep[M] {
 	return growStep[M]{bytes: bytes, poolIndex: poolIndex, tenant: t}
 }
 
+// minFirstExtentDivisor limits how much smaller than a spare the first extent may be.
+const minFirstExtentDivisor = 16
+
+// createFirst creates an extent for Open. During a shortfall, such as while engines still map the
+// memory of a previous process, it settles for a smaller extent or none.
+func (a *Arena[M]) createFirst(ctx context.Context) error {
+	for bytes := a.mu.spareSize; ; bytes = roundUp(bytes/2, paging.UnitBytes) {
+		err := a.create(ctx, a.startCreateLocked(bytes, nil))
+		if !a.startedShort || !errors.Is(err, paging.ErrNoSpace) {
+			return err
+		}
+		if a.cfg.FixedSize || a.cfg.HugePages || bytes <= max(a.mu.spareSize/minFirstExtentDivisor, hugePageBytes) {
+			a.mu.growError = err.Error()
+			a.cfg.Logger.Warn(a.cfg.Name+" starts without memory, and grows when some is free", "error", err)
+			return nil
+		}
+	}
+}
+
 // create allocates the extent that startCreateLocked has charged.
 func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	// CheckMemory must find room for all extents that are being created, not just this one.
 	a.mu.Lock()
 	creating := a.mu.creating
 	if a.cfg.AllowShortfall && !a.mu.reachedFullSize {
-		// Staging is allocated later without a check, so leave room for it.
-		creating += max(0, a.cfg.StagingBytes-a.mu.stagingBytes)
+		// Leave room for staging, in proportion to the size that the tier will have.
+		share := float64(a.mu.allocated) / float64(a.capacity)
+		creating += max(0, int64(share*float64(a.cfg.StagingBytes))-a.mu.stagingBytes)
 	}
 	a.mu.Unlock()
 
@@ -350,8 +371,18 @@ func (a *Arena[M]) notifyLoop(ctx context.Context) {
 }
 
 // ReserveStaging charges staging memory, in which engines prepare pages for a commit, to the
-// budget. It returns paging.ErrNoSpace if the staging share is exhausted.
+// budget. It returns paging.ErrNoSpace if the staging share is exhausted, or if the tier is
+// short of memory and the machine cannot spare it.
 func (a *Arena[M]) ReserveStaging(bytes int64) error {
+	a.mu.Lock()
+	isShort := a.startedShort && !a.mu.reachedFullSize
+	a.mu.Unlock()
+	if isShort {
+		if err := a.cfg.CheckMemory(bytes); err != nil {
+			return err
+		}
+	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 

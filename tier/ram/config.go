@@ -38,7 +38,8 @@ type Config struct {
 
 	// FreeMemory, if set, returns the bytes available to this process's cgroup.
 	FreeMemory func() (int64, error)
-	// MarginBytes is the free memory to leave unused (default: 256 MiB).
+	// MarginBytes is the free memory to leave unused (default: 128 MiB). The rest of the
+	// overhead that kvtier doctor asks for is what the process itself uses.
 	MarginBytes int64
 
 	// Mapped, if set, is called with each new extent before it is used. release is called before
@@ -62,7 +63,7 @@ const (
 	maxDefaultStaging     = 2 << 30
 	minStagingDivisor     = 128 // overrides maxDefaultStaging on large nodes
 	pageDivisor           = 16
-	defaultMargin         = 256 << 20
+	defaultMargin         = 128 << 20
 
 	// One thread populates a few GB per second, so a large tier uses several.
 	bytesPerCreateWorker = 64 << 30

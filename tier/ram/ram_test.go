@@ -5,6 +5,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"go.uber.org/goleak"
 
@@ -105,11 +107,6 @@ func TestBudget(t *testing.T) {
 		t.Errorf("got %d bytes allocated with 32 MiB free, want some but less than 48 MiB", u.AllocatedBytes)
 	}
 
-	cfg.FreeMemory = func() (int64, error) { return 16 << 20, nil }
-	if _, err := Open(t.Context(), cfg); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("no memory even for staging: got %v, want ErrNoSpace", err)
-	}
-
 	// Invalid configurations are rejected.
 	for name, bad := range map[string]Config{
 		"no budget":                      {},
@@ -147,6 +144,39 @@ func allocUntilFull(t *testing.T, a *Arena, tenant string, bytes uint32) (refs [
 
 // When the machine runs out of memory, the arena stops growing, reports why, and keeps serving from
 // its existing extents.
+func TestOpenWhileOldMemoryIsMapped(t *testing.T) {
+	for name, test := range map[string]struct{ free, wantBytes int64 }{
+		"room for less than the staging budget": {free: 12 << 20, wantBytes: 8 << 20},
+		"room for less than an extent":          {free: 7 << 20, wantBytes: 4 << 20},
+		"no room":                               {free: 1 << 20},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var free, created atomic.Int64
+				free.Store(test.free)
+				a := openArena(t, Config{
+					BudgetBytes: 64 << 20, MarginBytes: 1 << 20, MaxPageBytes: 1 << 20,
+					FreeMemory: func() (int64, error) { return free.Load() - created.Load(), nil },
+					Mapped:     func(b []byte) func() { created.Add(int64(len(b))); return func() {} },
+				})
+				synctest.Wait()
+				if u := a.Usage(); u.AllocatedBytes != test.wantBytes || !u.Degraded {
+					t.Errorf("usage = %+v, want degraded with %d bytes", u, test.wantBytes)
+				}
+				if err := a.ReserveStaging(8 << 20); !errors.Is(err, paging.ErrNoSpace) {
+					t.Errorf("staging beyond the free memory: got %v, want ErrNoSpace", err)
+				}
+
+				free.Store(1 << 30)
+				time.Sleep(time.Minute)
+				if u := a.Usage(); u.Growing || u.Degraded || u.AllocatedBytes <= 40<<20 {
+					t.Errorf("usage = %+v after the memory was freed, want the full size", u)
+				}
+			})
+		})
+	}
+}
+
 func TestGrowthWaitsForMemory(t *testing.T) {
 	calls := 0
 	a := openArena(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, FreeMemory: func() (int64, error) {

@@ -276,14 +276,12 @@ def page_content(name: bytes, part: int, size: int) -> np.ndarray:
 def write(
     client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes], **overrides: object
 ) -> list[kvtier.WriteOutcome]:
-    """Write the blocks with their `page_content`, and assert that all of them are stored."""
+    """Write the blocks with their `page_content`, and raise unless all of them are stored."""
 
     def fill(block: int, part: int, page: np.ndarray) -> None:
         page[:] = page_content(hashes[block], part, page.size)
 
-    outcomes = client.write(ns, hashes, fill, **overrides)  # type: ignore[arg-type]
-    assert all(o.stored for o in outcomes), outcomes
-    return outcomes
+    return client.write(ns, hashes, fill, raise_on_failure=True, **overrides)  # type: ignore[arg-type]
 
 
 def assert_pages(lease: kvtier.Lease, hashes: list[bytes], parts: int = 2) -> None:

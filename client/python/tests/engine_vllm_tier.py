@@ -435,6 +435,7 @@ def test_node_killed_and_restarted(engine: Any, node: Node) -> None:
     driver.tier._client.demote(ns, blocks)
     eventually("rows on disk", lambda: set(driver.tier._client.lookup(ns, blocks).tiers) == {kvtier.Tier.NVME})
     node.kill()
+    eventually("the client to notice", lambda: not driver.tier._client.attached)  # its index promises hits until then
     driver.clear_host_region()
     assert driver.hits(driver.request("b"), hashes) == 0
 

@@ -1,11 +1,15 @@
-"""Tests fork, multiprocessing and abrupt process exit."""
+"""Tests fork, multiprocessing, interrupts, dropped objects and abrupt process exit."""
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
+import os
+import re
 import signal
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 
 import pytest
@@ -44,6 +48,7 @@ if pid == 0:
         lambda: client.wait_ready(1),
         lambda: other.page(0),
         other.release,
+        other.check,
         lambda: next(events),
         ticket.wait,
         lambda: ticket.ready,
@@ -152,3 +157,143 @@ def test_killed_process_leaves_no_lease(nodes: Nodes) -> None:
         assert int(result.stdout) > 0
         client.drop(ns, chain(310, 4))
         eventually("the dead process's lease to end", lambda: client.lookup(ns, chain(310, 4)).usable_blocks == 0)
+
+
+def held(node: Node) -> dict[str, int]:
+    """Return the node's counts of what clients can hold."""
+    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as response:
+        found = re.findall(r"^kvtier_server_(attachments|leases|reservations) (\d+)$", response.read().decode(), re.M)
+    return {name: int(count) for name, count in found if int(count)}
+
+
+@pytest.fixture
+def node(nodes: Nodes) -> Node:
+    """A node on which no lease expires during a test."""
+    return nodes(http_listen="127.0.0.1:0", listen="127.0.0.1:0", lease_ttl="10m")
+
+
+def start_script(node: Node, script: str) -> subprocess.Popen[str]:
+    preamble = (
+        f"import os, sys, kvtier\nsys.path.insert(0, {str(Path(__file__).parent)!r})\n"
+        f"from conftest import LAYOUT, chain, write\nSOCKET, ADDRESS = {node.socket!r}, {node.address!r}\n"
+        "PATIENT = dict(stall_timeout=30, dial_timeout=30, call_timeout=60)\n"
+    )
+    pipe = subprocess.PIPE
+    return subprocess.Popen([sys.executable, "-c", preamble + script], stdin=pipe, stdout=pipe, text=True)
+
+
+# Raises KeyboardInterrupt once in each round, at every n-th function call or return on the main thread.
+INTERRUPTED_CHILD = """
+import faulthandler, itertools
+faulthandler.dump_traceback_later(100, exit=True)
+sys.unraisablehook = lambda _: None  # some interrupts land in finalizers
+client = kvtier.Client(**{target}, **PATIENT)
+ns = client.register(LAYOUT)
+
+def serve(number):
+    client.write(ns, chain(number, 1), lambda block, part, page: page.fill(1))
+    lease = client.fetch(ns, chain(number, 1))
+    lease.page(0)
+    lease.release()
+    client.fetch(ns, chain(number, 1))
+    client.prefetch(ns, chain(number, 1)).wait() if not client.streamed else None
+
+for point in itertools.count(1, 3):
+    events = itertools.count()
+    def interrupt(frame, event, arg):
+        if event in ("call", "c_return") and next(events) == point:
+            raise KeyboardInterrupt
+    try:
+        sys.setprofile(interrupt)
+        serve(point)
+        sys.setprofile(None)
+    except KeyboardInterrupt:
+        continue
+    if next(events) <= point:
+        break
+serve(0)
+print(point, flush=True)
+input()
+client.close()
+"""
+
+
+@pytest.mark.parametrize("target", ["dict(socket=SOCKET)", "dict(address=ADDRESS)"])
+def test_interrupts_neither_hang_nor_leak(node: Node, target: str) -> None:
+    with start_script(node, INTERRUPTED_CHILD.format(target=target)) as child:
+        assert int(child.stdout.readline()) > 30
+        eventually("the leases and reservations to end", lambda: set(held(node)) <= {"attachments"})
+        child.communicate("\n", timeout=120)
+    assert child.returncode == 0
+
+
+@pytest.mark.parametrize("remote", [False, True], ids=["local", "remote"])
+def test_dropped_reservations_free_their_staging(node: Node, remote: bool) -> None:
+    target = {"address": node.address} if remote else {"socket": node.socket}
+    with kvtier.Client(**target, staging_bytes=1 << 20, stall_timeout=30, dial_timeout=30) as client:
+        ns = client.register(LAYOUT)
+        for number in range(3):
+            assert client.reserve(ns, chain(number, 1000)).rows
+            eventually("the abort", lambda: "reservations" not in held(node))
+        write(client, ns, chain(3, 4))
+
+
+def test_page_keeps_its_dropped_reservation(node: Node) -> None:
+    with local_client(node) as client:
+        ns = client.register(LAYOUT)
+        page = client.reserve(ns, chain(1, 1)).page(0)[8:]
+        with client.reserve(ns, chain(2, 1)) as other:
+            client.fetch(ns, chain(3, 1))  # follows any abort on the same stream
+            assert held(node)["reservations"] == 2
+            assert other.page(0).ctypes.data != page.ctypes.data - 8
+        del page
+        eventually("the abort", lambda: "reservations" not in held(node))
+
+
+def test_dropped_client_closes_after_its_last_lease(node: Node) -> None:
+    client = local_client(node)
+    ns = client.register(LAYOUT)
+    write(client, ns, chain(1, 2))
+    lease = client.fetch(ns, chain(1, 2))
+    del client
+    gc.collect()
+    assert lease.page(1) is not None
+    assert held(node) == {"attachments": 1, "leases": 1}
+    del lease
+    eventually("the client to close", lambda: not held(node))
+
+
+def test_block_of_another_writer_is_not_stored(node: Node) -> None:
+    with local_client(node) as client:
+        ns = client.register(LAYOUT)
+        with client.reserve(ns, chain(1, 1)):
+            (outcome,) = client.write(ns, chain(1, 1), lambda *_: None)
+            assert (outcome, outcome.stored) == (kvtier.WriteOutcome.IN_FLIGHT, False)
+            with pytest.raises((kvtier.UnavailableError, kvtier.ExpiredError)):
+                client.write(ns, chain(1, 1), lambda *_: None, timeout=0.1, raise_on_failure=True)
+
+        # The other writer gives up while this one fills its second block.
+        other = client.reserve(ns, chain(2, 1))
+        outcomes = client.write(ns, chain(2, 2), lambda *_: other.abort(), raise_on_failure=True)
+        assert outcomes == [kvtier.WriteOutcome.COMMITTED] * 2
+        client.write(ns, chain(1, 1) * 2, lambda *_: None, raise_on_failure=True)
+
+
+ORPHANING_CHILD = """
+client = kvtier.Client(SOCKET, **PATIENT)
+ns = client.register(LAYOUT)
+write(client, ns, chain(1, 2))
+lease, reservation = client.fetch(ns, chain(1, 2)), client.reserve(ns, chain(2, 2))
+if os.fork() == 0:
+    print(os.getpid(), flush=True)
+    sys.stdin.read()
+os._exit(0)
+"""
+
+
+def test_forked_child_keeps_nothing_of_its_parent(node: Node) -> None:
+    with start_script(node, ORPHANING_CHILD) as parent:
+        orphan = int(parent.stdout.readline())
+        assert "memfd:kvtier" not in Path(f"/proc/{orphan}/maps").read_text()
+        eventually("the parent's attachment to end", lambda: not held(node))
+        os.kill(orphan, 0)  # it is still running

@@ -284,6 +284,9 @@ def test_wire_layout_has_every_field() -> None:
         isa="i",
         hash_algorithm="h",
         hash_seed="s",
+        hash_lookahead=1,
+        reshard_format="f",
+        reshard_obstacle="o",
         block_tokens=8,
         parts=(kvtier.Part("p", 9, 10, 11, (0, 1)),),
     )

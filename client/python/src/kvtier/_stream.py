@@ -15,6 +15,7 @@ import numpy as np
 
 from kvtier._memory.extents import ByteArray
 from kvtier._transport.connection import Connection
+from kvtier._util.interrupts import shielded
 from kvtier.errors import NO_RESPONSE_CODES, ExpiredError, InvalidError, KvtierError, UnavailableError, from_rpc
 from kvtier.hashing import page_checksum
 from kvtier.lease import Lease
@@ -160,6 +161,7 @@ def _stream_error(conn: Connection, e: Any, progress: _ProgressTimer, operation:
     return from_rpc(e, operation)
 
 
+@shielded
 def fetch(
     budget: Budget,
     conn: Connection,
@@ -538,6 +540,8 @@ class _StreamSink:
         self._budget.release(self._bytes)
         self._bytes = 0
         self._pages = []
+
+    __del__ = free
 
 
 def reserve(

@@ -22,9 +22,11 @@ from kvtier._memory.extents import SLOT, ByteArray, Mapping, SlotTable
 from kvtier._memory.pool import CAPTURES, Pool
 from kvtier._memory.presence import Query
 from kvtier._transport.connection import Connection, Timeouts
+from kvtier._transport.mux import Waiter
 from kvtier._transport.reconnector import Reconnector
 from kvtier._transport.reports import Fields
 from kvtier._transport.target import Target, default_socket
+from kvtier._util.interrupts import shielded
 from kvtier.errors import (
     ClosedError,
     ExpiredError,
@@ -90,6 +92,9 @@ class Client:
     The client reconnects in the background. Besides the errors listed for each method, any call can
     raise UnavailableError (the node is down or hung), ExpiredError (the call timed out),
     ClosedError or ForkedError. Engines should treat all of them as cache misses.
+
+    A client that is garbage collected closes itself, once its leases and reservations are gone too. A
+    KeyboardInterrupt leaves it usable, but the interrupted call may still take effect.
 
     All durations are in seconds. `parts` arguments are bit masks over `Layout.parts`. Arguments of
     type Hashes are a sequence of 32-byte hashes or, which is faster, their concatenation.
@@ -200,7 +205,7 @@ class Client:
         self._lock = threading.Lock()
         self._namespaces: dict[bytes, Namespace] = {}
         self._queries: dict[tuple[bytes, int], Query] = {}  # by namespace and parts
-        self._reconnector = Reconnector(self._target, self.timeouts, hello, pool_near, self._register_all)
+        self._reconnector = Reconnector(self, self._target, self.timeouts, hello, pool_near)
         self._reconnector.start()
         _open_clients.add(self)
 
@@ -597,17 +602,19 @@ class Client:
         if counted:
             conn.reports.send()  # a miss counts only once if the node sees its lookup first
         deadline = time.monotonic() + rpc_timeout
-        response = conn.call(pb.AttachRequest(fetch=request), rpc_timeout)
-        if not response.HasField("fetch"):
-            raise InvalidError("fetch: unexpected response type")
-
-        grant = response.fetch
+        waiter = Waiter()
         try:
+            response = conn.call(pb.AttachRequest(fetch=request), rpc_timeout, waiter)
+            if not response.HasField("fetch"):
+                raise InvalidError("fetch: unexpected response type")
+
+            grant = response.fetch
             return self._build_lease(
                 conn, ns, grant, decode_parts(grant.parts) or parts, count_blocks(hashes), deadline
             )
         except BaseException:
-            conn.abandon(grant.lease_id)
+            if waiter.message is not None:
+                conn.abandon(waiter.message.fetch.lease_id)
             raise
 
     def _build_lease(
@@ -641,7 +648,7 @@ class Client:
         maps = conn.extents.resolve(slots, staging=False)
         ttl = from_duration(grant.lease_ttl) or conn.ttl
         state = LeaseState(conn, grant.lease_id, maps, slots, ttl)
-        conn.register_lease(state)
+        conn.register_lease(state, on_device=state.pool is not None)
         return Lease(
             parts=parts or ns.layout.all_parts,
             usable_blocks=grant.usable_blocks,
@@ -695,6 +702,7 @@ class Client:
         response: pb.PingResponse = conn.unary(conn.pages.Ping, pb.PingRequest(), "ping", timeout or self.timeouts.call)
         return response.latest_purge
 
+    @shielded
     def reserve(
         self,
         ns: Namespace,
@@ -799,6 +807,7 @@ class Client:
             retention: Eviction hint for the blocks.
             timeout: Limit on the whole write.
             raise_on_failure: Raise an error if any block is not stored.
+                It first waits for blocks that another writer has reserved, for timeout or call_timeout.
             began_after: `latest_purge` from when the work that produced these blocks began. If ns has
                 been purged since, the blocks are not stored and get PURGED. Defaults to now.
 
@@ -829,6 +838,7 @@ class Client:
 
     # Prefetch and retention.
 
+    @shielded
     def prefetch(
         self,
         ns: Namespace,

@@ -41,11 +41,13 @@ if TYPE_CHECKING:
 class _ViewOwner:
     """The base object of every array made from a lease. It keeps the lease alive."""
 
-    __slots__ = ("__array_interface__", "_mapping", "_state")
+    __slots__ = ("__array_interface__", "__weakref__", "_mapping", "_state")
 
     def __init__(self, state: LeaseState, mapping: Mapping | PoolMapping, writable: bool) -> None:
         self._state = state
         self._mapping = mapping
+        if isinstance(mapping, Mapping):
+            mapping.viewers.add(self)
         self.__array_interface__ = {
             "shape": (mapping.size,),
             "typestr": "|u1",
@@ -69,6 +71,7 @@ class LeaseState:
 
     def __init__(self, conn: Connection, lease_id: int, maps: dict[int, Mapping], slots: SlotTable, ttl: float) -> None:
         self.conn = conn
+        self._client = conn.client()
         self.id = lease_id
         self.ttl = ttl
         self.slots = slots
@@ -111,6 +114,11 @@ class LeaseState:
     @property
     def has_views(self) -> bool:
         return any(ref() is not None for ref in list(self._views.values()))
+
+    @property
+    def is_checked(self) -> bool:
+        """Whether `release` has ended the lease."""
+        return self._final_check_done
 
     def mark_table_exported(self) -> None:
         """Keep the pages pinned until the lease is released or collected, even if it is revoked."""
@@ -168,6 +176,7 @@ class LeaseState:
         if self._final_check_done:
             self.pool = None
             self._maps = {}
+            self._client = None
             on_synced = partial(self.conn.forget_lease, self.id, self._notification)
 
         if pool is None or device_idle:
@@ -413,6 +422,8 @@ class Lease:
         Raises:
             LostError: A slot was reused. Discard what was read.
         """
+        if self._state is not None:
+            self._state.conn.check_not_forked("the lease")
         if self._state is not None and self._state.is_stale():
             raise LostError(f"lease {self.id}: a slot was reused while it was read")
 
@@ -442,12 +453,17 @@ class Lease:
 
         # When waiting, release_lease below notifies the node, so the state must not notify it too.
         wait_for_node = wait and state.end_reason is None
-        if not state.release("" if wait_for_node else RELEASE, device_idle):  # another thread has created a view
-            raise ViewsInUseError(f"lease {self.id}: arrays made from it still exist")
+        try:
+            if not state.release("" if wait_for_node else RELEASE, device_idle):  # another thread has created a view
+                raise ViewsInUseError(f"lease {self.id}: arrays made from it still exist")
 
-        self._released = True
-        if wait_for_node:
-            stale = state.conn.release_lease(state.id) or stale
+            self._released = True
+            if wait_for_node:
+                stale = state.conn.release_lease(state.id) or stale
+        except BaseException:
+            if state.is_checked:  # interrupted, and nothing reads the pages any more
+                state.conn.abandon(state.id)
+            raise
 
         if stale:
             state.lost = True

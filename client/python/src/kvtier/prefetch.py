@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 
 from kvtier._transport.connection import Connection
+from kvtier._util.interrupts import shielded
 from kvtier.errors import ExpiredError
 from kvtier.types import Reason, decode_reason
 from kvtier.v1 import pages_pb2 as pb
@@ -27,6 +28,7 @@ class Ticket:
         self.admitted = admitted
         self.refused = refused
         self._conn = conn
+        self._client = conn.client()
         self._blocks = blocks
         self._changed = threading.Condition()
         self._ready: list[int] = []
@@ -57,8 +59,7 @@ class Ticket:
     def ready(self) -> list[int]:
         """The indexes of the blocks that have been loaded so far."""
         self._conn.check_not_forked("the prefetch")
-        with self._changed:
-            return list(self._ready)
+        return list(self._ready)
 
     @property
     def ended(self) -> Reason | None:
@@ -69,16 +70,18 @@ class Ticket:
         """Yield the index of each block as it becomes ready, until the prefetch ends."""
         index = 0
         self._conn.check_not_forked("the prefetch")
-        while True:
-            with self._changed:
-                while index >= len(self._ready) and self._ended is None:
-                    self._changed.wait()  # bounded by the node's deadline or the end of the attachment
-                if index >= len(self._ready):
-                    return
-                block = self._ready[index]
+        while index < len(self._ready) or self._wait_for_block(index):
+            yield self._ready[index]
             index += 1
-            yield block
 
+    @shielded
+    def _wait_for_block(self, index: int) -> bool:
+        """Return whether `ready` reaches index. The node's deadline or the attachment's end bounds the wait."""
+        with self._changed:
+            self._changed.wait_for(lambda: index < len(self._ready) or self._ended is not None)
+            return index < len(self._ready)
+
+    @shielded
     def wait(self, timeout: float | None = None) -> Reason:
         """Wait for the prefetch to end.
 
@@ -101,6 +104,7 @@ class Ticket:
                 self._changed.wait(remaining)
             return self._ended
 
+    @shielded
     def cancel(self) -> None:
         """Stop the prefetch. Blocks that are already loaded stay cached. Idempotent."""
         self._conn.check_not_forked("the prefetch")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 import threading
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
@@ -14,6 +15,7 @@ import numpy.typing as npt
 from kvtier._memory.arrays import as_array, copy_into_page
 from kvtier._memory.extents import SLOT, ByteArray, Mapping, SlotTable, slot_addresses
 from kvtier._transport.connection import Connection
+from kvtier._util.interrupts import shielded
 from kvtier.errors import (
     ClosedError,
     ExpiredError,
@@ -50,8 +52,9 @@ class Reservation:
     """Writable memory for blocks, to be filled and committed all at once or row by row.
 
     A reservation ends when its last row is committed or on `abort`. Leaving a `with` block aborts
-    uncommitted rows. Do not touch an array from `page` after its row was passed to `commit`, even
-    if the commit failed, or after an abort: the memory is reused for other blocks.
+    uncommitted rows, as does garbage collection of it and its pages. Do not touch an array from
+    `page` after its row was passed to `commit`, even if the commit failed, or after an abort: the
+    memory is reused for other blocks.
 
     Attributes:
         outcomes: One per requested block. Each GRANTED block has a row.
@@ -73,6 +76,7 @@ class Reservation:
         ).tolist()
         self._columns = {part: i for i, part in enumerate(part_numbers(parts))}
         self.conn = conn
+        self._client = conn.client()
         self._sink: Sink | None = None
         self._lock = threading.Lock()
         self._open_rows = set(range(len(self.blocks)))
@@ -152,6 +156,7 @@ class Reservation:
             raise InvalidError("only an open reservation of a local client has staging memory")
         return self._sink
 
+    @shielded
     def commit(
         self,
         rows: Sequence[int] | None = None,
@@ -251,8 +256,11 @@ class Reservation:
         Args:
             wait: Wait for the node, so that the space can be reserved again immediately.
         """
-        if self.conn.forked:
-            return
+        if self._sink is not None and not self.conn.forked:
+            self._abort(wait)
+
+    @shielded
+    def _abort(self, wait: bool) -> None:
         with self._lock:
             sink = self._detach_sink_locked()
             self._open_rows.clear()
@@ -279,8 +287,16 @@ class Reservation:
         return f"Reservation({self.rows} rows, {len(self._open_rows)} open)"
 
 
+class _StagingView:
+    """The base object of a page's array. It keeps the staging memory reserved."""
+
+    def __init__(self, sink: _SharedMemorySink, memory: ByteArray) -> None:
+        self._owners = sink, memory
+        self.__array_interface__ = memory.__array_interface__
+
+
 class _SharedMemorySink:
-    """Pages in the node's staging memory."""
+    """Pages in the node's staging memory. They are aborted if this is collected before `free`."""
 
     def __init__(self, conn: Connection, token: bytes, slots: SlotTable, maps: dict[int, Mapping]) -> None:
         self.conn = conn
@@ -290,6 +306,9 @@ class _SharedMemorySink:
         self._offsets = slots["offset"].tolist()
         self._lengths = slots["bytes"].tolist()
         self._slots = slots
+        self._client = conn.client()  # for pages that outlive their reservation
+        self._finalizer = weakref.finalize(self, _abandon, conn, token)
+        self._finalizer.atexit = False
 
     @property
     def addresses(self) -> npt.NDArray[np.int64]:
@@ -304,7 +323,7 @@ class _SharedMemorySink:
         if not length:
             return None
         start = self._offsets[index]
-        return self._maps[self._extents[index]].bytes[start : start + length]
+        return np.asarray(_StagingView(self, self._maps[self._extents[index]].bytes[start : start + length]))
 
     def commit(
         self, rows: Sequence[int], durable: bool, retention: pb.Retention | None, timeout: float | None
@@ -333,7 +352,13 @@ class _SharedMemorySink:
         self.conn.abandon_reservation(self._token)
 
     def free(self) -> None:
+        self._finalizer.detach()
         self._maps = {}
+
+
+def _abandon(conn: Connection, token: bytes) -> None:
+    if not conn.forked:
+        conn.abandon_reservation(token)
 
 
 def reservation_from_response(
@@ -435,13 +460,25 @@ class Writer:
         self._last_free_time = 0.0  # when that count was first seen
 
     def run(self) -> list[WriteOutcome]:
+        self._write_rest()
+        if self._raise_on_failure:
+            self._await_other_writers()
+            _require_stored(self._outcomes)
+        return self._outcomes
+
+    def _write_rest(self) -> None:
         while self._next_block < len(self._hashes):
             self._write_batch()
             if self._next_block < len(self._hashes) and self._outcomes[self._next_block] in _NO_SPACE_OUTCOMES:
                 break
-        if self._raise_on_failure:
-            _require_stored(self._outcomes)
-        return self._outcomes
+
+    def _await_other_writers(self) -> None:
+        """Try IN_FLIGHT blocks again until their writers have stored them or given up, or time runs out."""
+        give_up_at = self._deadline or time.monotonic() + self._call_timeout
+        while WriteOutcome.IN_FLIGHT in self._outcomes and time.monotonic() + _STAGING_POLL_INTERVAL < give_up_at:
+            time.sleep(_STAGING_POLL_INTERVAL)
+            self._next_block = self._outcomes.index(WriteOutcome.IN_FLIGHT)
+            self._write_rest()
 
     def _check_deadline(self) -> float | None:
         """Return the seconds left, or None without a deadline. Raises ExpiredError if expired."""
@@ -480,7 +517,9 @@ class Writer:
             for i in range(min(handled_blocks + 1, len(reservation.outcomes))):
                 outcome = reservation.outcomes[i]
                 needs_no_write = i < handled_blocks and outcome is not WriteOutcome.GRANTED
-                if needs_no_write or outcome in _NO_SPACE_OUTCOMES:
+                if (needs_no_write or outcome in _NO_SPACE_OUTCOMES) and not self._outcomes[
+                    self._next_block + i
+                ].stored:
                     self._outcomes[self._next_block + i] = outcome
 
             if reservation.rows:
@@ -521,6 +560,7 @@ class Writer:
         for block, outcome in zip(reservation.blocks, outcomes, strict=True):
             self._outcomes[self._next_block + block] = outcome
 
+    @shielded
     def _wait_for_staging(self, reservation: Reservation) -> None:
         """Wait for another reservation of this client to free staging space."""
         conn = reservation.conn
@@ -549,6 +589,6 @@ class Writer:
 def _require_stored(outcomes: Sequence[WriteOutcome]) -> None:
     """Raise the error that corresponds to the first block that was not stored."""
     for i, outcome in enumerate(outcomes):
-        if not outcome.stored:
+        if not outcome.stored and outcome is not WriteOutcome.REPEATED:  # its first occurrence decides
             error_type = _OUTCOME_ERRORS.get(outcome, UnavailableError)
             raise error_type(f"write: stored {i} of {len(outcomes)} blocks, then got {outcome.name}")

@@ -23,6 +23,7 @@ from google.protobuf.message import Message
 
 from kvtier._transport.connection import Connection
 from kvtier._util import fork
+from kvtier._util.interrupts import shielded
 from kvtier.client import Client
 from kvtier.errors import (
     ClosedError,
@@ -46,6 +47,7 @@ from kvtier.v1 import sessions_pb2 as pb
 T = TypeVar("T")
 
 _MAX_PENDING_BLOCKS = 1 << 20
+_IDLE_TIMEOUT = 10.0  # seconds without an append, after which the thread ends
 _APPEND_BATCH = 4096  # blocks per call
 _FROZEN_RETRY_DELAY = 0.002
 _MIN_BACKOFF = 0.01
@@ -154,9 +156,9 @@ class Session:
         self._acked_blocks = response.session.blocks  # number of blocks that a quorum has acknowledged
         self._pending: list[bytes] = []  # queued blocks, which follow the acknowledged ones
         self._error: KvtierError | None = None
-        self._thread = threading.Thread(target=self._append_loop, name=f"kvtier-session-{name}", daemon=True)
-        self._thread.start()
+        self._thread: threading.Thread | None = None  # ends when idle, so that a dropped session is collected
 
+    @shielded
     def append(self, first_block: int, hashes: Sequence[bytes]) -> None:
         """Queue blocks to be appended, without blocking.
 
@@ -181,6 +183,10 @@ class Session:
             new_hashes = hashes[end - first_block :]
             if len(self._pending) + len(new_hashes) > _MAX_PENDING_BLOCKS:
                 raise NoSpaceError(f"session {self._name}: append queue is full ({len(self._pending)} blocks)")
+            if self._thread is None and new_hashes:
+                thread = threading.Thread(target=self._append_loop, name=f"kvtier-session-{self._name}", daemon=True)
+                thread.start()
+                self._thread = thread
             self._pending.extend(new_hashes)
             self._changed.notify_all()
 
@@ -192,22 +198,22 @@ class Session:
     def blocks(self) -> int:
         """The number of blocks acknowledged by a quorum."""
         self._check_not_forked()
-        with self._changed:
-            return self._acked_blocks
+        return self._acked_blocks
 
     @property
     def error(self) -> KvtierError | None:
         """The error that stopped appending, or None. A MovedError names the new owner."""
         self._check_not_forked()
-        with self._changed:
-            return self._error
+        return self._error
 
+    @shielded
     def pending_blocks(self) -> tuple[int, list[bytes]]:
         """Return the position and hashes of unacknowledged blocks, to resend them to a new owner."""
         self._check_not_forked()
         with self._changed:
             return self._acked_blocks, list(self._pending)
 
+    @shielded
     def wait(self, timeout: float) -> None:
         """Wait until all queued blocks are acknowledged.
 
@@ -229,11 +235,13 @@ class Session:
             if self._error is not None:
                 raise copy_error(self._error)
 
+    @shielded
     def close(self) -> None:
         """Stop appending, without sending queued blocks. The session remains in the cluster. Idempotent."""
         if self._fork_count == fork.count():
             self._stop(ClosedError(f"session {self._name}"))
-            self._thread.join()
+            if (thread := self._thread) is not None:
+                thread.join()
 
     def __enter__(self) -> Session:
         return self
@@ -252,9 +260,9 @@ class Session:
         backoff = _MIN_BACKOFF
         while True:
             with self._changed:
-                while not self._pending and self._error is None:
-                    self._changed.wait()
-                if self._error is not None:
+                self._changed.wait_for(lambda: self._pending or self._error, _IDLE_TIMEOUT)
+                if self._error is not None or not self._pending:
+                    self._thread = None
                     return
                 first = self._acked_blocks
                 batch = self._pending[:_APPEND_BATCH]
@@ -310,9 +318,11 @@ class EventStream(Iterator[T]):
         self._is_last = is_last
         self._closed = False
         self._conn = conn
+        self._client = conn.client()
         self._call: Any = conn.start_rpc(name, lambda: method(request, metadata=conn.metadata))
         fork.keep_after_fork(self._call)
 
+    @shielded
     def __next__(self) -> T:
         self._conn.check_not_forked("the event stream")  # a forked child has no gRPC threads and would hang
         while not self._closed:
@@ -330,8 +340,12 @@ class EventStream(Iterator[T]):
                 return event
         raise StopIteration
 
+    @shielded
     def close(self) -> None:
         """Cancel the stream. Idempotent and thread-safe."""
+        self._cancel()
+
+    def _cancel(self) -> None:
         self._closed = True
         if not self._conn.forked:
             self._call.cancel()
@@ -339,9 +353,10 @@ class EventStream(Iterator[T]):
 
     def __del__(self) -> None:
         if hasattr(self, "_call"):
-            self.close()
+            self._cancel()
 
 
+@shielded
 def migrate(
     client: Client, session: str, to: str, *, max_bytes_per_second: int = 0, tier: Tier = Tier.NONE
 ) -> EventStream[MigrationProgress]:

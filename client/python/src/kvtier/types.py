@@ -82,19 +82,17 @@ class WriteOutcome(enum.IntEnum):
 
     @property
     def stored(self) -> bool:
-        """Whether the block is stored, or another writer is storing it."""
+        """Whether the block is now in the cache, from this write or an earlier one."""
         return self in _STORED
 
 
 _STORED = frozenset(
     {
         WriteOutcome.EXISTS,
-        WriteOutcome.IN_FLIGHT,
         WriteOutcome.COMMITTED,
         WriteOutcome.DUPLICATE,
         WriteOutcome.DUPLICATE_DIVERGENT,
         WriteOutcome.NOT_DURABLE,
-        WriteOutcome.REPEATED,
     }
 )
 

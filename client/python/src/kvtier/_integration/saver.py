@@ -30,7 +30,7 @@ _MAX_LAG = 30.0  # seconds after submission; the blocks of a job that are left b
 
 _MAX_RESERVE_BLOCKS = 8192  # per call, while the node already has the blocks
 _STORED = [outcome for outcome in WriteOutcome if outcome.stored]
-_HANDLED = [*_STORED, WriteOutcome.GRANTED, WriteOutcome.IN_FLIGHT, WriteOutcome.PURGED]
+_HANDLED = [*_STORED, WriteOutcome.GRANTED, WriteOutcome.IN_FLIGHT, WriteOutcome.REPEATED, WriteOutcome.PURGED]
 
 
 class _Save:

@@ -31,8 +31,9 @@ from kvtier._memory.fdsocket import (
     Extent,
     FDConn,
 )
-from kvtier._memory.pool import PoolMapping, map_at, map_pool
+from kvtier._memory.pool import PoolMapping, map_at, map_pool, replace_mapping
 from kvtier._memory.presence import PresenceTable
+from kvtier._util.interrupts import shielded
 from kvtier.errors import InvalidError, KvtierError, StorageError, UnavailableError
 from kvtier.types import UNIT_BYTES
 from kvtier.v1 import pages_pb2 as pb
@@ -71,6 +72,19 @@ def group_by_extent(slots: SlotTable) -> tuple[SlotTable, list[int], list[int]]:
     return used, ids[starts].tolist(), [*starts, used.size]
 
 
+_mappings: weakref.WeakSet[Mapping] = weakref.WeakSet()
+
+
+def _drop_mappings_in_child() -> None:
+    """Keep a forked child from holding the node's memory, except for extents that it has arrays of."""
+    for mapping in list(_mappings):
+        if not mapping.viewers:
+            replace_mapping(mapping.address, mapping.size, writable=mapping.writable)
+
+
+os.register_at_fork(after_in_child=_drop_mappings_in_child)
+
+
 class Mapping:
     """A mapped extent. It is unmapped when this object and all arrays over it are collected."""
 
@@ -107,6 +121,9 @@ class Mapping:
         self.size = extent.bytes
         self.address = self.bytes.ctypes.data
         self.first_slot = 0  # offset of the first slot
+        self.writable = not read_only
+        self.viewers: weakref.WeakSet[object] = weakref.WeakSet()  # base objects of the arrays of leases
+        _mappings.add(self)
 
         # A RAM extent starts with a table of generations, 8 bytes per 4 KiB unit.
         if read_only:
@@ -156,6 +173,7 @@ class ExtentSet:
         self._by_id: dict[int, Mapping] = {}
         self._fences: npt.NDArray[np.uint64] | None = None
         self.presence: PresenceTable | None = None
+        self._tables_in_use: dict[int, Mapping] = {}  # by kind, so that a forked child drops them too
         self._changed = threading.Condition()
 
     def open_pool(self, welcome: pb.Welcome, near: int) -> None:
@@ -214,6 +232,8 @@ class ExtentSet:
                 with self._changed:
                     if self._fd_conn is None:
                         return
+                    if extent.kind in (KIND_PRESENCE, KIND_FENCES):
+                        self._tables_in_use[extent.kind] = mapping
                     if extent.kind == KIND_PRESENCE:
                         self.presence = PresenceTable(mapping.bytes)
                         continue
@@ -257,6 +277,7 @@ class ExtentSet:
             self._fd_conn = self.pool = self.presence = None
             self._by_id = {}
             self._tables = {}
+            self._tables_in_use = {}
             self._changed.notify_all()
 
     def __len__(self) -> int:
@@ -270,6 +291,7 @@ class ExtentSet:
     def mapped_bytes(self) -> int:
         return sum(m.size for m in list(self._by_id.values()))
 
+    @shielded
     def fences(self) -> npt.NDArray[np.uint64]:
         """Return the attachment's fence counters, waiting briefly for them to arrive."""
         with self._changed:
@@ -279,6 +301,7 @@ class ExtentSet:
                 raise UnavailableError("the attachment ended")
             return self._fences
 
+    @shielded
     def _wait_for_extent(self, extent: int) -> Mapping:
         deadline = time.monotonic() + self._timeout
         with self._changed:

@@ -10,6 +10,7 @@ import socket
 import stat
 import struct
 import sys
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -100,6 +101,18 @@ def decode_extents(packet: bytes) -> tuple[int, list[tuple[int, int, int]]]:
     return sequence, entries
 
 
+_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+
+
+def _close_sockets_in_child() -> None:
+    """Keep a forked child from holding its parent's attachment and leases after the parent has gone."""
+    for inherited in list(_sockets):
+        inherited.close()
+
+
+os.register_at_fork(after_in_child=_close_sockets_in_child)
+
+
 class FDConn:
     """The client's end of the fd socket.
 
@@ -114,6 +127,7 @@ class FDConn:
     def __init__(self, path: str, attachment: bytes, timeout: float) -> None:
         self._fork_count = fork.count()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        _sockets.add(self._socket)
         try:
             self._socket.settimeout(timeout)
             self._socket.connect(path)

@@ -49,6 +49,12 @@ def map_at(address: int, extent: Extent, protection: int) -> None:
         raise OSError(code, os.strerror(code))
 
 
+def replace_mapping(address: int, size: int, writable: bool) -> None:
+    """Replace a mapping with private memory, which is inaccessible unless writable."""
+    protection = mmap.PROT_READ | mmap.PROT_WRITE if writable else 0
+    _mmap(address, size, protection, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED, -1, 0)
+
+
 @dataclass(frozen=True)
 class Pool:
     """The node's device pool, which holds pages fetched with `target_tier=Tier.HBM`.

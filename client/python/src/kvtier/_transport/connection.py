@@ -27,10 +27,11 @@ from google.protobuf.message import Message
 from kvtier._memory.extents import ExtentSet
 from kvtier._memory.fdsocket import FDConn
 from kvtier._transport.breaker import STALL_TICKS, BreakerAction, CircuitBreaker
-from kvtier._transport.mux import RELEASE, REVOKED, Mux
+from kvtier._transport.mux import RELEASE, REVOKED, Mux, Waiter
 from kvtier._transport.reports import LookupReports
 from kvtier._transport.target import Target
 from kvtier._util import fork
+from kvtier._util.interrupts import shielded
 from kvtier.errors import (
     NO_RESPONSE_CODES,
     DeniedError,
@@ -123,7 +124,10 @@ class Connection:
     breaker, which fails calls quickly while the node is hung.
     """
 
-    def __init__(self, target: Target, timeouts: Timeouts, on_recover: Callable[[], None]) -> None:
+    def __init__(
+        self, target: Target, timeouts: Timeouts, on_recover: Callable[[], None], client: weakref.ref[Any]
+    ) -> None:
+        self.client = client  # what the connection grants keeps the client open
         self.timeouts = timeouts
         self.metadata = target.metadata
         self._on_recover = on_recover  # called when the breaker closes
@@ -142,7 +146,8 @@ class Connection:
 
         # Objects that end with the connection. The lock guards compound updates of this group.
         self.leases: dict[int, weakref.ref[TrackedLease]] = {}
-        self.reservations: set[TrackedReservation] = set()
+        self.reservations: weakref.WeakSet[TrackedReservation] = weakref.WeakSet()
+        self._device_leases: set[int] = set()  # these may outlive their objects, until the device is idle
         self.tickets: dict[int, TrackedTicket] = {}
         self.lock = threading.Lock()
         self.staging_freed = threading.Condition(self.lock)
@@ -296,10 +301,10 @@ class Connection:
             self._idle = False
             self.wake()
 
-    def call(self, request: pb.AttachRequest, timeout: float) -> pb.AttachResponse:
-        """Make a call over the Attach stream."""
+    def call(self, request: pb.AttachRequest, timeout: float, waiter: Waiter | None = None) -> pb.AttachResponse:
+        """Make a call over the Attach stream. See `Mux.call`."""
         self.begin_call()
-        return self.mux.call(request, timeout)
+        return self.mux.call(request, timeout, waiter)
 
     def start_rpc(self, operation: str, call: Callable[[], T]) -> T:
         """Start an RPC, translating the ValueError that gRPC raises for a closed channel."""
@@ -310,6 +315,7 @@ class Connection:
                 raise
             raise UnavailableError(f"{operation}: {self.error}") from None
 
+    @shielded
     def unary(self, method: Any, request: Message, operation: str, timeout: float, wait: bool | None = None) -> Any:
         """Call a unary stub method under the breaker. operation prefixes error messages."""
         self.begin_call()
@@ -329,9 +335,6 @@ class Connection:
             if e.code() not in NO_RESPONSE_CODES:
                 self.responses += 1
             raise self._translate_error(from_rpc(e, operation)) from None
-        except BaseException:
-            call.cancel()
-            raise
         finally:
             self._calls.discard(call)
 
@@ -383,9 +386,6 @@ class Connection:
                 return lease_id in self.call(request, self.timeouts.call).release.lost
             except KvtierError:
                 pass  # generations were already checked locally; fall back to a one-way release
-            except BaseException:
-                self.mux.post((RELEASE, lease_id))
-                raise
         self.mux.post((RELEASE, lease_id))
         return False
 
@@ -419,6 +419,7 @@ class Connection:
         """Abort a reservation without waiting. A stalled node receives the abort when it recovers."""
         abort = pb.AbortRequest(attachment=self.attachment, reservation=token)
         self.mux.send(pb.AttachRequest(abort=abort), want_response=False)
+        self.staging_free_count += 1  # without the lock, because finalizers call this
 
     def _revoke(self, ids: list[int]) -> None:
         """End the leases that the node has revoked."""
@@ -437,7 +438,7 @@ class Connection:
             elif (state := ref()) is not None:  # a collected lease is released after the device syncs
                 state.end(_revoked_error(lease_id), REVOKED)
 
-    def register_lease(self, state: TrackedLease) -> None:
+    def register_lease(self, state: TrackedLease, on_device: bool) -> None:
         """Start renewing a lease and accept revocations for it."""
         now = time.monotonic()
         state.renew_at = now + max(state.ttl / 2, _MIN_RENEW_INTERVAL)
@@ -447,6 +448,8 @@ class Connection:
                 raise copy_error(self.error)
             if state.id in self.leases:
                 raise InvalidError(f"the node granted lease {state.id} twice")
+            if on_device:
+                self._device_leases.add(state.id)
             self.leases[state.id] = weakref.ref(state)
             # Lease IDs increase, so assume that any ID up to the highest dropped one was revoked.
             already_revoked = state.id in self._early_revocations or state.id <= self._max_dropped_revocation
@@ -458,8 +461,10 @@ class Connection:
 
     def forget_lease(self, lease_id: int, notification: str) -> None:
         """Unregister a lease that has no readers. Takes no lock, because finalizers call it."""
-        if self.leases.pop(lease_id, None) is not None and notification and self.error is None:
+        if lease_id in self.leases and notification and self.error is None:
             self.mux.post((notification, lease_id))
+        self.leases.pop(lease_id, None)
+        self._device_leases.discard(lease_id)
 
     def _handle_progress(self, progress: pb.PrefetchProgress) -> None:
         """Pass progress to its ticket, or buffer it if the Prefetch response has not arrived yet."""
@@ -535,12 +540,15 @@ class Connection:
         return int(wait_seconds * 1000) + 1
 
     def _renewable_leases(self) -> list[TrackedLease]:
-        states = (ref() for ref in list(self.leases.values()))
-        return [
-            state
-            for state in states
-            if state is not None and state.end_reason is None and state.renew_at <= state.renew_until
-        ]
+        """Return the leases to renew, and release those whose finalizer was interrupted."""
+        renewable = []
+        for lease_id, ref in self.leases.copy().items():
+            state = ref()
+            if state is None and lease_id not in self._device_leases:
+                self.forget_lease(lease_id, RELEASE)
+            elif state is not None and state.end_reason is None and state.renew_at <= state.renew_until:
+                renewable.append(state)
+        return renewable
 
     def _in_flight(self) -> int:
         """Return the number of calls for which the breaker expects a response."""

@@ -20,7 +20,7 @@ REVOKED = "revoked"
 Notification = tuple[str, int]
 
 
-class _Waiter:
+class Waiter:
     """A pending call. Its lock starts out held, and is released once message or error is set."""
 
     __slots__ = ("error", "lock", "message")
@@ -42,7 +42,7 @@ class Mux:
     def __init__(self, on_event: Callable[[pb.AttachResponse], None]) -> None:
         self._on_event = on_event
         self._queue: queue.SimpleQueue[pb.AttachRequest | Notification | None] = queue.SimpleQueue()
-        self._pending: dict[int, _Waiter] = {}
+        self._pending: dict[int, Waiter] = {}
         self._ids = itertools.count(1)
         self._close_error: KvtierError | None = None
         self._breaker_error: KvtierError | None = None  # set while the breaker is open
@@ -57,9 +57,13 @@ class Mux:
         """Whether gRPC has taken every outgoing message."""
         return self._queue.empty()
 
-    def call(self, request: pb.AttachRequest, timeout: float) -> pb.AttachResponse:
-        """Send a request and wait for its response. Errors from the node are raised."""
-        waiter = _Waiter()
+    def call(self, request: pb.AttachRequest, timeout: float, waiter: Waiter | None = None) -> pb.AttachResponse:
+        """Send a request and wait for its response. Errors from the node are raised.
+
+        A caller that passes its own waiter finds the response there even if it is interrupted. If it
+        is not there, the response goes to on_event.
+        """
+        waiter = waiter or Waiter()
         request_id = next(self._ids)
         request.request_id = request_id
         try:
@@ -70,9 +74,8 @@ class Mux:
                 raise copy_error(error)
             self._queue.put(request)
             received = waiter.lock.acquire(timeout=timeout)
-        except BaseException:  # e.g. KeyboardInterrupt; on_event releases the undelivered lease
-            if self._pending.pop(request_id, None) is None and waiter.message is not None:
-                self._on_event(waiter.message)
+        except BaseException:  # such as KeyboardInterrupt
+            self._pending.pop(request_id, None)
             raise
 
         if not received:

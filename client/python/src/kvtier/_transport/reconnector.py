@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import _thread
+import contextlib
 import logging
 import random
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from typing import Protocol
 
 from kvtier._memory.fdsocket import FDConn
 from kvtier._transport.connection import Connection, Timeouts
 from kvtier._transport.target import Target
 from kvtier._util import fork
+from kvtier._util.interrupts import shielded
 from kvtier.errors import (
     ClosedError,
     DeniedError,
@@ -33,17 +36,22 @@ _MAX_BACKOFF = 2.0
 _PERMANENT_ERRORS = (DeniedError, IncompatibleError, InvalidError)  # retrying cannot fix these
 
 
-class Reconnector:
-    """Owns the current connection. `restore` prepares each new one before calls can use it."""
+class _Client(Protocol):
+    def _register_all(self, conn: Connection) -> None:
+        """Prepare a new connection before calls can use it."""
 
-    def __init__(
-        self, target: Target, timeouts: Timeouts, hello: pb.Hello, pool_near: int, restore: Callable[[Connection], None]
-    ) -> None:
+
+class Reconnector:
+    """Owns a client's current connection. It closes when the client is garbage collected."""
+
+    def __init__(self, client: _Client, target: Target, timeouts: Timeouts, hello: pb.Hello, pool_near: int) -> None:
         self._target = target
         self._timeouts = timeouts
         self._hello = hello
         self._pool_near = pool_near
-        self._restore = restore
+        self._client = weakref.ref(client)
+        self._finalizer = weakref.finalize(client, self._close_in_background)
+        self._finalizer.atexit = False
         self._fork_count = fork.count()
         self._changed = threading.Condition()  # notified on connect, recovery and close
         self._previous: tuple[bytes, weakref.ref[FDConn]] | None = None  # the most recent attachment
@@ -53,6 +61,7 @@ class Reconnector:
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
 
+    @shielded
     def start(self) -> None:
         """Try to connect once, then start the background thread. Only permanent errors are raised."""
         conn: Connection | None = None
@@ -64,12 +73,14 @@ class Reconnector:
             self._last_error = _unavailable(e)
 
         self.conn = conn
-        self._thread = threading.Thread(target=self._reconnect_loop, args=(conn,), name="kvtier-reconnect", daemon=True)
+        if conn is not None and self._closing.is_set():  # the caller was interrupted, and the client is gone
+            conn.fail(ClosedError("the client was closed"))
+        self._thread = threading.Thread(target=self._reconnect_loop, name="kvtier-reconnect", daemon=True)
         self._thread.start()
 
     def _connect(self) -> Connection:
         self._target.probe(self._timeouts.dial)
-        conn = self._connecting = Connection(self._target, self._timeouts, self._notify)
+        conn = self._connecting = Connection(self._target, self._timeouts, self._notify, self._client)
         try:
             if self._closing.is_set():  # close() may have run before _connecting was set
                 raise ClosedError("the client was closed")
@@ -77,7 +88,8 @@ class Reconnector:
                 conn.connect_remote(self._target.address)
             else:
                 self._attach(conn)
-            self._restore(conn)
+            if (client := self._client()) is not None:
+                client._register_all(conn)
         except BaseException as e:
             conn.close(e if isinstance(e, KvtierError) else UnavailableError(str(e)))
             raise
@@ -99,10 +111,11 @@ class Reconnector:
         fd_conn = conn.attach(hello, self._pool_near)
         self._previous = (conn.attachment, fd_conn)
 
-    def _reconnect_loop(self, conn: Connection | None) -> None:
+    def _reconnect_loop(self) -> None:
         """Run each connection's watchdog until it fails, then reconnect with jittered backoff."""
         backoff = _MIN_BACKOFF
         last_logged = ""
+        conn = self.conn
         while True:
             if conn is not None:
                 start = time.monotonic()
@@ -182,8 +195,14 @@ class Reconnector:
 
     def wait_ready(self, timeout: float) -> None:
         """Wait for a usable connection. On timeout, raise the reason why there is none."""
-        deadline = time.monotonic() + timeout
         self.check_not_forked()  # after a fork, the lock may be held by a thread that no longer exists
+        if timeout <= 0:
+            self.connection()
+        else:
+            self._wait_ready(time.monotonic() + timeout)
+
+    @shielded
+    def _wait_ready(self, deadline: float) -> None:
         with self._changed:  # held from the check to the wait, so no notification is lost
             while True:
                 try:
@@ -195,10 +214,18 @@ class Reconnector:
                         raise
                 self._changed.wait(remaining)
 
+    def _close_in_background(self) -> None:
+        """Close on a new thread, because a finalizer can run while its own thread holds any lock."""
+        with contextlib.suppress(RuntimeError):
+            if not self.forked:
+                _thread.start_new_thread(self.close, ())
+
+    @shielded
     def close(self) -> None:
         """Close the connection and join the thread. Idempotent; does nothing in a forked child."""
         if self.forked:
             return
+        self._finalizer.detach()
         self._closing.set()
         error = ClosedError("the client was closed")
         conn = self.conn
