@@ -93,11 +93,27 @@ func (c *catalog) storedParts(b *block) paging.PartSet {
 	return c.partsInMemory(b).Union(c.disk.parts(b))
 }
 
-// readableParts is like storedParts, but ignores disks that are not responding.
+// servedFromDisks returns the parts of b that are on disks that are not excluded.
+func (c *catalog) servedFromDisks(b *block) paging.PartSet {
+	parts := c.disk.parts(b)
+	for _, d := range c.disks {
+		if d.excluded {
+			parts = parts.Minus(c.partsOnDisk(d, b))
+		}
+	}
+	return parts
+}
+
+// servedParts is like storedParts, but ignores excluded disks. It is what engines and peers see.
+func (c *catalog) servedParts(b *block) paging.PartSet {
+	return c.partsInMemory(b).Union(c.servedFromDisks(b))
+}
+
+// readableParts is like servedParts, but also ignores disks whose last read failed.
 func (c *catalog) readableParts(b *block) paging.PartSet {
 	parts := c.partsInMemory(b)
 	for part, ref := range c.disk.refsOf(b) {
-		if ref != 0 && !c.disks.diskOf(ref).unreadable {
+		if ref != 0 && c.disks.diskOf(ref).isReadable() {
 			parts = parts.With(part)
 		}
 	}
@@ -146,7 +162,7 @@ func (c *catalog) slowestTier(b *block, parts paging.PartSet) paging.Tier {
 		return paging.TierHBM
 	case covers(c.partsInMemory(b)):
 		return paging.TierRAM
-	case covers(c.storedParts(b)):
+	case covers(c.servedParts(b)):
 		return paging.TierNVMe
 	}
 	return paging.TierNone
@@ -200,8 +216,8 @@ func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
 		sums[part] = sum
 	}
 
-	// A copy on a hung disk must not make the new page count as written.
-	if onDisk := c.disk.ref(b, part); l == c.ram && onDisk != 0 && c.disks.diskOf(onDisk).unreadable {
+	// A copy on a hung or slow disk must not make the new page count as written.
+	if onDisk := c.disk.ref(b, part); l == c.ram && onDisk != 0 && !c.disks.diskOf(onDisk).isReadable() {
 		c.discardPage(c.disk, b, part)
 	}
 

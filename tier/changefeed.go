@@ -116,7 +116,8 @@ func (c *catalog) currentState(changed *changedBlock) BlockState {
 }
 
 // ScanBlocks calls f for every stored block, without holding the lock. A block that changes during
-// the scan may appear in either state, or twice; Changes reports it again.
+// the scan may appear in either state, or twice; Changes reports it again. Like Changes, it leaves
+// out the pages on excluded disks.
 func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 	c := h.catalog
 	var batch []BlockState
@@ -124,7 +125,7 @@ func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 		batch = batch[:0]
 		h.mu.Lock()
 		from = c.index.walk(from, func(b *block) {
-			if c.index.isVisible(b) && !c.storedParts(b).IsEmpty() {
+			if c.index.isVisible(b) && !c.servedParts(b).IsEmpty() {
 				batch = append(batch, c.blockState(b))
 			}
 		})
@@ -140,8 +141,8 @@ func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 func (c *catalog) blockState(b *block) BlockState {
 	return BlockState{
 		ID:       paging.BlockID{Namespace: c.index.namespaceOf(b).id, Hash: b.hash},
-		Parts:    c.storedParts(b),
-		Disk:     c.disk.parts(b),
+		Parts:    c.servedParts(b),
+		Disk:     c.servedFromDisks(b),
 		LastUsed: b.lastUsed,
 		Position: b.position,
 		Tenant:   uint32(c.index.namespaceOf(b).tenant.num),

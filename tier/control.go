@@ -117,7 +117,7 @@ func (h *Hierarchy) Pin(
 	until := nowSeconds() + secondsOf(min(ttl, MaxPinTTL))
 	loads := backgroundLoads{evictor: h.evictor}
 	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
-		missing := h.catalog.storedParts(b).Minus(h.catalog.ram.parts(b))
+		missing := h.catalog.servedParts(b).Minus(h.catalog.ram.parts(b))
 		switch {
 		case ttl <= 0:
 			h.retention.unpin(b)
@@ -209,7 +209,7 @@ func (h *Hierarchy) RequestFlush(
 	flushed = make([]paging.PartSet, len(hashes))
 	loads := backgroundLoads{evictor: h.evictor}
 	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
-		flushed[i] = c.disk.parts(b)
+		flushed[i] = c.servedFromDisks(b)
 		c.markDirty(b, flushNow)
 		loads.startLocked(b, c.partsOnlyOnDevices(b)) // a failure is retried on the next poll
 	})

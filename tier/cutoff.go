@@ -161,7 +161,7 @@ func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []flo
 		b := l.blockLocked(i)
 		for _, part := range l.slowPartsLocked(i, wanted).All() {
 			source := len(forecasts) - 1
-			if b != nil && !l.rows[i].skipDisk && c.disk.ref(b, part) != 0 {
+			if b != nil && !l.rows[i].skipDisk && c.servedFromDisks(b).Has(part) {
 				source = c.disks.diskOf(c.disk.ref(b, part)).num
 			}
 			bytesBySource[source] += int64(l.ns.pageBytes[part])
@@ -180,7 +180,7 @@ func (l *loader) probeLocked(i int) {
 		return
 	}
 
-	part := l.slowPartsLocked(i, l.parts).Intersect(c.disk.parts(b)).PartAt(0)
+	part := l.slowPartsLocked(i, l.parts).Intersect(c.servedFromDisks(b)).PartAt(0)
 	if part >= 0 && !l.h.scheduler.disks[c.disks.diskOf(c.disk.ref(b, part)).num].busy() {
 		l.h.evictor.loadInBackgroundLocked(b, paging.PartsOf(part), allocOptions{})
 	}

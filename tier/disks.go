@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/speed"
 )
 
 // Disk configures one disk of a Hierarchy. Its driver is supplied later, by AttachDisk.
@@ -25,6 +26,7 @@ type DiskStatus struct {
 	State              State
 	QueuedPages        int64   // waiting to be read
 	ReadBytesPerSecond float64 // throughput while saturated; 0 if the disk has not been saturated recently
+	SpeedProblem       string  // why the disk is too slow, if it is
 }
 
 // disk is the state of one disk. Guarded by the indexLock.
@@ -34,6 +36,9 @@ type disk struct {
 	driver     Durable // nil while detached
 	state      State
 	unreadable bool // the last read returned paging.ErrUnavailable
+
+	speed    *speed.Meter // replaced with the driver
+	excluded bool         // too slow to use; see slowdisk.go
 
 	// droppedBlocks holds the blocks dropped while the disk was loading or detached, so that
 	// recovering its index does not restore them. Beyond maxRememberedDrops entries, an entry with a
@@ -64,7 +69,7 @@ const diskRefShift = 56
 func newDiskSet(configs []Disk) (disks diskSet) {
 	for i, cfg := range configs {
 		cfg.ReadDepth = cmp.Or(cfg.ReadDepth, DefaultReadDepth)
-		disks = append(disks, &disk{Disk: cfg, num: i, state: Loading})
+		disks = append(disks, &disk{Disk: cfg, num: i, state: Loading, speed: new(speed.Meter)})
 	}
 	return disks
 }
@@ -96,6 +101,15 @@ func (s diskSet) anyInState(state State) bool {
 	}
 	return false
 }
+
+// avoids reports whether d should get no writes, because it is excluded and another disk can take them.
+func (s diskSet) avoids(d *disk, now time.Time) bool {
+	return d.excluded &&
+		slices.ContainsFunc(s, func(other *disk) bool { return !other.excluded && other.writable(now) })
+}
+
+// isReadable reports whether a page on the disk can be expected to load.
+func (d *disk) isReadable() bool { return !d.unreadable && !d.excluded }
 
 // writable reports whether the disk accepts writes now, regardless of its write budget.
 func (d *disk) writable(now time.Time) bool { return d.state == Ready && !now.Before(d.pauseUntil) }
@@ -131,6 +145,7 @@ func (h *Hierarchy) Disks() []DiskStatus {
 			State:              d.state,
 			QueuedPages:        lane.queuedPages,
 			ReadBytesPerSecond: lane.meter.rate(time.Now()),
+			SpeedProblem:       d.speed.Problem(),
 		}
 	}
 	return statuses

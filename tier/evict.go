@@ -318,13 +318,15 @@ func (e *evictor) loadLocked(
 
 	e.scheduler.joinLocked(w, to, b, parts)
 
-	// Choose the source of each new transfer. A nil source means a peer.
+	// Choose the source of each new transfer. A nil source means a peer. The background flow mixes
+	// namespaces, which one request to the peers cannot.
+	mayUsePeers := e.scheduler.peers != nil && w.flow != e.scheduler.background
 	for i, part := range newParts.All() {
 		from := c.ram
 		if to == c.ram {
 			from = c.sourceLevel(b, part)
 		}
-		if from == c.disk && skipDisk {
+		if from == c.disk && (skipDisk || (mayUsePeers && !c.servedFromDisks(b).Has(part))) {
 			from = nil
 		}
 		e.scheduler.submitLocked(w, &transfer{block: b, part: part, from: from, to: to, slot: refs[i]})

@@ -135,7 +135,7 @@ type fetchRow struct {
 	ref      blockRef
 	pins     rowPins
 	ready    bool          // the wanted pages are pinned in the target
-	skipDisk bool          // the disk copy could not be read
+	skipDisk bool          // the disk copy could not be read, or is overdue
 	reason   paging.Reason // why the row is a miss
 	from     paging.Tier   // slowest source of its transfers
 	pending  uint16        // unfinished transfers
@@ -319,7 +319,7 @@ func (f *fetch) availablePartsLocked(i int) (parts paging.PartSet) {
 		}
 		parts = c.partsInMemory(b)
 		if !row.skipDisk {
-			parts = parts.Union(c.disk.parts(b))
+			parts = parts.Union(c.servedFromDisks(b))
 		}
 	}
 	if f.peerParts != nil && !f.req.ResidentOnly {
@@ -699,6 +699,8 @@ func (f *fetch) missReasonLocked(i int) paging.Reason {
 		return paging.ReasonUnreachable
 	case stored.IsEmpty():
 		return paging.ReasonNotFound
+	case stored.Minus(f.h.catalog.servedParts(b)).Overlaps(f.parts): // on an excluded disk
+		return paging.ReasonTooSlow
 	case f.req.ResidentOnly && stored.Contains(f.ns.pagesAt(f.position(i), f.parts)):
 		return paging.ReasonTimeout
 	}

@@ -142,8 +142,8 @@ func (h *Hierarchy) eachBlockLocked(visit func(b *block)) {
 }
 
 // Tick expires reservations, incomplete blocks, pins, prefetches and idle namespaces, drains
-// recalled extents, and notices failed devices. Call it a few times per second. Commit enforces
-// reservation deadlines even without it.
+// recalled extents, and notices failed devices and slow disks. Call it a few times per second. Commit
+// enforces reservation deadlines even without it.
 func (h *Hierarchy) Tick() {
 	now := time.Now()
 	h.mu.Lock()
@@ -152,6 +152,7 @@ func (h *Hierarchy) Tick() {
 		return
 	}
 
+	h.judgeDisksLocked(now)
 	h.reservations.expireLocked(now)
 	h.retention.expire(uint32(now.Unix()), func() { h.mu.maybeYield(4 * lookupCost) })
 

@@ -134,6 +134,10 @@ type lane struct {
 	shares map[*tenant]*laneShare
 	clock  int64 // the highest position at which a batch has started; see laneShare
 
+	// For the disks and devices.
+	inDriver  []*transferBatch // running batches, oldest first
+	overdueAt time.Time        // when the latest batch ended, if it was overdue
+
 	// The buffers of reads for peers, from the start of a read until its page has been sent.
 	peerBytes       int64
 	peerBytesByPeer map[string]int64

@@ -28,6 +28,7 @@ type loader struct {
 	arrived          fifo[int]     // started rows whose transfers have all ended
 	maxInFlightBytes int64         // no row is started while more bytes than this are in flight
 	replans          int           // how often a failure has shortened the plan
+	preferredPeers   bool          // see preferPeersLocked
 	onReady          func(row int) // optional; may be called more than once for a row
 
 	// In ModeSet: allocations that failed since space was last released, and why.
@@ -84,6 +85,7 @@ func (l *loader) runLocked() {
 	for l.ctx.Err() == nil && !h.lifecycle.closed && l.replans <= maxReplans {
 		// Each round handles the finished transfers, revises the plan, and starts as many rows as the
 		// limits allow. It then waits for whatever can unblock it.
+		l.preferPeersLocked()
 		l.collectLocked()
 		l.applyCutoffLocked(false /* finished */)
 		spaceFailure := l.startRowsLocked()

@@ -70,7 +70,7 @@ func (h *Hierarchy) OpenPeerReader(id paging.NamespaceID, blocks []paging.BlockP
 		blk := catalog.index.find(ns, &want.Hash)
 		if blk != nil {
 			row.inFlight = h.isInFlightLocked(blk)
-			row.stored = catalog.storedParts(blk).Intersect(want.Parts)
+			row.stored = catalog.servedParts(blk).Intersect(want.Parts)
 		}
 
 		h.metrics.ServedPages += int64(row.stored.Len())
@@ -206,16 +206,17 @@ func (r *PeerReader) Close() {
 	h.metrics.PinnedSets--
 }
 
-// StoredParts returns each block's stored parts and the slowest tier needed to read them.
+// StoredParts returns each block's stored parts and the slowest tier needed to read them. It
+// ignores excluded disks.
 func (h *Hierarchy) StoredParts(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
 ) (present []paging.PartSet, tiers []paging.Tier, err error) {
-	return h.lookupParts(h.catalog.storedParts, ns, hashes, parts)
+	return h.lookupParts(h.catalog.servedParts, ns, hashes, parts)
 }
 
-// ReadableParts is like StoredParts, but ignores disks that are not responding.
+// ReadableParts is like StoredParts, but also ignores disks whose last read failed.
 func (h *Hierarchy) ReadableParts(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,

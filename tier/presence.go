@@ -64,7 +64,7 @@ func (c *catalog) reportPresence(b *block) {
 	if b != nil {
 		p.Devices = c.partsOnDevices(b)
 		p.Memory = p.Devices.Union(c.ram.parts(b))
-		p.Stored = p.Memory.Union(c.disk.parts(b))
+		p.Stored = p.Memory.Union(c.servedFromDisks(b))
 	}
 	n.tenant.watcher.SetBlock(p)
 }
@@ -89,7 +89,7 @@ func (h *Hierarchy) RecordLookup(req FetchRequest, seen Prefix) error {
 	for i := f.plannedRows; i < len(f.rows); i++ {
 		f.maybeYieldLocked()
 		b := f.blockLocked(i)
-		isComplete := b != nil && h.catalog.storedParts(b).Contains(f.ns.pagesAt(f.position(i), f.parts))
+		isComplete := b != nil && h.catalog.servedParts(b).Contains(f.ns.pagesAt(f.position(i), f.parts))
 		if isComplete && seen.Tiers[i] == paging.TierNone {
 			f.rows[i].reason = paging.ReasonNotFound
 		}

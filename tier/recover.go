@@ -11,6 +11,7 @@ import (
 	"strconv"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/speed"
 )
 
 // This file attaches and detaches disks while the node is serving. Attaching a disk recovers its
@@ -124,6 +125,7 @@ func (h *Hierarchy) DetachDisk(i int) {
 	c := h.catalog
 	d := c.disks[i]
 	attached := d.driver != nil
+	d.speed, d.excluded = new(speed.Meter), false
 	d.driver = nil
 	h.recovery.endLoadingLocked(d, Closed)
 	if !attached || h.lifecycle.closed {

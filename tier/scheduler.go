@@ -11,14 +11,15 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/tier/speed"
 )
 
 // scheduler runs every transfer that reads a stored page: disk to RAM, peer to RAM, RAM to HBM, HBM
 // to RAM, and disk or HBM to a buffer outside the cache.
 //
 // A transfer moves one page. Callers that need the same page share one transfer, which is cancelled
-// if they all withdraw before it starts. A running transfer always completes, and its page is
-// cached.
+// if they all withdraw before it starts. A running transfer completes, and its page is cached,
+// unless it is abandoned because its disk is slow.
 //
 // Each disk, each direction of each device, and the network has its own queue, called a lane, so a
 // slow or hung resource does not delay the others. The transfers of one request form a flow. A lane
@@ -63,6 +64,10 @@ type transfer struct {
 	lane    *lane
 	state   transferState
 	waiters []waiter
+
+	// abandonedIn is set if the transfer ended while its read was running. The block may then be gone,
+	// and this namespace is still charged for the slot.
+	abandonedIn *namespace
 }
 
 // transferState is the stage that a transfer has reached.
@@ -111,6 +116,7 @@ type transferBatch struct {
 	queue     *flowQueue
 	transfers []*transfer
 	bytes     int64
+	started   time.Time
 }
 
 const (
@@ -363,8 +369,13 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 
 	// Look up the driver while the lock is held, because DetachDisk may clear it.
 	var driver Durable
+	var diskSpeed *speed.Meter
+	batch.started = time.Now()
+	l.inDriver = append(l.inDriver, batch)
 	if first := batch.transfers[0]; first.from == s.catalog.disk {
-		driver = s.catalog.disks.diskOf(first.source).driver
+		d := s.catalog.disks.diskOf(first.source)
+		driver, diskSpeed = d.driver, d.speed
+		diskSpeed.Start(batch.started)
 	}
 
 	s.lifecycle.workers.Go(func() {
@@ -382,6 +393,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 
 		start := time.Now()
 		errs := s.callDriver(batch.transfers, pages, driver)
+		end := time.Now()
 		watchdog.Stop()
 
 		s.mu.Lock()
@@ -394,8 +406,21 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 		} else if errors.Join(errs...) == nil {
 			l.meter.record(start, time.Now(), batch.bytes, l.hasBacklog())
 		}
+
+		l.inDriver = slices.DeleteFunc(l.inDriver, func(other *transferBatch) bool { return other == batch })
+		if diskSpeed != nil {
+			recordDiskRead(diskSpeed, batch, start, end, errs)
+		}
+
 		for i, t := range batch.transfers {
-			s.finishLocked(t, batch.queue.flow, pages[i].Checksum, errs[i])
+			if t.abandonedIn == nil {
+				s.finishLocked(t, batch.queue.flow, pages[i].Checksum, errs[i])
+			} else if t.to != nil {
+				s.lifecycle.afterIOLocked(
+					errs[i],
+					func() { s.catalog.freeReserved(t.to, t.abandonedIn, t.part, t.slot) },
+				)
+			}
 		}
 		l.finishBatch(batch)
 		s.dispatchLaneLocked(l)
@@ -496,7 +521,9 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 func (s *scheduler) releaseLocked(t *transfer) {
 	c := s.catalog
 	if t.to != nil {
-		c.freeReserved(t.to, c.index.namespaceOf(t.block), t.part, t.slot)
+		if t.abandonedIn == nil {
+			c.freeReserved(t.to, c.index.namespaceOf(t.block), t.part, t.slot)
+		}
 		c.unpin(t.to, t.block)
 	}
 
@@ -610,6 +637,8 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 // reasonOfError returns the miss reason for an error, or fallback if there is no specific one.
 func reasonOfError(err error, fallback paging.Reason) paging.Reason {
 	switch {
+	case errors.Is(err, errSlowDisk):
+		return paging.ReasonTooSlow
 	case errors.Is(err, paging.ErrCorrupt):
 		return paging.ReasonCorrupt
 	case errors.Is(err, paging.ErrNotFound):

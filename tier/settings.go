@@ -91,7 +91,7 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 			if !h.retention.pin(b, now+secondsOf(min(want.Pin, MaxPinTTL))) {
 				return
 			}
-			if !loads.startLocked(b, catalog.storedParts(b).Minus(catalog.ram.parts(b))) {
+			if !loads.startLocked(b, catalog.servedParts(b).Minus(catalog.ram.parts(b))) {
 				h.retention.unpin(b)
 				return
 			}

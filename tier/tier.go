@@ -166,6 +166,11 @@ type Durable interface {
 	// slots are read together, and the other reads run concurrently.
 	LoadAll(ctx context.Context, pages []Page, refs []Ref, dst [][]byte, errs []error)
 
+	// Probe measures the read speed, even if no page is stored. It reads several MiB, or less from a
+	// slow medium, and returns the bytes read and the time that took. It blocks while the medium hangs,
+	// until ctx ends. It returns zeros if it cannot measure. Calls must not overlap.
+	Probe(ctx context.Context) (bytes int64, took time.Duration)
+
 	// UpdateMeta replaces the Meta of the stored page at r without blocking. p.ID, p.Bytes and
 	// p.Checksum must be those of the stored page; p.Key is ignored. The update is persisted by the
 	// next group commit or by Close, but is dropped if too many are pending.

@@ -210,7 +210,7 @@ func (f *flusher) availableDisksLocked() (disks []*disk) {
 			d.state = Ready
 			f.log.Info("disk accepts writes again", "disk", d.Name)
 		}
-		if d.writable(now) && d.writes < batchesPerDisk {
+		if d.writable(now) && d.writes < batchesPerDisk && !f.catalog.disks.avoids(d, now) {
 			disks = append(disks, d)
 			freeByDisk[d.num] = freeBytes(d.driver)
 		}
@@ -513,7 +513,7 @@ func (f *flusher) canWriteLocked(b *block, withoutDelay bool) bool {
 	bytes := ns.slotBytesOf(c.partsMissingBelow(c.ram, b))
 	return slices.ContainsFunc(c.disks, func(d *disk) bool {
 		usable := d.writable(now) || (!withoutDelay && (d.state == Ready || d.state == Loading))
-		return usable && d.withinBudget(now, ns.tenant, bytes, c.ram.copyOf(b).dirty)
+		return usable && !c.disks.avoids(d, now) && d.withinBudget(now, ns.tenant, bytes, c.ram.copyOf(b).dirty)
 	})
 }
 

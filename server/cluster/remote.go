@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -21,23 +22,26 @@ func ClaimKey(ns paging.NamespaceID, hash paging.BlockHash) ids.BlockKey {
 	return ids.KeyOfBlock(paging.BlockID{Namespace: ns, Hash: hash})
 }
 
-// reachabilityCache memoizes Reachable for the duration of one call.
+// reachabilityCache memoizes the state of peers for the duration of one call.
 type reachabilityCache struct {
 	n     *Node
-	known map[ids.NodeID]bool
+	known map[ids.NodeID]peerState
 }
 
-// isReachablePeer reports whether id is a reachable node other than this one.
-func (r *reachabilityCache) isReachablePeer(id ids.NodeID) bool {
-	ok, known := r.known[id]
+// peerState is what a fetch needs to know about a holder.
+type peerState struct{ reachable, degraded bool }
+
+// stateOf returns the state of a node. This node itself counts as unreachable.
+func (r *reachabilityCache) stateOf(id ids.NodeID) peerState {
+	state, known := r.known[id]
 	if !known {
-		ok = id != r.n.cfg.ID && r.n.Reachable(id)
+		state = peerState{reachable: id != r.n.cfg.ID && r.n.Reachable(id), degraded: r.n.pages.Degraded(id)}
 		if r.known == nil {
-			r.known = map[ids.NodeID]bool{}
+			r.known = map[ids.NodeID]peerState{}
 		}
-		r.known[id] = ok
+		r.known[id] = state
 	}
-	return ok
+	return state
 }
 
 // Reachable reports whether a node is alive according to gossip, the transport and the link probes.
@@ -49,12 +53,31 @@ func (n *Node) Reachable(id ids.NodeID) bool {
 	return known && info.Seen && !info.Left
 }
 
+// ServesPages reports whether a node is reachable, and fast enough for its pages to count as hits.
+func (n *Node) ServesPages(id ids.NodeID) bool { return n.Reachable(id) && !n.pages.Degraded(id) }
+
+// SlowPeers describes the reachable peers that are far slower than the others, one line each.
+func (n *Node) SlowPeers() (problems []string) {
+	for _, p := range n.pages.Peers() {
+		if p.SpeedProblem != "" && n.Reachable(p.Node) {
+			problems = append(
+				problems,
+				fmt.Sprintf("peer %s is degraded: %s", n.Directory().NodeName(p.Node), p.SpeedProblem),
+			)
+		}
+	}
+	slices.Sort(problems)
+	return problems
+}
+
 // Locate implements tier.Peers: it reads the local replica of the directory.
 func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet) {
 	reachability := reachabilityCache{n: n}
 	n.visitHolders(ns, hashes, func(i int, k ids.BlockKey, holders []dirstate.Holder) {
 		for _, h := range holders {
-			if reachability.isReachablePeer(h.Node) && !n.hints.hasPeerMiss(k, h.Node) {
+			// A degraded peer's pages are misses, unless a migration or a drain is moving them off it.
+			tooSlow := reachability.stateOf(h.Node).degraded && !n.pullSources.has(k, h.Node)
+			if reachability.stateOf(h.Node).reachable && !tooSlow && !n.hints.hasPeerMiss(k, h.Node) {
 				peerParts[i] = peerParts[i].Union(h.Parts)
 			}
 		}
@@ -70,7 +93,7 @@ func (n *Node) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash
 		holders = s.Locate(k, nil)
 	})
 	for _, h := range holders {
-		found = found || (h.Node != n.cfg.ID && !n.Reachable(h.Node))
+		found = found || (h.Node != n.cfg.ID && !n.ServesPages(h.Node))
 	}
 	return found
 }
@@ -130,7 +153,7 @@ func (n *Node) FetchRemote(
 	n.visitHolders(ns, hashes, func(block int, k ids.BlockKey, holders []dirstate.Holder) {
 		holders = slices.DeleteFunc(slices.Clone(holders),
 			func(h dirstate.Holder) bool {
-				return !reachability.isReachablePeer(h.Node) || n.hints.hasPeerMiss(k, h.Node)
+				return !reachability.stateOf(h.Node).reachable || n.hints.hasPeerMiss(k, h.Node)
 			})
 		for i := firstPageOf[block]; i < firstPageOf[block+1]; i++ {
 			page := &pages[i]

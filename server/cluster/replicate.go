@@ -261,3 +261,10 @@ func (s *pullSources) prepend(k ids.BlockKey, holders []dirstate.Holder) []dirst
 	}
 	return out
 }
+
+// has reports whether a block is being pulled from a node.
+func (s *pullSources) has(k ids.BlockKey, node ids.NodeID) bool {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return slices.ContainsFunc(s.holders[k], func(h dirstate.Holder) bool { return h.Node == node })
+}

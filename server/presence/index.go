@@ -191,7 +191,7 @@ func (x *Index) checkCluster() (peers peerState, caughtUp, replaced bool) {
 
 	for _, rec := range records {
 		isUp := rec.State == kvtierv1.NodeState_NODE_STATE_UP || rec.State == kvtierv1.NodeState_NODE_STATE_DRAINING
-		if rec.ID != node.Self() && rec.Claims > 0 && (!isUp || !node.Reachable(rec.ID)) {
+		if rec.ID != node.Self() && rec.Claims > 0 && (!isUp || !node.ServesPages(rec.ID)) {
 			return peerUnreachable, caughtUp, replaced
 		}
 	}

@@ -18,14 +18,15 @@ import (
 // The entries of a tier's directory (docs/reference/formats.md). They are created in this order, so
 // that any state left by a crash can be told apart from a foreign directory.
 const (
-	lockName   = "LOCK"
-	formatName = "FORMAT"
-	ownerName  = "OWNER"
-	indexName  = "index"
-	segmentDir = "segments"
-	tmpSuffix  = ".tmp"
-	segSuffix  = ".seg"
-	probeName  = "probe" + tmpSuffix
+	lockName       = "LOCK"
+	formatName     = "FORMAT"
+	ownerName      = "OWNER"
+	indexName      = "index"
+	segmentDir     = "segments"
+	tmpSuffix      = ".tmp"
+	segSuffix      = ".seg"
+	probeName      = "probe" + tmpSuffix
+	speedProbeName = "speed" + tmpSuffix
 
 	formatText = "kvtier-nvme 1\n"
 )
@@ -149,7 +150,7 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 		switch e.name {
 		case lockName, formatName, formatName + tmpSuffix, "lost+found":
 			continue
-		case ownerName, ownerName + tmpSuffix, probeName, indexName, segmentDir:
+		case ownerName, ownerName + tmpSuffix, probeName, speedProbeName, indexName, segmentDir:
 			if formatted {
 				continue
 			}
@@ -273,7 +274,7 @@ func (t *Tier) removeAll() error {
 
 	// Without the segment directory, the next Open starts a new index. The owner file is deleted
 	// last, so that another node cannot take over the pages after an interrupted wipe.
-	for _, name := range append(names, segmentDir, ownerName) {
+	for _, name := range append(names, speedProbeName, segmentDir, ownerName) {
 		if err := t.vol.Remove(name); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return fmt.Errorf("reset the disk: %w", err)
 		}

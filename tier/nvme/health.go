@@ -40,6 +40,7 @@ type status struct {
 	readsFailing   atomic.Bool  // the latest read probe failed
 	isLost         atomic.Bool  // an error has been sent on lost
 	searchingIndex atomic.Bool  // findPageByChecksum is running
+	hasSpeedProbe  atomic.Bool  // the file that Probe reads has been written
 }
 
 func (s *status) init() {

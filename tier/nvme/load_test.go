@@ -1,11 +1,13 @@
 package nvme
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"golang.org/x/sys/unix"
@@ -78,5 +80,32 @@ func TestReadsAndStoresOverlap(t *testing.T) {
 		}
 		close(release)
 		calls.Wait()
+	})
+}
+
+// A probe needs no stored page, ends with its context if the disk hangs, and leaves a directory that opens.
+func TestProbe(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		fs, f := vfs.NewMem(), &faults{}
+		tr := mustOpen(t, memConfig(fs, f))
+		if bytes, _ := tr.Probe(t.Context()); bytes < speedProbeBytes {
+			t.Errorf("a probe of an empty disk read %d bytes, want %d", bytes, speedProbeBytes)
+		}
+
+		f.set(func(f *faults) { f.beforeRead = func(string) error { time.Sleep(time.Second); return nil } })
+		if bytes, took := tr.Probe(t.Context()); bytes != firstSpeedProbeBytes || took == 0 {
+			t.Errorf("a probe of a slow disk read %d bytes in %v, want one small read", bytes, took)
+		}
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+		defer cancel()
+		if bytes, _ := tr.Probe(ctx); bytes != 0 {
+			t.Errorf("an abandoned probe reports %d bytes", bytes)
+		}
+
+		if err := tr.Close(); err != nil {
+			t.Fatal(err)
+		}
+		mustOpen(t, memConfig(fs, &faults{}))
 	})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/kvtier/kvtier/tier"
 )
@@ -61,6 +62,21 @@ func (f *Faulty) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref
 		reads.Go(func() { errs[i] = f.Load(ctx, p, refs[i], dst[i]) })
 	}
 	reads.Wait()
+}
+
+// Probe implements tier.Durable. It passes made-up pages through the Load hook.
+func (f *Faulty) Probe(ctx context.Context) (bytes int64, took time.Duration) {
+	hook := f.load.Load()
+	if hook == nil || *hook == nil {
+		return f.Durable.Probe(ctx)
+	}
+
+	const pageBytes = 64 << 10
+	start := time.Now()
+	for bytes < probeBytes && time.Since(start) < 200*time.Millisecond && (*hook)(ctx, tier.Page{Bytes: pageBytes}) == nil {
+		bytes += pageBytes
+	}
+	return bytes, time.Since(start)
 }
 
 // Free implements tier.Tier.

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
@@ -159,6 +160,12 @@ func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) err
 	}
 	return nil
 }
+
+// probeBytes is how much a Probe claims to read.
+const probeBytes = 8 << 20
+
+// Probe implements tier.Durable. Like a Load, it takes no time.
+func (*Map) Probe(context.Context) (bytes int64, took time.Duration) { return probeBytes, 0 }
 
 // LoadAll implements tier.Durable.
 func (m *Map) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {

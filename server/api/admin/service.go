@@ -308,7 +308,7 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 		nvme.Disks = append(nvme.Disks, &kvtierv1.DiskStatus{
 			Path:                  d.Path,
 			State:                 d.State.String(),
-			Problem:               d.Reason,
+			Problem:               cmp.Or(scheduled.SpeedProblem, d.Reason),
 			LoadedFraction:        d.LoadedFraction,
 			BudgetBytes:           uint64(d.BudgetBytes),
 			PageBytes:             uint64(d.PageBytes),

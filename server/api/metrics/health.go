@@ -105,6 +105,12 @@ func (m *Monitor) tierProblems() (out []string) {
 		}
 	}
 
+	for _, disk := range m.Hierarchy.Disks() {
+		if disk.SpeedProblem != "" {
+			out = append(out, fmt.Sprintf("disk %s is degraded: %s", disk.Name, disk.SpeedProblem))
+		}
+	}
+
 	// An exhausted write budget also makes write-back drop blocks, so report it as the cause in
 	// preference to slow disks.
 	stats := m.Hierarchy.Metrics()
@@ -189,6 +195,7 @@ func (m *Monitor) clusterProblems() (out []string) {
 	for _, link := range m.Cluster.Node().BrokenLinks() {
 		out = append(out, "network: "+link)
 	}
+	out = append(out, m.Cluster.Node().SlowPeers()...)
 	if m.Cluster.Node().Members().GossipBlocked() {
 		out = append(out, "gossip: peers are reachable but do not gossip; "+
 			"check that gossip-key matches and that the gossip-listen port is open for UDP and TCP")

@@ -116,8 +116,11 @@ var nodeSeries = []series[Snapshot]{
 
 // clusterSeries lists the metrics without labels that only members of a cluster have.
 var clusterSeries = []series[Snapshot]{
-	scalar("cluster_nodes_down", "Nodes that gossip does not see, except drained and removed ones.",
-		func(m *Snapshot) float64 { return float64(m.Cluster.NodesDown) }),
+	scalar(
+		"cluster_nodes_down",
+		"Nodes that gossip does not see or that are marked down, except drained and removed ones.",
+		func(m *Snapshot) float64 { return float64(m.Cluster.NodesDown) },
+	),
 	scalar("cluster_nodes_seen", "Live nodes according to gossip, including this one.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.NodesSeen) }),
 	scalar("cluster_unhealthy_peers", "Peers excluded from reads after recent failures.",

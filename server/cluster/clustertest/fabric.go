@@ -21,6 +21,7 @@ type Fabric struct {
 	cut       map[[2]int]bool // by {from, to} node index, like delays
 	delays    map[[2]int]time.Duration
 	blocked   map[[2]int]bool // by {dialer, listener}; see BlockPort
+	rates     map[int]int     // bytes per second that each connection from a node carries; see LimitRate
 	smallMTU  map[int]bool    // by node index; see DropLargePackets
 	flows     map[*flow]struct{}
 	changed   chan struct{} // closed and replaced when a cut changes
@@ -37,7 +38,7 @@ const (
 func NewFabric() *Fabric {
 	return &Fabric{
 		listeners: map[string]*listener{}, cut: map[[2]int]bool{}, delays: map[[2]int]time.Duration{},
-		blocked: map[[2]int]bool{}, smallMTU: map[int]bool{},
+		blocked: map[[2]int]bool{}, smallMTU: map[int]bool{}, rates: map[int]int{},
 		flows: map[*flow]struct{}{}, changed: make(chan struct{}),
 	}
 }
@@ -68,6 +69,13 @@ func (f *Fabric) DropLargePackets(node int) {
 	f.smallMTU[node] = true
 }
 
+// LimitRate limits the speed at which a node sends on each of its connections.
+func (f *Fabric) LimitRate(node, bytesPerSecond int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.rates[node] = bytesPerSecond
+}
+
 // Isolate cuts or restores all links of a node in a cluster of the given number of nodes.
 func (f *Fabric) Isolate(node, nodes int, cut bool) {
 	for i := range nodes {
@@ -84,6 +92,7 @@ func (f *Fabric) Heal() {
 	clear(f.cut)
 	clear(f.delays)
 	clear(f.blocked)
+	clear(f.rates)
 	clear(f.smallMTU)
 	close(f.changed)
 	f.changed = make(chan struct{})
@@ -354,6 +363,10 @@ func (fl *flow) write(b []byte) (n int, err error) {
 		fl.lastArrival = now.Add(delay)
 		if len(fl.queue) > 0 && fl.queue[len(fl.queue)-1].arrival.After(fl.lastArrival) {
 			fl.lastArrival = fl.queue[len(fl.queue)-1].arrival
+		}
+
+		if rate := fl.f.rates[fl.from]; rate > 0 {
+			fl.lastArrival = fl.lastArrival.Add(time.Duration(chunkBytes) * time.Second / time.Duration(rate))
 		}
 
 		fl.queue = append(fl.queue, packet{fl.lastArrival, slices.Clone(b[:chunkBytes])})

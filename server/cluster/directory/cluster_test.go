@@ -473,6 +473,21 @@ func TestLeaderKilled(t *testing.T) {
 	})
 }
 
+// On a busy machine, a write can take longer than StallTimeout without any fault of the disk.
+func TestCloseWaitsForASlowWrite(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc := newCluster(t, 1)
+		n := tc.nodes[tc.leader(t, 5*time.Second)]
+		n.disk.blockWrites()
+		time.Sleep(leaderInterval + leaderInterval/2) // the next tick is being written
+		time.AfterFunc(2*n.dir.cfg.StallTimeout, n.disk.unblockWrites)
+		if err := n.dir.Close(); err != nil {
+			t.Errorf("Close: %v", err)
+		}
+	})
+}
+
 // A leader with a hung disk keeps sending heartbeats. The watchdog must force an election
 // (hashicorp/raft#503).
 func TestLeaderDiskHangs(t *testing.T) {

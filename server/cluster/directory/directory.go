@@ -164,19 +164,18 @@ func (d *Directory) StallReason() string {
 	return ""
 }
 
-// restoreCloseTimeout is how long Close waits for a running restore. It must leave time in the
-// shutdown for flushing dirty pages.
-const restoreCloseTimeout = 10 * time.Second
+// closeTimeout is how long Close waits for a replica whose disk was working. That may take seconds on a
+// busy machine or during a restore. It must leave time in the shutdown for flushing dirty pages.
+const closeTimeout = 10 * time.Second
 
-// Close stops the replica. If the disk hangs for StallTimeout, or a restore takes too long, it
-// abandons the log and returns paging.ErrIO.
+// Close stops the replica. If that takes closeTimeout, or StallTimeout on a disk that is already known to
+// hang, it abandons the log and returns paging.ErrIO.
 func (d *Directory) Close() error {
 	d.cancel()
 
-	// Shutting Raft down has to wait for a running restore, so allow more time for one.
 	timeout := d.cfg.StallTimeout
-	if d.StallReason() == "" && len(d.current.Load().restoring) > 0 {
-		timeout = max(timeout, restoreCloseTimeout)
+	if d.current.Load().disk.longestRunningCall() <= d.cfg.StallTimeout {
+		timeout = max(timeout, closeTimeout)
 	}
 
 	done := make(chan error, 1)

@@ -28,11 +28,12 @@
 // # Backpressure
 //
 // A fetching node has at most PeerBytes in flight per peer and TotalBytes overall. A source pins at
-// most ServeBytes. It hands all of a request's pages on disk to the Source at once, which reads them
+// most ServeBytes of RAM. It hands all of a request's pages on disk to the Source at once, which reads them
 // in batches and bounds their buffers.
 //
 // All I/O has a deadline. A source that stays silent for StallTimeout while it has open requests is
-// marked unhealthy and skipped until a probe reaches it.
+// marked unhealthy and skipped until a probe reaches it. A fetch moves overdue pages to another
+// source, and a peer that is far slower than the others is reported as degraded (slowpeer.go).
 //
 // # Goroutines
 //

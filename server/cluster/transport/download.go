@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/tier/speed"
 )
 
 // maxReadBytes is the most data read before hashing it, so that it is still in the CPU cache.
@@ -50,13 +51,16 @@ type download struct {
 	payload         []byte            // reused for the payload of frameMissing
 	discard         []byte            // receives the data of cancelled batches
 	freeHashers     []*paging.Hasher
-	lastBatchEnd    time.Time // when the previous batch ended
-	unreleasedBytes int64     // in-flight bytes of finished pages; see budgetReleaseBytes
+	lastBatchEnd    time.Time  // when the previous batch ended
+	unreleasedBytes int64      // in-flight bytes of finished pages; see budgetReleaseBytes
+	unreported      speed.Read // what has arrived since reportedAt; see recordSpeed
+	reportedAt      time.Time
 }
 
 // pageBatch is one request: some pages of one Fetch, from one source.
 type pageBatch struct {
 	call  *fetchCall
+	queue *sourceQueue
 	req   *PageRequest
 	pages []batchPage
 
@@ -64,7 +68,7 @@ type pageBatch struct {
 	id          uint64    // guarded by download.mu
 	cancelled   bool      // guarded by download.mu
 	budgetBytes int64     // still held in the in-flight budgets; guarded by download.mu
-	sentAt      time.Time // guarded by download.mu
+	sentAt      time.Time // constant once the request is open
 }
 
 // batchPage is one page of a pageBatch. The reader owns the fields after slot.
@@ -302,7 +306,15 @@ func (d *download) handlePageFrame(frame *header) error {
 	if err := d.readIntoSlot(batch, page, frame.length); err != nil {
 		return err
 	}
+
+	// A slow request may take long to end, even if it is cancelled, so report its progress meanwhile.
+	d.unreported.Bytes += int64(frame.length)
+	if now := time.Now(); now.Sub(batch.sentAt) >= speed.OverdueAfter && now.Sub(d.reportedAt) >= speed.OverdueAfter {
+		d.recordSpeed(batch, 0)
+	}
+
 	if int(page.received) == len(page.slot) {
+		d.unreported.Pages++
 		d.verifyPage(batch, page)
 	}
 	return nil
@@ -375,9 +387,9 @@ func (d *download) verifyPage(b *pageBatch, p *batchPage) {
 	sum := p.hasher.Sum64()
 	d.finishPage(b, p)
 
-	// Part of a cancelled batch may have been discarded, so its checksums mean nothing. The abort
-	// reports its pages.
-	if d.isCancelled(b) {
+	// Part of a cancelled batch may have been discarded, so its checksums mean nothing. Whoever
+	// cancelled it handles its pages.
+	if !d.takePage(b, p) {
 		return
 	}
 
@@ -394,10 +406,13 @@ func (d *download) verifyPage(b *pageBatch, p *batchPage) {
 	b.call.finishPage(p.index, Result{Checksum: p.sum, From: d.remote.id})
 }
 
-func (d *download) isCancelled(b *pageBatch) bool {
+// takePage reports whether the reader decides what happens to a page. It does unless the batch was
+// cancelled.
+func (d *download) takePage(b *pageBatch, p *batchPage) bool {
 	d.mu.Lock()
-	defer d.mu.Unlock()
-	return b.cancelled
+	cancelled := b.cancelled
+	d.mu.Unlock()
+	return !cancelled && b.call.takePage(p.index, b)
 }
 
 // finishPage marks a page as done and releases its hasher and its share of the budgets.
@@ -468,7 +483,7 @@ func (d *download) handleMissingFrame(h *header) (err error) {
 // source.
 func (d *download) failPage(b *pageBatch, p *batchPage, reason paging.Reason) {
 	d.finishPage(b, p)
-	if !d.isCancelled(b) {
+	if d.takePage(b, p) {
 		b.call.failOver(p.index, reason, d.remote.id)
 	}
 }
@@ -511,6 +526,8 @@ func (d *download) handleEndFrame(h *header) error {
 		d.closeBatch(b, paging.ReasonUnreachable)
 		return fmt.Errorf("request ended with %d pages not answered: %w", unanswered, paging.ErrInvalid)
 	}
+
+	d.recordSpeed(b, int64(h.value))
 
 	// Requests are pipelined. For the throughput estimate, exclude time spent on the previous one.
 	now := time.Now()
@@ -560,6 +577,8 @@ func (d *download) failOpenBatches(err error) {
 	for _, b := range open {
 		if retry {
 			d.retryBatch(b)
+		} else {
+			d.recordSpeed(b, 0)
 		}
 		d.closeBatch(b, reason)
 	}
@@ -568,8 +587,8 @@ func (d *download) failOpenBatches(err error) {
 // retryBatch requests a batch's pages again on another connection.
 func (d *download) retryBatch(b *pageBatch) {
 	for i := range b.pages {
-		if p := &b.pages[i]; !d.isCancelled(b) && b.call.retrySameSource(p.index, d.remote) {
-			d.finishPage(b, p)
+		if p := &b.pages[i]; !p.done && d.takePage(b, p) && !b.call.retrySameSource(p.index, d.remote) {
+			b.call.failOver(p.index, paging.ReasonUnreachable, d.remote.id)
 		}
 	}
 }

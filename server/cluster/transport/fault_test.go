@@ -441,6 +441,9 @@ func TestBlackHole(t *testing.T) {
 		if took := time.Since(start); took == 0 || took > 2*time.Second {
 			t.Errorf("the fetch took %v, want one stall of at most 2s", took)
 		}
+
+		// The pages were moved as overdue, before the silence counted as a failure.
+		time.Sleep(2 * time.Second)
 		if local.Reachable(sourceA.id) || !local.Reachable(sourceB.id) {
 			t.Error("want only the broken source to be unhealthy")
 		}
@@ -680,5 +683,45 @@ func TestSourceRestart(t *testing.T) {
 		sink = newSink(t, wantedPage(block0, part0, 70000, restarted))
 		mustFetch(t, local, sink)
 		sink.checkAllPages()
+	})
+}
+
+// Pages move from an overdue source to another, including those that wait for the first one's budget. A
+// page that the other source lacks returns to the first.
+func TestOverduePagesMove(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const blocks, pageBytes = 32, 64 << 10
+		_, slow, fast, local := startThreeNodes(
+			t,
+			func(_ *peer.MuxConfig, cfg *Config) { cfg.PeerBytes = 4 * pageBytes },
+		)
+		slow.src.beforeLoad = func(ctx context.Context, _ *storedPage) error {
+			select {
+			case <-time.After(time.Second):
+			case <-ctx.Done():
+			}
+			return ctx.Err()
+		}
+
+		var pages []WantedPage
+		for i := range blocks {
+			slow.src.put(hashOf(i), part0, pageBytes, onDisk)
+			if i > 0 {
+				fast.src.put(hashOf(i), part0, pageBytes, inRAM)
+			}
+			pages = append(pages, wantedPage(i, part0, pageBytes, slow, fast))
+		}
+
+		sink := newSink(t, pages...)
+		mustFetch(t, local, sink)
+		sink.checkAllPages()
+		if got := fast.Metrics().PagesSent; got != blocks-1 {
+			t.Errorf("the fast source sent %d pages, want %d", got, blocks-1)
+		}
+
+		synctest.Wait()
+		if held := local.Metrics().InFlightBytes; held != 0 {
+			t.Errorf("%d bytes of the budget are still held", held)
+		}
 	})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -50,7 +51,7 @@ func (r *FetchRequest) validate() error {
 // every page.
 //
 // Each page is requested from the source expected to deliver it soonest, with failover to the
-// others. Outstanding pages fail as soon as ctx ends, or after two minutes.
+// others if that source fails or is overdue. Outstanding pages fail as soon as ctx ends, or after two minutes.
 //
 // Fetch itself fails only with paging.ErrInvalid or paging.ErrClosed, before using the sink.
 func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
@@ -74,14 +75,7 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 	for i := range r.Pages {
 		call.assignSource(i)
 	}
-
-	select {
-	case <-call.done:
-	case <-ctx.Done():
-		call.abort(reasonOf(ctx.Err()))
-	case <-t.ctx.Done():
-		call.abort(paging.ReasonStopping)
-	}
+	call.wait()
 
 	// Even after an abort, other goroutines may still be inside the sink.
 	<-call.done
@@ -90,13 +84,37 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 	return nil
 }
 
+// wait returns once the call is done or has been aborted, and moves overdue pages meanwhile.
+func (c *fetchCall) wait() {
+	var checks <-chan time.Time
+	if slices.ContainsFunc(c.req.Pages, func(w WantedPage) bool { return len(w.Holders) > 1 }) {
+		tick := time.NewTicker(overdueCheckInterval)
+		defer tick.Stop()
+		checks = tick.C
+	}
+
+	for {
+		select {
+		case now := <-checks:
+			c.moveOverduePages(now)
+			continue
+		case <-c.done:
+		case <-c.ctx.Done():
+			c.abort(reasonOf(c.ctx.Err()))
+		case <-c.t.ctx.Done():
+			c.abort(paging.ReasonStopping)
+		}
+		return
+	}
+}
+
 // fetchCall is the state of one Fetch. Each page goes through these steps:
 //
 //  1. assignSource puts the page in the queue of the best source that has not been tried.
 //  2. That queue's worker (runQueue) gets a slot from the sink, groups pages into a pageBatch,
 //     waits for the in-flight budgets and sends the batch.
 //  3. The connection's reader calls finishPage when the page has arrived, or failOver, which goes
-//     back to step 1.
+//     back to step 1. So does withdraw, for an overdue page. Each must first win takePage.
 //
 // Pages are identified by their index in FetchRequest.Pages.
 type fetchCall struct {
@@ -126,13 +144,26 @@ type callPage struct {
 	slotPending bool          // Sink.Slot is running
 	deferred    *Result       // a result to deliver once Sink.Slot returns
 	retries     int           // see retrySameSource
-	source      *remote       // the source that the page is assigned to
+	queue       *sourceQueue  // of the source that the page is assigned to
+	batch       *pageBatch    // the request that the page is in; see takePage
+	moved       bool          // the page has been overdue
+	overdueAt   uint64        // like tried, the sources to return to once all others have failed
 }
 
 // sourceQueue holds the pages that are waiting to be requested from one source.
 type sourceQueue struct {
+	source *remote
+	ctx    context.Context // ends when the pages are withdrawn from the source
+	cancel context.CancelFunc
+
+	// Guarded by fetchCall.mu.
 	pages   []int
 	running bool // a worker is processing the queue
+
+	// The source's progress, including the pages that have left the queue in a request.
+	since         time.Time // when assignedBytes last became positive
+	assignedBytes int64
+	receivedBytes int64 // since then
 }
 
 func newCall(ctx context.Context, t *Transport, r *FetchRequest) *fetchCall {
@@ -147,6 +178,18 @@ func newCall(ctx context.Context, t *Transport, r *FetchRequest) *fetchCall {
 func (c *fetchCall) pageID(i int) paging.PageID {
 	w := &c.req.Pages[i]
 	return paging.PageID{BlockID: paging.BlockID{Namespace: c.req.Namespace, Hash: w.Hash}, Part: w.Part}
+}
+
+// takePage removes page i from the request b. It returns false if another goroutine has done so, and
+// thereby decides what happens to the page.
+func (c *fetchCall) takePage(i int, b *pageBatch) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.mu.pages[i].batch != b {
+		return false
+	}
+	c.mu.pages[i].batch = nil
+	return true
 }
 
 // failOver records that a source did not deliver page i and tries the next one.
@@ -172,11 +215,7 @@ func (c *fetchCall) retrySameSource(i int, source *remote) bool {
 	p.retries++
 
 	// Clear the source's tried bit, so that assignSource can choose it again.
-	for k, holder := range c.req.Pages[i].Holders[:min(len(c.req.Pages[i].Holders), maxSourcesPerPage)] {
-		if holder == source.id {
-			p.tried &^= 1 << k
-		}
-	}
+	p.tried &^= c.req.Pages[i].bitsOf(source.id)
 	c.mu.Unlock()
 	c.assignSource(i)
 	return true
@@ -192,8 +231,6 @@ func (c *fetchCall) assignSource(i int) {
 	reason := c.mu.abortReason
 	if reason == paging.ReasonNone && !p.finished {
 		if source := c.chooseSourceLocked(i); source != nil {
-			p.source = source
-			source.assignedBytes.Add(int64(c.req.Pages[i].Bytes))
 			c.queueLocked(source, i)
 			c.mu.Unlock()
 			return
@@ -213,15 +250,41 @@ func (c *fetchCall) assignSource(i int) {
 
 // unassignLocked removes page i from its source's count of assigned bytes, if it has a source.
 func (c *fetchCall) unassignLocked(i int) {
-	if p := &c.mu.pages[i]; p.source != nil {
-		p.source.assignedBytes.Add(-int64(c.req.Pages[i].Bytes))
-		p.source = nil
+	if p, bytes := &c.mu.pages[i], int64(c.req.Pages[i].Bytes); p.queue != nil {
+		p.queue.source.assignedBytes.Add(-bytes)
+		p.queue.assignedBytes -= bytes
+		p.queue = nil
 	}
 }
 
 // chooseSourceLocked picks the next source for page i and marks it as tried. It returns nil if none
 // is left.
 func (c *fetchCall) chooseSourceLocked(i int) *remote {
+	page := &c.mu.pages[i]
+	source := c.bestSourceLocked(i)
+	if source == nil && page.overdueAt != 0 {
+		page.tried, page.overdueAt = page.tried&^page.overdueAt, 0
+		source = c.bestSourceLocked(i)
+	}
+	if source != nil {
+		page.tried |= c.req.Pages[i].bitsOf(source.id)
+	}
+	return source
+}
+
+// bitsOf returns a node's bits in callPage.tried. A node that is listed twice has two, so that it is not
+// tried twice.
+func (w *WantedPage) bitsOf(node ids.NodeID) (bits uint64) {
+	for k, holder := range w.Holders[:min(len(w.Holders), maxSourcesPerPage)] {
+		if holder == node {
+			bits |= 1 << k
+		}
+	}
+	return bits
+}
+
+// bestSourceLocked returns the best source that page i has not tried, or nil.
+func (c *fetchCall) bestSourceLocked(i int) *remote {
 	page, wanted := &c.mu.pages[i], &c.req.Pages[i]
 
 	// Stack buffers avoid an allocation per page.
@@ -247,13 +310,6 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 	if !ok {
 		return nil
 	}
-
-	// Mark every occurrence of the source, so that a node listed twice is not tried twice.
-	for k, holder := range wanted.Holders[:min(len(wanted.Holders), maxSourcesPerPage)] {
-		if holder == sources[best].id {
-			page.tried |= 1 << k
-		}
-	}
 	return sources[best]
 }
 
@@ -262,13 +318,22 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 func (c *fetchCall) queueLocked(source *remote, i int) {
 	q := c.mu.queues[source.id]
 	if q == nil {
-		q = &sourceQueue{}
+		q = &sourceQueue{source: source}
+		q.ctx, q.cancel = context.WithCancel(c.ctx)
 		c.mu.queues[source.id] = q
 	}
+	if q.assignedBytes == 0 {
+		q.since, q.receivedBytes = time.Now(), 0
+	}
+
+	bytes := int64(c.req.Pages[i].Bytes)
+	c.mu.pages[i].queue = q
+	q.assignedBytes += bytes
+	source.assignedBytes.Add(bytes)
 	q.pages = append(q.pages, i)
 	if !q.running {
 		q.running = true
-		c.workers.Go(func() { c.runQueue(source, q) })
+		c.workers.Go(func() { c.runQueue(q) })
 	}
 }
 
@@ -282,6 +347,9 @@ func (c *fetchCall) finishPage(i int, r Result) {
 	}
 
 	p.finished = true
+	if p.queue != nil {
+		p.queue.receivedBytes += int64(c.req.Pages[i].Bytes)
+	}
 	c.unassignLocked(i)
 
 	// The sink must not get Done while its Slot call is running. requestSlot delivers the result.
@@ -338,19 +406,19 @@ func (c *fetchCall) removeBatch(b *pageBatch) {
 }
 
 // runQueue requests the queued pages from one source.
-func (c *fetchCall) runQueue(source *remote, q *sourceQueue) {
+func (c *fetchCall) runQueue(q *sourceQueue) {
 	for {
 		b := c.nextBatch(q)
 		if b == nil {
 			return
 		}
-		c.sendBatch(source, b)
+		c.sendBatch(q.source, b)
 	}
 }
 
 // nextBatch builds the next request from a queue. It returns nil when the queue is empty.
 func (c *fetchCall) nextBatch(q *sourceQueue) *pageBatch {
-	b := &pageBatch{call: c, req: &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation}}
+	b := &pageBatch{call: c, queue: q, req: &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation}}
 	for {
 		i, slot, popped := c.popPage(q, b.req)
 		if !popped {
@@ -440,27 +508,35 @@ func (c *fetchCall) sendBatch(source *remote, b *pageBatch) {
 			return // abort fails the pages
 		}
 
-		// The source could not be dialed, so try each page's next source.
+		// The source is overdue or could not be dialed, so try each page's next source.
 		for i := range b.pages {
-			c.failOver(b.pages[i].index, paging.ReasonUnreachable, source.id)
+			if b.queue.ctx.Err() != nil {
+				c.movePage(b.pages[i].index, source)
+			} else {
+				c.failOver(b.pages[i].index, paging.ReasonUnreachable, source.id)
+			}
 		}
 		return
 	}
 
-	// Register the batch before sending it, so that abort can cancel it.
+	// Register the batch before sending it, so that abort and withdraw can cancel it.
 	c.mu.Lock()
 	aborted := c.mu.abortReason != paging.ReasonNone
+	withdrawn := b.queue.ctx.Err() != nil && c.ctx.Err() == nil
 	if !aborted {
 		c.mu.batches[b] = struct{}{}
+	}
+	for i := range b.pages {
+		c.mu.pages[b.pages[i].index].batch = b
 	}
 	c.mu.Unlock()
 
 	deadline, _ := c.ctx.Deadline()
-	if !aborted && b.download.sendRequest(b, time.Until(deadline)) {
+	if !aborted && !withdrawn && b.download.sendRequest(b, time.Until(deadline)) {
 		return
 	}
 
-	// The batch was not sent: the call or the connection has just ended.
+	// The batch was not sent: the call, the queue or the connection has just ended.
 	b.download.permits.release(1)
 	source.releaseBudget(b.budgetBytes)
 	c.removeBatch(b)
@@ -468,8 +544,12 @@ func (c *fetchCall) sendBatch(source *remote, b *pageBatch) {
 	// Prefer the same source on a new connection, because one broken connection does not mean that
 	// the peer has failed.
 	for i := range b.pages {
-		if !c.retrySameSource(b.pages[i].index, source) {
-			c.failOver(b.pages[i].index, paging.ReasonUnreachable, source.id)
+		switch index := b.pages[i].index; {
+		case !c.takePage(index, b):
+		case withdrawn:
+			c.movePage(index, source)
+		case !c.retrySameSource(index, source):
+			c.failOver(index, paging.ReasonUnreachable, source.id)
 		}
 	}
 }
@@ -483,10 +563,10 @@ func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
 
 	// Take the peer's budget first, so that a batch waiting for a slow peer uses none of the budget
 	// that all peers share.
-	if err := source.inflight.acquire(c.ctx, cost); err != nil {
+	if err := source.inflight.acquire(b.queue.ctx, cost); err != nil {
 		return err
 	}
-	if err := c.t.inflight.acquire(c.ctx, cost); err != nil {
+	if err := c.t.inflight.acquire(b.queue.ctx, cost); err != nil {
 		source.inflight.release(cost)
 		return err
 	}
@@ -494,9 +574,9 @@ func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
 	b.budgetBytes = cost
 
 	// The connection's permit keeps the open requests within the limit that the source enforces.
-	d, err := source.bulkConn(c.ctx)
+	d, err := source.bulkConn(b.queue.ctx)
 	if err == nil {
-		err = d.permits.acquire(c.ctx, 1)
+		err = d.permits.acquire(b.queue.ctx, 1)
 	}
 	if err != nil {
 		source.releaseBudget(cost)

@@ -381,6 +381,7 @@ func FuzzStreams(f *testing.F) {
 		for i := range sink.req.Pages {
 			slot, _ := sink.Slot(i)
 			batch.pages = append(batch.pages, batchPage{index: i, slot: slot})
+			call.mu.pages[i].batch = batch
 		}
 
 		// Acquire what reserveCapacity would for the two 64-byte pages, and then read the response.

@@ -147,8 +147,8 @@ func TestServingIsBounded(t *testing.T) {
 
 	var pages []WantedPage
 	for i := range 40 {
-		source.src.put(hashOf(i), part0, pageBytes-i, onDisk)
-		pages = append(pages, wantedPage(i, part0, pageBytes-i, source))
+		source.src.put(hashOf(i), part0, pageBytes-1, i%2 == 0) // every other page is on disk
+		pages = append(pages, wantedPage(i, part0, pageBytes-1, source))
 	}
 
 	var wg sync.WaitGroup
@@ -187,12 +187,17 @@ func TestServingInOrder(t *testing.T) {
 		source.src.put(hashOf(block1), part0, smallBytes, onDisk)
 		loads := make(chan struct{})
 		source.src.beforeLoad = func(ctx context.Context, _ *storedPage) error { <-loads; return nil }
-		first := newSink(t, wantedPage(block1, part0, smallBytes, source))
+		source.src.put(hashOf(block2), part0, smallBytes, inRAM)
+		first := newSink(
+			t,
+			wantedPage(block1, part0, smallBytes, source),
+			wantedPage(block2, part0, smallBytes, source),
+		)
 		large := newSink(t, wantedPage(block0, part0, largeBytes, source))
 		lastSink := newSink(t, wantedPage(block1, part0, smallBytes, source))
 
-		// Start three fetches in turn. The first blocks in its disk read, the large page needs the
-		// whole budget, and the last would fit but must wait behind it.
+		// Start three fetches in turn. The first pins a page and blocks in a disk read, the large page
+		// needs the whole budget, and the last would fit but must wait behind it.
 		var order []string
 		var mu sync.Mutex
 		var calls sync.WaitGroup
@@ -204,7 +209,7 @@ func TestServingInOrder(t *testing.T) {
 			call.sink.onDone = func(int, Result) {
 				mu.Lock()
 				defer mu.Unlock()
-				order = append(order, call.name)
+				order = slices.Compact(append(order, call.name))
 			}
 			calls.Go(func() { mustFetch(t, call.from, call.sink) })
 			synctest.Wait()
@@ -227,6 +232,32 @@ func TestServingInOrder(t *testing.T) {
 		for _, sink := range []*testSink{first, large, lastSink} {
 			sink.checkAllPages()
 		}
+	})
+}
+
+// Requests that wait for a hung disk must not keep others from being served from RAM.
+func TestHungDiskDoesNotHoldTheServeBudget(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const pageBytes = 1 << 20
+		_, source, other, local := startThreeNodes(
+			t,
+			func(_ *peer.MuxConfig, cfg *Config) { cfg.ServeBytes = pageBytes },
+		)
+		source.src.put(hashOf(block0), part0, pageBytes, onDisk)
+		source.src.put(hashOf(block1), part0, pageBytes, inRAM)
+		resumed := make(chan struct{})
+		source.src.beforeLoad = func(context.Context, *storedPage) error { <-resumed; return nil }
+
+		var calls sync.WaitGroup
+		for block, from := range []*node{other, local} {
+			calls.Go(func() { mustFetch(t, from, newSink(t, wantedPage(block, part0, pageBytes, source))) })
+			synctest.Wait()
+		}
+		if got := local.Metrics().PagesReceived; got != 1 {
+			t.Errorf("%d pages arrived from RAM while the disk hangs, want 1", got)
+		}
+		close(resumed)
+		calls.Wait()
 	})
 }
 

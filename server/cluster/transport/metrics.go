@@ -78,7 +78,7 @@ type Metrics struct {
 	LoadsFailed       int64
 	CorruptionReports int64 // sent pages that failed their checksum at the receiver
 	BacklogBytes      int64 // page bytes of open requests
-	PinnedBytes       int64 // page bytes of admitted requests
+	PinnedBytes       int64 // bytes in RAM of admitted requests
 
 	// Connections in both directions.
 	ProtocolViolations int64 // closed after a protocol error

@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/tier/speed"
 )
 
 // remote is this node's state for one peer: its control and bulk connections, which are dialed on
@@ -25,6 +26,12 @@ type remote struct {
 
 	assignedBytes atomic.Int64  // bytes of pages currently assigned to this source
 	dialing       chan struct{} // held while dialing; capacity 1
+	degraded      atomic.Bool   // speed.Excluded, for readers without the lock
+
+	// Guarded by Transport.speedMu.
+	speed     speed.Meter
+	sample    *PageRequest // what a probe requests; nil until the peer has delivered pages
+	sampledAt time.Time
 
 	mu struct {
 		sync.Mutex
@@ -34,6 +41,7 @@ type remote struct {
 		unsampledBytes int64     // received since sampledAt
 		sampledAt      time.Time // when speed was last updated
 		backlog        int64     // bytes that the peer still has to send to other nodes
+		totalBacklog   int64     // the same, including this node
 		control        *control
 		bulk           []*download // nil where there is no connection
 		turn           int         // index in bulk of the connection that was used last
@@ -68,7 +76,7 @@ func (p *remote) candidate() placement.Source {
 	defer p.mu.Unlock()
 	return placement.Source{
 		Node: p.id, RoundTrip: p.mu.rtt, QueuedBytes: p.assignedBytes.Load() + p.mu.backlog,
-		BytesPerSecond: p.mu.bytesPerSecond, Excluded: p.mu.health.Unhealthy(),
+		BytesPerSecond: p.mu.bytesPerSecond, Excluded: p.mu.health.Unhealthy(), Degraded: p.degraded.Load(),
 	}
 }
 
@@ -86,6 +94,7 @@ func (p *remote) releaseBudget(bytes int64) {
 
 // setBacklogLocked records the peer's reported backlog, minus this node's own share.
 func (p *remote) setBacklogLocked(backlog int64) {
+	p.mu.totalBacklog = backlog
 	p.mu.backlog = max(backlog-p.assignedBytes.Load(), 0)
 }
 
@@ -257,14 +266,19 @@ type PeerState struct {
 	RTT            time.Duration // round-trip time; 0 if unknown
 	BytesPerSecond float64       // 0 if unknown
 	InFlightBytes  int64         // requested and not yet received
+	SpeedProblem   string        // why the peer is too slow, if it is
 }
 
 func (p *remote) state() PeerState {
+	p.t.speedMu.Lock()
+	problem := p.speed.Problem()
+	p.t.speedMu.Unlock()
+
 	inFlight := p.inflight.inUse()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return PeerState{
 		Node: p.id, Unhealthy: p.mu.health.Unhealthy(), Failures: p.mu.health.Failures, RTT: p.mu.rtt,
-		BytesPerSecond: p.mu.bytesPerSecond, InFlightBytes: inFlight,
+		BytesPerSecond: p.mu.bytesPerSecond, InFlightBytes: inFlight, SpeedProblem: problem,
 	}
 }

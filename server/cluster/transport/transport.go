@@ -28,6 +28,8 @@ type Transport struct {
 	probes      chan struct{}  // one permit per running probe
 	metrics     counters
 
+	speedMu sync.Mutex // guards the speed fields of all remotes, which are judged together
+
 	mu struct {
 		sync.Mutex
 		closed bool
@@ -183,7 +185,8 @@ func (t *Transport) peers() []*remote {
 	return out
 }
 
-// probeLoop pings healthy peers, redials unhealthy ones and forgets unused ones until Close.
+// probeLoop pings healthy peers, redials unhealthy ones, forgets unused ones and judges the speed of
+// all, until Close.
 func (t *Transport) probeLoop() {
 	tick := time.NewTicker(t.cfg.probeInterval())
 	defer tick.Stop()
@@ -196,6 +199,7 @@ func (t *Transport) probeLoop() {
 			for _, p := range t.peers() {
 				t.checkPeer(p, now)
 			}
+			t.judgePeers(now)
 		}
 	}
 }

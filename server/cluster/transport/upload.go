@@ -63,6 +63,7 @@ type servedRequest struct {
 
 	// Owned by the writer.
 	waiter       *waiter       // place in the queue of Transport.serving; nil once admitted
+	budgetBytes  int64         // held in Transport.serveBudget once admitted
 	endReason    paging.Reason // why the whole request failed
 	unsentInRAM  []uint16      // indexes of the unsent pages that are in RAM
 	missing      []byte        // unsent frameMissing payload
@@ -219,7 +220,7 @@ func (u *upload) startLoads(s *servedRequest, indexes []int) {
 func (u *upload) unpin(s *servedRequest) {
 	if s.pages != nil {
 		s.pages.Close()
-		u.t.serveBudget.release(u.t.serveBudget.capToLimit(s.req.bytes))
+		u.t.serveBudget.release(s.budgetBytes)
 	}
 }
 
@@ -326,6 +327,7 @@ func (u *upload) pinPages(s *servedRequest) {
 
 	s.pages = pages
 	var toLoad []int
+	var bytesInRAM int64
 	for i := range s.req.Len() {
 		_, _, length := s.req.At(i)
 		switch c := pages.Page(i); {
@@ -337,8 +339,14 @@ func (u *upload) pinPages(s *servedRequest) {
 			s.missing = appendMissing(s.missing, missingPage{uint32(i), ReasonMismatch})
 		default:
 			s.unsentInRAM = append(s.unsentInRAM, uint16(i))
+			bytesInRAM += int64(length)
 		}
 	}
+
+	// Only pages in RAM count against the budget, so that a slow disk cannot hold it. The Source bounds
+	// the buffers of the others.
+	s.budgetBytes = u.t.serveBudget.capToLimit(bytesInRAM)
+	u.t.serveBudget.release(u.t.serveBudget.capToLimit(s.req.bytes) - s.budgetBytes)
 
 	u.t.metrics.pagesMissing.Add(int64(len(s.missing) / 8))
 	if len(toLoad) > 0 {

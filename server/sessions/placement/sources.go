@@ -20,6 +20,22 @@ type Source struct {
 	BytesPerSecond float64
 	// Excluded marks a source that must not be chosen.
 	Excluded bool
+	// Degraded marks a source that is chosen only if there is no other.
+	Degraded bool
+}
+
+// TimeFor returns how long the source is expected to need for the given bytes.
+func (s *Source) TimeFor(bytes int64) time.Duration {
+	return time.Duration(min(s.secondsFor(bytes), time.Hour.Seconds()) * float64(time.Second))
+}
+
+// secondsFor is TimeFor without rounding or a limit.
+func (s *Source) secondsFor(bytes int64) float64 {
+	bytesPerSecond := s.BytesPerSecond
+	if bytesPerSecond <= 0 {
+		bytesPerSecond = defaultBytesPerSecond
+	}
+	return s.RoundTrip.Seconds() + float64(max(s.QueuedBytes, 0)+bytes)/bytesPerSecond
 }
 
 // defaultBytesPerSecond is assumed when the throughput is unknown.
@@ -31,17 +47,12 @@ func ChooseSource(sources []Source, bytes int64) (best int, ok bool) {
 	var minSeconds float64
 	for i := range sources {
 		s := &sources[i]
-		if s.Excluded {
+		if s.Excluded || (ok && s.Degraded && !sources[best].Degraded) {
 			continue
 		}
 
-		bytesPerSecond := s.BytesPerSecond
-		if bytesPerSecond <= 0 {
-			bytesPerSecond = defaultBytesPerSecond
-		}
-
-		seconds := s.RoundTrip.Seconds() + float64(max(s.QueuedBytes, 0)+bytes)/bytesPerSecond
-		if !ok || seconds < minSeconds {
+		seconds := s.secondsFor(bytes)
+		if !ok || seconds < minSeconds || s.Degraded != sources[best].Degraded {
 			best = i
 			minSeconds = seconds
 			ok = true
