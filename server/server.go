@@ -348,11 +348,12 @@ func (s *Server) checkAdvertisedName(ctx context.Context) {
 }
 
 // onRegister tells local engines and the cluster about a namespace that an engine has registered.
-func (s *Server) onRegister(ns *paging.Namespace, prefillRate float64, isNew bool) {
-	if isNew && ns.Layout.ReshardFormat != "" {
-		s.tiers.presence.NamespacesChanged(ns.Tenant)
-	}
+func (s *Server) onRegister(ns *paging.Namespace, prefillRate float64, isNew bool) (namespaceVersion uint64) {
 	s.member.announceNamespace(ns, prefillRate)
+	if ns.Layout.ReshardFormat == "" {
+		return 0
+	}
+	return s.tiers.presence.NamespaceVersion(ns.Tenant, isNew)
 }
 
 // buildServices creates the APIs on top of the tiers and the cluster.

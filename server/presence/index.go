@@ -98,10 +98,17 @@ func (x *Index) Suspend(name string) (resume func()) {
 	return func() { t.update(func() { t.pulls-- }) }
 }
 
-// NamespacesChanged tells a tenant's engines to ask for their namespaces' siblings again.
-func (x *Index) NamespacesChanged(name string) {
+// NamespaceVersion returns a tenant's headerNamespaces. With advance, it first changes the value, which
+// makes the tenant's engines ask for their namespaces' siblings again.
+func (x *Index) NamespaceVersion(name string, advance bool) (version uint64) {
 	t := x.tenantNamed(name)
-	t.update(func() { t.namespaces++ })
+	t.update(func() {
+		if advance {
+			t.namespaces++
+		}
+		version = t.namespaces
+	})
+	return version
 }
 
 // tenantNamed returns the first tenant that had the tag of name.

@@ -19,6 +19,7 @@ from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
 from kvtier._integration.loader import Loader
 from kvtier._transport.connection import Connection
+from kvtier.vllm.connector import KvtierConnector
 
 # ruff: noqa: F811
 
@@ -92,6 +93,9 @@ def counting(method: Callable[..., Any], calls: Counter[bytes]) -> Callable[...,
 def steps_waited(engine: SimulatedEngine, prompts: list[list[int]]) -> list[int]:
     """Add requests while another one decodes, and return the steps that passed before each one ran."""
     engine.clear_vllm_cache()
+    if isinstance(engine.scheduler.connector, KvtierConnector):
+        matcher = engine.connector_scheduler._matcher
+        eventually("the node to build its index", lambda: matcher._peek([bytes(32)], 0, counted=False))
     decoding = engine.add([7] * 5, new=40)
     engine.step_until(lambda: decoding.num_output_tokens)
 

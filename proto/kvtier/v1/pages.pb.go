@@ -1472,9 +1472,11 @@ type RegisterNamespaceResponse struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Tensor-parallel sizes of the namespace's siblings in the cluster, ascending, at most 8.
-	SiblingSizes  []uint32 `protobuf:"varint,2,rep,packed,name=sibling_sizes,json=siblingSizes,proto3" json:"sibling_sizes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SiblingSizes []uint32 `protobuf:"varint,2,rep,packed,name=sibling_sizes,json=siblingSizes,proto3" json:"sibling_sizes,omitempty"`
+	// sibling_sizes is current for as long as the presence table's header has this value.
+	NamespaceVersion uint64 `protobuf:"varint,3,opt,name=namespace_version,json=namespaceVersion,proto3" json:"namespace_version,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *RegisterNamespaceResponse) Reset() {
@@ -1519,6 +1521,13 @@ func (x *RegisterNamespaceResponse) GetSiblingSizes() []uint32 {
 		return x.SiblingSizes
 	}
 	return nil
+}
+
+func (x *RegisterNamespaceResponse) GetNamespaceVersion() uint64 {
+	if x != nil {
+		return x.NamespaceVersion
+	}
+	return 0
 }
 
 // LookupRequest is the request for Lookup.
@@ -4603,10 +4612,11 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\n" +
 	"attachment\x18\x04 \x01(\fR\n" +
 	"attachment\x12\x18\n" +
-	"\aaliases\x18\x05 \x03(\tR\aaliases\"c\n" +
+	"\aaliases\x18\x05 \x03(\tR\aaliases\"\x90\x01\n" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12#\n" +
-	"\rsibling_sizes\x18\x02 \x03(\rR\fsiblingSizes\"\xd8\x01\n" +
+	"\rsibling_sizes\x18\x02 \x03(\rR\fsiblingSizes\x12+\n" +
+	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\xd8\x01\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +

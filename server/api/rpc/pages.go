@@ -74,8 +74,9 @@ func (p *pagesService) RegisterNamespace(
 		return nil, err
 	}
 	p.Locator.Aliases.Add(ns, m.GetAliases())
+	resp := &kvtierv1.RegisterNamespaceResponse{NamespaceId: nsID[:]}
 	if p.OnRegister != nil {
-		p.OnRegister(ns, rate, !known)
+		resp.NamespaceVersion = p.OnRegister(ns, rate, !known)
 	}
 
 	// If the request names an attachment, its staging memory may have to grow to fit the new pages.
@@ -85,7 +86,7 @@ func (p *pagesService) RegisterNamespace(
 		}
 	}
 
-	resp := &kvtierv1.RegisterNamespaceResponse{NamespaceId: nsID[:]}
+	// The siblings are read after the version, so that none is missed.
 	for _, sibling := range p.Locator.Siblings(ns) {
 		resp.SiblingSizes = append(resp.SiblingSizes, sibling.Layout.TP)
 	}

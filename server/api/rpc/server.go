@@ -75,8 +75,9 @@ type Config struct {
 	// Stats optionally traces calls.
 	Stats stats.Handler
 	// OnRegister, if set, is called for each registered namespace with the engine's prefill rate in
-	// tokens per second, or 0 if unknown. isNew is whether the node did not have the namespace.
-	OnRegister func(ns *paging.Namespace, prefillRate float64, isNew bool)
+	// tokens per second, or 0 if unknown. isNew is whether the node did not have the namespace. It
+	// returns the response's namespace_version.
+	OnRegister func(ns *paging.Namespace, prefillRate float64, isNew bool) uint64
 }
 
 // services lists kvtier's own gRPC services, for metrics and health reporting.

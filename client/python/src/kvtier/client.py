@@ -372,16 +372,18 @@ class Client:
             self._namespaces[ns.id] = ns
         return ns
 
-    def sibling_sizes(self, ns: Namespace) -> tuple[int, ...]:
+    def sibling_sizes(self, ns: Namespace) -> tuple[tuple[int, ...], tuple[bytes, int]]:
         """Ask the node for the tensor-parallel sizes of a namespace's siblings in the cluster.
 
         Args:
             ns: A registered namespace. It has no siblings unless its layout has a reshard_format.
 
         Returns:
-            The sizes, in ascending order. They stay valid as long as `namespace_version` does not change.
+            The sizes in ascending order, and the value of `namespace_version` for which they are valid.
         """
-        return tuple(self._register(self._connection(), ns.layout, ns.salt).sibling_sizes)
+        conn = self._connection()
+        response = self._register(conn, ns.layout, ns.salt)
+        return tuple(response.sibling_sizes), (conn.attachment, response.namespace_version)
 
     @property
     def namespace_version(self) -> tuple[bytes, int] | None:

@@ -243,12 +243,14 @@ class RegisterNamespaceRequest(_message.Message):
     def __init__(self, layout: _Optional[_Union[_types_pb2.Layout, _Mapping]] = ..., salt: _Optional[bytes] = ..., prefill_tokens_per_second: _Optional[float] = ..., attachment: _Optional[bytes] = ..., aliases: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RegisterNamespaceResponse(_message.Message):
-    __slots__ = ("namespace_id", "sibling_sizes")
+    __slots__ = ("namespace_id", "sibling_sizes", "namespace_version")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     SIBLING_SIZES_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACE_VERSION_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     sibling_sizes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, namespace_id: _Optional[bytes] = ..., sibling_sizes: _Optional[_Iterable[int]] = ...) -> None: ...
+    namespace_version: int
+    def __init__(self, namespace_id: _Optional[bytes] = ..., sibling_sizes: _Optional[_Iterable[int]] = ..., namespace_version: _Optional[int] = ...) -> None: ...
 
 class LookupRequest(_message.Message):
     __slots__ = ("namespace_id", "block_hashes", "parts", "first_block", "mode", "uncounted")

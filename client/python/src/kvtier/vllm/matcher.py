@@ -101,8 +101,8 @@ class Matcher:
         if (known := self._known_siblings(ns)) is not None:
             return known
 
-        version = client.namespace_version
-        siblings = [sibling for size in client.sibling_sizes(ns) if (sibling := self._link.sibling(size))]
+        sizes, version = client.sibling_sizes(ns)
+        siblings = [sibling for size in sizes if (sibling := self._link.sibling(size))]
         self._siblings = version, siblings
         return siblings
 
