@@ -54,7 +54,7 @@ func (g *httpGuard) register(h *httpServer, routes []auth.Route) {
 				auth.WriteHTTPError(w, err)
 				return
 			}
-			route.Handler.ServeHTTP(w, r.WithContext(ctx))
+			route.Handler.ServeHTTP(w, r.WithContext(ctx)) //nolint:contextcheck // admit derives it from the request
 		})
 	}
 }

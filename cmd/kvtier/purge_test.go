@@ -1,6 +1,11 @@
 package main
 
-import "testing"
+import (
+	"strings"
+	"testing"
+
+	"github.com/kvtier/kvtier/internal/testutil"
+)
 
 // Invalid selections and dry runs leave the stored block in place, and a real purge removes it.
 func TestPurgeCommands(t *testing.T) {
@@ -25,5 +30,19 @@ func TestPurgeCommands(t *testing.T) {
 		{"purge --model kvtier-test --yes", exitOK, "done"},
 		{"namespaces -o json", exitOK, `"blocks": "0"`},
 		{"purge --status -o json", exitOK, `"state": "done"`},
+	})
+}
+
+// A purge fails while a configured disk cannot be erased, and says how to get rid of that disk.
+func TestPurgeNamesAnOfflineDisk(t *testing.T) {
+	socket := startServe(t, "--nvme", "16MiB", "--nvme-dir", "/missing/disk")
+	kvtier(t, "purge", "--all", "--yes", "--timeout", "1ms", "--socket", socket)
+
+	testutil.Eventually(t, "the status names the disk and the remedy", func() bool {
+		code, _, stderr := kvtier(t, "purge", "--status", "--socket", socket)
+		if code == exitOK {
+			t.Fatal("purge --status succeeded without the disk")
+		}
+		return strings.Contains(stderr, "/missing/disk") && strings.Contains(stderr, "nvme-dir")
 	})
 }
