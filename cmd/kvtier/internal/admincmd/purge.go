@@ -95,7 +95,7 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 		if err != nil {
 			return err
 		}
-		return p.report(nil, status)
+		return errors.Join(p.report(nil, status), cli.RequireCurrent(a))
 	}
 
 	// Show what matches before asking for confirmation. A selector that matches nothing is probably
