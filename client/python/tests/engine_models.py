@@ -53,7 +53,7 @@ def gemma2() -> Any:
     return hf.Gemma2ForCausalLM(config)
 
 
-def deepseek() -> Any:
+def deepseek(**overrides: Any) -> Any:
     """Build a model with multi-head latent attention, whose keys and values have different widths."""
     config = hf.DeepseekV3Config(
         **COMMON,
@@ -67,12 +67,12 @@ def deepseek() -> Any:
         n_group=1,
         topk_group=1,
         num_experts_per_tok=2,
-        first_k_dense_replace=1,
         kv_lora_rank=32,
         q_lora_rank=48,
         qk_rope_head_dim=16,
         qk_nope_head_dim=32,
         v_head_dim=32,
+        **{"first_k_dense_replace": 1} | overrides,
     )
     return hf.DeepseekV3ForCausalLM(config)
 

@@ -14,7 +14,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import engine_models
 import pytest
+import torch
 from conftest import ROOT, Node, eventually, local_client
 from servers import (
     BLOCK_TOKENS,
@@ -35,6 +37,7 @@ from test_session_tracker import CLUSTER, find_session
 CPU_FLAGS = f"""--device cpu --attention-backend torch_native --dtype float32 --page-size {BLOCK_TOKENS}
     --max-total-tokens 4096 --context-length 2048 --max-running-requests 4 --chunked-prefill-size 128
     --disable-overlap-schedule --skip-server-warmup --grammar-backend none""".split()
+ADMIN_KEY = "test"  # SGLang pauses only for an administrator
 ENGINE_URL = "http://sglang.test:30000"
 
 
@@ -43,8 +46,9 @@ class SGLang(HTTPServer):
 
     def __init__(self, directory: Path, flags: list[str]) -> None:
         program = [sys.executable, str(Path(__file__).with_name("sglang_cpu.py"))]
-        names = ["--model-path", MODEL, "--served-model-name", SERVED_NAME]
+        names = ["--model-path", MODEL, "--served-model-name", SERVED_NAME, "--admin-api-key", ADMIN_KEY]
         super().__init__([*program, *names, *flags, *CPU_FLAGS], os.environ, directory / "log")
+        self.headers["Authorization"] = f"Bearer {ADMIN_KEY}"
 
     def generate(self, prompt: list[int], new: int = 16, **fields: Any) -> tuple[list[int], int]:
         sampling = {"temperature": 0, "max_new_tokens": new, "ignore_eos": True}
@@ -125,14 +129,16 @@ class TestLinkerServer(AdapterChecks):
         prompt = new_prompt()
         engine.generate(prompt if cached else new_prompt(), new=1)
         sampling = {"temperature": 0, "max_new_tokens": 1500, "ignore_eos": True}
-        request = {"rid": "long", "input_ids": prompt, "sampling_params": sampling, "stream": True}
+        request = {"rid": f"long-{cached}", "input_ids": prompt, "sampling_params": sampling, "stream": True}
         with engine.open("/generate", request) as stream:
             events = (json.loads(line[5:]) for line in stream if line.startswith(b"data: {"))
             next(event for event in events if event["meta_info"]["completion_tokens"] > 2 * BLOCK_TOKENS)
-            assert command(node, "purge", "--tenant=chat", "--yes").returncode == 0
-            assert engine.request("/v1/loads")["loads"][0]["num_running_reqs"] == 1
-            engine.open("/abort_request", {"rid": "long"}).close()  # SGLang caches what it has generated
-            list(events)
+            engine.request("/pause_generation", {"mode": "in_place"})
+            purge = command(node, "purge", "--tenant=chat", "--yes")
+            engine.request("/continue_generation", {})
+            engine.open("/abort_request", {"rid": request["rid"]}).close()  # SGLang caches what it has generated
+            *_, last = events
+        assert (purge.returncode, last["meta_info"]["finish_reason"]["type"]) == (0, "abort")
         engine.forget()
         assert stored_blocks(node) == 0
 
@@ -151,6 +157,20 @@ class TestTwoRanks(AdapterChecks):
     @staticmethod
     def flags() -> list[str]:
         return [*TestLinkerServer.flags(), "--tp-size=2"]
+
+
+class TestLatentAttention:
+    def test_two_ranks_share_one_copy(self, node: Node, tmp_path: Path) -> None:
+        torch.manual_seed(0)
+        rope = {"rope_type": "yarn", "rope_theta": 1e4, "factor": 2.0, "original_max_position_embeddings": 4096}
+        dense = {"first_k_dense_replace": 3, "moe_layer_freq": 1}  # experts would need compiled kernels
+        model = engine_models.deepseek(rope_parameters=rope, **dense)
+        model.save_pretrained(next(Path(os.environ["HF_HUB_CACHE"]).glob("*/snapshots/*")))
+        with contextlib.closing(SGLang(tmp_path, TestTwoRanks.flags())) as engine:
+            eventually("SGLang to be ready", engine.ready, 900)
+            prompt, output = AdapterChecks().store(engine, node)
+            assert engine.generate(prompt) == (output, CACHED_TOKENS)
+            assert "parts per page: 1" in engine.log()
 
 
 class TestStorageServer(AdapterChecks):

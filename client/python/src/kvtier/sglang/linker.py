@@ -101,7 +101,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._fetch_timeout = settings.fetch_timeout
         self._seconds_per_page = 0 if options.is_set("fetch_timeout") else _LOAD_SECONDS_PER_TOKEN * params.page_size
 
-        log.info("kvtier: caching %s in %d parts per page", layout.model, len(layout.parts))
+        log.info("kvtier: caching %s; parts per page: %d", layout.model, len(layout.parts))
         if params.page_size < _MIN_EFFICIENT_PAGE_TOKENS:
             log.warning("kvtier: each page of %d tokens is a separate block: add --page-size 64", params.page_size)
 
