@@ -233,8 +233,8 @@ func appendCBORBytes(b, s []byte) []byte {
 func HashTokens(l *Layout, tokens []uint32, salt string) (hashes []BlockHash, err error) {
 	// Select the engine's chain. next hashes one block and advances the chain.
 	var next func(block, following []uint32) []byte
-	switch {
-	case l.HashAlgorithm == HashVLLMSHA256 || l.HashAlgorithm == HashVLLMXXHash:
+	switch l.HashAlgorithm {
+	case HashVLLMSHA256, HashVLLMXXHash:
 		c, err := NewVLLMChain(l.HashAlgorithm, cmp.Or(l.HashSeed, VLLMDefaultSeed))
 		if err != nil {
 			return nil, err
@@ -250,7 +250,7 @@ func HashTokens(l *Layout, tokens []uint32, salt string) (hashes []BlockHash, er
 			extra = nil
 			return digest
 		}
-	case l.HashAlgorithm == HashSGLang:
+	case HashSGLang:
 		if l.HashLookahead > 1 || strings.HasPrefix(salt, sglangMediaSalt) {
 			return nil, fmt.Errorf("cannot hash tokens as SGLang does with a lookahead above 1 or a salt that "+
 				"starts with %q; pass block hashes instead: %w", sglangMediaSalt, ErrInvalid)

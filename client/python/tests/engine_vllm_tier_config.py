@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import engine_models as models
@@ -131,6 +132,22 @@ def test_unhashed_media_is_rejected(make_config: Any) -> None:
     assert namespace(config(0, True)) == namespace(config(4, False))
 
 
+def test_untested_release_offloads_without_the_tier(make_config: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def config(**settings: bool) -> Any:
+        made = make_config()
+        made.kv_transfer_config.kv_connector_extra_config["secondary_tiers"][0].update(settings)
+        return made
+
+    tested = namespace(config())
+    monkeypatch.setattr("kvtier.vllm.release.vllm", SimpleNamespace(__version__="0.99.0"))
+    without = connector(config())
+    assert not without.connector_scheduler.manager.secondary_tiers
+    without.shutdown()
+    assert namespace(config(allow_untested_version=True)) != tested
+    with pytest.raises(kvtier.IncompatibleError, match="untested"):
+        connector(config(fail_on_untested_version=True))
+
+
 def test_vllm_resolves_connector_by_name(make_config: Any) -> None:
     """Lookup by name also works inside a MultiConnector, whose metrics come from another process."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
@@ -140,7 +157,7 @@ def test_vllm_resolves_connector_by_name(make_config: Any) -> None:
 
     config = make_config()
     connector_class = KVConnectorFactory.get_connector_class(config.kv_transfer_config)
-    assert connector_class.__module__ == "kvtier.vllm.offloading"
+    assert connector_class.__module__ == "kvtier.vllm_tier"
     assert KVConnectorFactory.get_connector_class_by_name(connector_class.__name__) is OffloadingConnector
     assert KVConnectorFactory.supports_hma_config(config.kv_transfer_config)
     want_layout = OffloadingConnector.get_required_kvcache_layout(config)
