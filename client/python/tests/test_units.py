@@ -21,6 +21,7 @@ from kvtier._memory import arrays, fdsocket
 from kvtier._memory.extents import SLOT
 from kvtier._transport.breaker import STALL_TICKS, BreakerAction, CircuitBreaker
 from kvtier._transport.mux import RELEASE, REVOKED, Mux
+from kvtier.lease import LeaseState
 from kvtier.v1 import pages_pb2 as pb
 from kvtier.v1 import types_pb2
 
@@ -425,3 +426,7 @@ def test_tensor_without_torch_suggests_install(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setitem(sys.modules, "torch", None)
     with pytest.raises(kvtier.KvtierError, match="install torch"):
         arrays.as_tensor(np.zeros(8, np.uint8), None, None)
+
+
+def test_lease_interrupted_in_its_constructor_is_collected_quietly() -> None:
+    LeaseState.__new__(LeaseState).__del__()

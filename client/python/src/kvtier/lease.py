@@ -192,6 +192,8 @@ class LeaseState:
         self.conn.forget_lease(self.id, self._notification)
 
     def __del__(self) -> None:
+        if not hasattr(self, "_fork_count"):  # __init__ was interrupted, and fetch releases the lease
+            return
         self._final_check_done = True  # no Lease is left to read the result
         self.finish()
 
