@@ -158,6 +158,11 @@ func TestCommandsOnACutOffNode(t *testing.T) {
 		t.Errorf("a warning without a fault:\n%s", output)
 	}
 
+	e := c.Engines[victim]
+	session, err := e.Client.OpenSession(ctx, client.SessionOptions{Name: "owned", Namespace: e.Namespace})
+	c.must(err)
+	session.Close()
+
 	// With an MTU fault, heartbeats still arrive, so the victim keeps its leader.
 	partialFaults[3].inject(c.net, victim)
 	c.awaitOutput(ctx, victim, "status", func(_ string, ok bool) bool { return !ok })
@@ -168,7 +173,8 @@ func TestCommandsOnACutOffNode(t *testing.T) {
 		"drain " + drained: mustFail, "sessions show absent": mustFail, "rebalance status": mustFail,
 		"nodes": mustSucceed, "nodes -o json": mustSucceed, "sessions list": mustSucceed, "audit": mustSucceed,
 		"namespaces": mustSucceed, "tenants": mustSucceed, "drain --status " + drained: mustSucceed,
-		"purge --all --dry-run": mustSucceed, "drain --dry-run " + harness.NodeName(victim): mustSucceed,
+		"migrate owned --cancel": mustSucceed,
+		"purge --all --dry-run":  mustSucceed, "drain --dry-run " + harness.NodeName(victim): mustSucceed,
 	} {
 		if output, ok := c.command(victim, line); ok != want || !strings.Contains(output, "cut off or behind") {
 			t.Errorf("kvtier %s: succeeded: %v, want %v and a warning\n%s", line, ok, want, output)

@@ -123,8 +123,11 @@ func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtier
 		case !responded && !out.GetQuorum(): // removing a node needs a quorum, so do not advise it
 			problems = append(problems, fmt.Sprintf("node %s is not responding", n.GetName()))
 		case !responded:
-			problems = append(problems, fmt.Sprintf("node %[1]s is not responding; start it or, if it is gone "+
-				"for good, run kvtier nodes remove %[1]s", n.GetName()))
+			problems = append(
+				problems,
+				fmt.Sprintf("node %[1]s is not responding; start it, check its gossip port or, "+
+					"if it is gone for good, run kvtier nodes remove %[1]s", n.GetName()),
+			)
 		case n.GetNotReady() != "":
 			problems = append(problems, fmt.Sprintf("node %s is not ready: %s", n.GetName(), n.GetNotReady()))
 		case n.GetStaleReason() != "" && out.GetQuorum():

@@ -232,7 +232,8 @@ func (g *guard) protectStream(handler grpc.StreamHandler, clientStreaming bool) 
 // every method that inspects or operates the cluster, so that none can omit the warning.
 func (g *guard) reportIfStale(ctx context.Context, c *call) {
 	p := c.rule.permission
-	concernsCluster := p == auth.ReadAdmin || p == auth.WriteAdmin || p == auth.ReadTenant
+	concernsCluster := p == auth.ReadAdmin || p == auth.WriteAdmin || p == auth.ReadTenant ||
+		c.method == kvtierv1.SessionsService_CancelMigration_FullMethodName // succeeds without Raft if none runs
 
 	// A cluster that has just been created has no leader yet, which is no cause for a warning.
 	if !concernsCluster || c.method == kvtierv1.AdminService_InitCluster_FullMethodName {
