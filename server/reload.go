@@ -65,13 +65,8 @@ func (s *Server) Reload(next config.Config) error {
 		return err
 	}
 
-	// The new accounts are in effect, so end the running calls that they no longer authorize.
-	revokedCalls := s.rpc.Reauthenticate()
-	s.router.Sweep(time.Now())
-	s.reportAccessWarnings(&cfg)
-
+	revokedCalls := s.commitConfig(cfg)
 	s.live.mu.Lock()
-	s.live.cfg = cfg
 	s.live.status.Error, s.live.status.NeedsRestart = "", needsRestart
 	s.live.mu.Unlock()
 
@@ -81,6 +76,31 @@ func (s *Server) Reload(next config.Config) error {
 			"settings", strings.Join(needsRestart, ","))
 	}
 	return nil
+}
+
+// commitConfig records cfg, whose accounts are already in effect, and ends the calls and engine URLs
+// that they no longer authorize.
+func (s *Server) commitConfig(cfg config.Config) (revokedCalls int) {
+	revokedCalls = s.rpc.Reauthenticate()
+	s.router.Sweep(time.Now())
+	s.reportAccessWarnings(&cfg)
+
+	s.live.mu.Lock()
+	defer s.live.mu.Unlock()
+	s.live.cfg = cfg
+	return revokedCalls
+}
+
+// revokeChangedSecrets disables the tokens whose secret files have changed, so that a configuration
+// that cannot be reloaded does not keep them valid.
+func (s *Server) revokeChangedSecrets() {
+	s.live.reloading.Lock()
+	defer s.live.reloading.Unlock()
+
+	if cfg, revoked := s.live.current().WithoutRevokedSecrets(); revoked {
+		s.accounts.Update(tenantAccounts(cfg.Tenants))
+		s.commitConfig(cfg)
+	}
 }
 
 // applyConfig passes cfg to the components, or returns an error and changes nothing.
@@ -170,6 +190,10 @@ func (s *Server) WatchConfig(ctx context.Context, load func() (*config.Config, e
 		case <-signals:
 			signaled = true
 		case <-tick.C:
+		}
+
+		if s.live.currentStatus().Error != "" {
+			s.revokeChangedSecrets()
 		}
 
 		var latest loadResult

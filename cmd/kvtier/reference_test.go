@@ -145,6 +145,9 @@ func writeConfigReference(w io.Writer) {
 	}
 
 	for f := range reflect.TypeFor[config.Token]().Fields() {
+		if f.Tag.Get("yaml") == "-" {
+			continue
+		}
 		fmt.Fprintf(w, "| `tenants[].tokens[].%s` | %s |\n", f.Tag.Get("yaml"), f.Tag.Get("help"))
 	}
 }

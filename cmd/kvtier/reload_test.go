@@ -51,6 +51,13 @@ func TestServeReloads(t *testing.T) {
 	replaceFile(file, "tenants: [")
 	awaitStatus("the-second-token-of-a", "reload failed, still using the previous configuration")
 
+	// Deleting a secret file revokes its token even then.
+	if err := os.Remove(secret); err != nil {
+		t.Fatal(err)
+	}
+	awaitStatus("the-second-token-of-a", "unknown token")
+	replaceFile(secret, "the-second-token-of-a\n")
+
 	// A change that needs a restart is reported. Settings whose defaults derive from max-attachments
 	// must not be listed as changed too.
 	replaceFile(file, tenants+"max-attachments: 2000\nlog-level: error\n")

@@ -117,6 +117,9 @@ type Token struct {
 	SecretFile string `yaml:"secret-file" help:"file that holds the token, instead of secret; relative to the configuration file"`
 	Role       string `yaml:"role" help:"engine (default), operator or read-only"`
 
+	// SecretPath is SecretFile, resolved against the configuration file's directory.
+	SecretPath string `yaml:"-"`
+
 	// Disabled is why SecretFile holds no usable token, or empty.
 	Disabled string `yaml:"-"`
 }

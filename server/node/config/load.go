@@ -137,8 +137,13 @@ func (c *Config) readSecrets(dir string) []error {
 			case token.Secret != "":
 				p.add(name, "set either secret or secret-file")
 			default:
+				token.SecretPath = token.SecretFile
+				if !filepath.IsAbs(token.SecretPath) {
+					token.SecretPath = filepath.Join(dir, token.SecretFile)
+				}
+
 				var err error
-				if token.Secret, err = readSecretFile(dir, token.SecretFile); err != nil {
+				if token.Secret, err = readSecretFile(token.SecretPath); err != nil {
 					token.Disabled = err.Error()
 				}
 			}
@@ -147,12 +152,8 @@ func (c *Config) readSecrets(dir string) []error {
 	return p
 }
 
-// readSecretFile returns the token in a file, without surrounding whitespace. A relative path
-// starts at dir.
-func readSecretFile(dir, path string) (string, error) {
-	if !filepath.IsAbs(path) {
-		path = filepath.Join(dir, path)
-	}
+// readSecretFile returns the token in a file, without surrounding whitespace.
+func readSecretFile(path string) (string, error) {
 	info, err := os.Stat(path)
 	if err != nil {
 		return "", err

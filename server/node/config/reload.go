@@ -54,3 +54,23 @@ func (c Config) Reload(next Config) (merged Config, restart []string) {
 	}
 	return merged, restart
 }
+
+// WithoutRevokedSecrets returns a copy of c in which each token is disabled whose secret file no
+// longer holds it, and whether there was such a token.
+func (c Config) WithoutRevokedSecrets() (_ Config, revoked bool) {
+	c.Tenants = slices.Clone(c.Tenants)
+	for i := range c.Tenants {
+		tokens := slices.Clone(c.Tenants[i].Tokens)
+		for j, token := range tokens {
+			if token.SecretPath == "" || token.Disabled != "" {
+				continue
+			}
+			if secret, _ := readSecretFile(token.SecretPath); secret != token.Secret {
+				tokens[j].Disabled = token.SecretPath + " has changed while the configuration is invalid"
+				revoked = true
+			}
+		}
+		c.Tenants[i].Tokens = tokens
+	}
+	return c, revoked
+}
