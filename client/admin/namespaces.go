@@ -29,7 +29,7 @@ func (c *Client) Tenants(ctx context.Context) (*kvtierv1.ListTenantsResponse, er
 // Purge invalidates the pages of the selected namespaces on every node, and closes their sessions.
 // The zero Selector purges everything. Purge returns once the purge is recorded. The returned
 // generation identifies the purge; pass it to PurgeStatus to follow the progress. Purge returns
-// paging.ErrNotFound if nothing matches.
+// paging.ErrNotFound if nothing matches and every node and disk is online.
 func (c *Client) Purge(ctx context.Context, s paging.Selector) (generation uint64, err error) {
 	resp, err := callUnary(ctx, c, "purge", c.service.Purge,
 		&kvtierv1.PurgeRequest{Selector: encodeSelector(s), All: s == paging.Selector{}})

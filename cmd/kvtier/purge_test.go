@@ -33,10 +33,11 @@ func TestPurgeCommands(t *testing.T) {
 	})
 }
 
-// A purge fails while a configured disk cannot be erased, and says how to get rid of that disk.
+// A purge fails while a configured disk cannot be erased, and says how to get rid of that disk. It is
+// recorded although nothing matches, because that disk may be the only one that knows the model.
 func TestPurgeNamesAnOfflineDisk(t *testing.T) {
 	socket := startServe(t, "--nvme", "16MiB", "--nvme-dir", "/missing/disk")
-	kvtier(t, "purge", "--all", "--yes", "--timeout", "1ms", "--socket", socket)
+	kvtier(t, "purge", "--model", "m", "--yes", "--timeout", "1ms", "--socket", socket)
 
 	testutil.Eventually(t, "the status names the disk and the remedy", func() bool {
 		code, _, stderr := kvtier(t, "purge", "--status", "--socket", socket)

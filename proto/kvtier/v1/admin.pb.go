@@ -5414,7 +5414,9 @@ type ListNamespacesResponse struct {
 	// Names of the nodes whose usage is missing because they did not respond.
 	UnreachableNodes []string `protobuf:"bytes,2,rep,name=unreachable_nodes,json=unreachableNodes,proto3" json:"unreachable_nodes,omitempty"`
 	// There are more than 1,024 namespaces, and the smallest are left out.
-	Truncated     bool `protobuf:"varint,3,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	Truncated bool `protobuf:"varint,3,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	// Disks whose contents are missing because they are failed or still loading, as "NODE:PATH".
+	UnreadDisks   []string `protobuf:"bytes,4,rep,name=unread_disks,json=unreadDisks,proto3" json:"unread_disks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5468,6 +5470,13 @@ func (x *ListNamespacesResponse) GetTruncated() bool {
 		return x.Truncated
 	}
 	return false
+}
+
+func (x *ListNamespacesResponse) GetUnreadDisks() []string {
+	if x != nil {
+		return x.UnreadDisks
+	}
+	return nil
 }
 
 // StorageUsage is a total over all nodes. A block on two nodes counts twice.
@@ -6669,13 +6678,14 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\brepaired\x18\x05 \x01(\x04R\brepaired\x12\x18\n" +
 	"\adetails\x18\x06 \x03(\tR\adetails\"Q\n" +
 	"\x15ListNamespacesRequest\x128\n" +
-	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\"\x9f\x01\n" +
+	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\"\xc2\x01\n" +
 	"\x16ListNamespacesResponse\x12:\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x1a.kvtier.v1.NamespaceStatusR\n" +
 	"namespaces\x12+\n" +
 	"\x11unreachable_nodes\x18\x02 \x03(\tR\x10unreachableNodes\x12\x1c\n" +
-	"\ttruncated\x18\x03 \x01(\bR\ttruncated\"\x9b\x01\n" +
+	"\ttruncated\x18\x03 \x01(\bR\ttruncated\x12!\n" +
+	"\funread_disks\x18\x04 \x03(\tR\vunreadDisks\"\x9b\x01\n" +
 	"\fStorageUsage\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12\x1b\n" +
 	"\thbm_bytes\x18\x02 \x01(\x04R\bhbmBytes\x12\x1b\n" +

@@ -14,6 +14,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/tier"
 )
 
 const (
@@ -132,6 +133,16 @@ func (s *Service) localNamespaces(selection paging.Selection) (all []*kvtierv1.N
 	return all
 }
 
+// unreadDisks lists this node's disks that may hold namespaces which it does not know.
+func (s *Service) unreadDisks() (names []string) {
+	for _, d := range s.Hierarchy.Disks() {
+		if d.State != tier.Ready && d.State != tier.Bypass {
+			names = append(names, s.Locator.Self().Name+":"+d.Name)
+		}
+	}
+	return names
+}
+
 // setLargestNamespaces stores the namespaces in out, sorted for display. If there are more than
 // maxListedNamespaces, it keeps those with the most blocks and marks out as truncated.
 func setLargestNamespaces(out *kvtierv1.ListNamespacesResponse, all []*kvtierv1.NamespaceStatus) {
@@ -157,7 +168,7 @@ func (s *Service) ListLocalNamespaces(req *kvtierv1.ListNamespacesRequest) (*kvt
 		return nil, err
 	}
 
-	out := &kvtierv1.ListNamespacesResponse{}
+	out := &kvtierv1.ListNamespacesResponse{UnreadDisks: s.unreadDisks()}
 	setLargestNamespaces(out, s.localNamespaces(selection))
 	return out, nil
 }
@@ -194,7 +205,7 @@ func (s *Service) ListNamespaces(
 	}
 
 	// Add the usage of this node and of each peer.
-	out := &kvtierv1.ListNamespacesResponse{}
+	out := &kvtierv1.ListNamespacesResponse{UnreadDisks: s.unreadDisks()}
 	merge(s.localNamespaces(selection))
 	list := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.ListNamespacesResponse, error) {
 		return peer.ListLocalNamespaces(ctx, req)
@@ -204,6 +215,7 @@ func (s *Service) ListNamespaces(
 			out.UnreachableNodes = append(out.UnreachableNodes, r.node.GetName())
 		}
 		out.Truncated = out.GetTruncated() || r.value.GetTruncated()
+		out.UnreadDisks = append(out.UnreadDisks, r.value.GetUnreadDisks()...)
 		merge(r.value.GetNamespaces())
 	}
 
@@ -214,6 +226,7 @@ func (s *Service) ListNamespaces(
 		}
 	})
 	slices.Sort(out.UnreachableNodes)
+	slices.Sort(out.UnreadDisks)
 	setLargestNamespaces(out, slices.Collect(maps.Values(byID)))
 	return out, nil
 }

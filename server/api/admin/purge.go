@@ -30,17 +30,19 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 		return nil, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
 
-	// A purge that matches nothing is probably a typo, so report it instead of succeeding.
+	// A purge that matches nothing is probably a typo, so report it instead of succeeding. It
+	// goes ahead if a node or disk that may hold a match cannot be asked.
 	selectors := []paging.Selector{selector}
 	if !req.GetAll() {
 		matches, err := s.ListNamespaces(ctx, &kvtierv1.ListNamespacesRequest{Selector: req.GetSelector()})
 		if err != nil {
 			return nil, err
 		}
-		if len(matches.GetNamespaces()) == 0 {
+		noMatch := len(matches.GetNamespaces()) == 0
+		if noMatch && len(matches.GetUnreachableNodes()) == 0 && len(matches.GetUnreadDisks()) == 0 {
 			return nil, fmt.Errorf("nothing matches %v; see kvtier namespaces: %w", selector, paging.ErrNotFound)
 		}
-		if matches.GetTruncated() {
+		if noMatch || matches.GetTruncated() {
 			selectors = s.Locator.Resolve(selector)
 		} else {
 			selectors = purgeSelectors(selector, matches.GetNamespaces())

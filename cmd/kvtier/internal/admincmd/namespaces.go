@@ -103,6 +103,9 @@ func printNamespaces(out *cli.Output, stderr io.Writer, list *kvtierv1.ListNames
 	if list.Truncated {
 		fmt.Fprintln(stderr, "the smallest namespaces are not shown; narrow the list with --tenant or --model")
 	}
+	if len(list.UnreadDisks) > 0 {
+		fmt.Fprintln(stderr, "the list does not include failed or loading disks:", strings.Join(list.UnreadDisks, ", "))
+	}
 	warnUnreachable(stderr, list.UnreachableNodes)
 	return err
 }
