@@ -124,7 +124,7 @@ func (v *View) Bytes() []byte { return v.data }
 // Check returns ErrLost if the page's slot has been reused. Call Check or Close after the last read
 // and before acting irreversibly on the data.
 func (v *View) Check() error {
-	if v.mapping != nil && v.mapping.Generations.Load(v.offset) != v.gen {
+	if v.mapping != nil && !v.mapping.Generations.Unchanged(v.offset, v.gen) {
 		v.lease.counts.lostViews.Add(1)
 		v.lease.lost.Store(true)
 		return fmt.Errorf("page at %d of extent %d: its slot was reused while it was read: %w",

@@ -28,11 +28,18 @@ func (f Fences) Slots() int { return len(f.b) / fenceSlotBytes }
 
 func (f Fences) slot(slot int) *uint64 { return (*uint64)(unsafe.Pointer(&f.b[slot*fenceSlotBytes])) }
 
-// Load returns a slot's value. Writes made before the slot was advanced are visible afterwards.
-func (f Fences) Load(slot int) uint64 { return atomic.LoadUint64(f.slot(slot)) }
+// Load returns a slot's value. Writes made before the slot was advanced are visible afterwards, and
+// the caller's earlier reads saw no write that follows a later Advance.
+func (f Fences) Load(slot int) uint64 {
+	loadBarrier()
+	return atomic.LoadUint64(f.slot(slot))
+}
 
-// Advance sets a slot to value unless it is already higher.
+// Advance sets a slot to value unless it is already higher. Other processes see that before they see
+// the caller's later writes.
 func (f Fences) Advance(slot int, value uint64) {
+	defer StoreBarrier()
+
 	p := f.slot(slot)
 	for old := atomic.LoadUint64(p); old < value; old = atomic.LoadUint64(p) {
 		if atomic.CompareAndSwapUint64(p, old, value) {

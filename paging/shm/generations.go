@@ -35,8 +35,15 @@ func (g Generations) Load(offset uint64) paging.Generation {
 	return paging.Generation(atomic.LoadUint64(&g.table[offset/paging.UnitBytes]))
 }
 
-// Increment invalidates all references to a slot and returns its new generation. It faults in any
-// process but the extent's creator.
+// Unchanged reports whether a slot still has the given generation. If so, the caller's earlier reads
+// of the slot saw the page of that generation.
+func (g Generations) Unchanged(offset uint64, generation paging.Generation) bool {
+	loadBarrier()
+	return g.Load(offset) == generation
+}
+
+// Increment invalidates all references to a slot and returns its new generation. Call StoreBarrier
+// before overwriting the slot. Increment faults in any process but the extent's creator.
 func (g Generations) Increment(offset uint64) paging.Generation {
 	return paging.Generation(atomic.AddUint64(&g.table[offset/paging.UnitBytes], 1))
 }

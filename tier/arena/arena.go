@@ -216,6 +216,7 @@ func (e *extent[M]) incrementGenerations(offset uint64, bytes int64) {
 	for end := offset + uint64(bytes); offset < end; offset += paging.UnitBytes {
 		e.generations.Increment(offset)
 	}
+	shm.StoreBarrier()
 }
 
 // allocLocked finds a slot for a tenant, assigning it a spare extent if needed. If there is none,

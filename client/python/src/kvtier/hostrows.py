@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from kvtier._memory.barrier import memory_barrier
 from kvtier._transport.connection import Connection
 from kvtier.client import Client
 from kvtier.errors import ClosedError, InvalidError
@@ -144,6 +145,7 @@ class HostRows:
             return decode_write_outcomes(outcomes.tobytes()), reserved.began_after
         except BaseException:
             fences[slot] = cancel_value  # cancel the commit before the caller can overwrite the rows
+            memory_barrier()
             conn.abandon_reservation(reservation)
             raise
         finally:

@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvtier._memory.arrays import as_array, as_tensor
+from kvtier._memory.barrier import memory_barrier
 from kvtier._memory.cuda import Memory
 from kvtier._memory.extents import ByteArray, Mapping, SlotTable, group_by_extent, slot_addresses
 from kvtier._memory.pool import HOST, PoolMapping
@@ -213,6 +214,7 @@ class LeaseState:
 
         used, extents, bounds = group_by_extent(self.slots)
         units = used["offset"].astype(np.intp) // UNIT_BYTES
+        memory_barrier()  # finish reading the pages first
         current_generations = [
             maps[extent].generations[units[bounds[i] : bounds[i + 1]]] for i, extent in enumerate(extents)
         ]
