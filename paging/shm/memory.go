@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"runtime"
+	"runtime/debug"
 	"strings"
 	"sync/atomic"
 	"unsafe"
@@ -18,10 +19,10 @@ import (
 )
 
 const (
-	hugeBytes = 2 << 20
-	// populateStep is how much memory is populated between context checks. A step takes
-	// milliseconds, or tens of milliseconds in a virtual machine whose memory is not yet backed.
-	populateStep = 16 << 20
+	// minPopulateStep is how much memory is populated between context checks, unless a huge page is
+	// larger. A step takes milliseconds, or tens of milliseconds in a virtual machine whose memory is
+	// not yet backed.
+	minPopulateStep = 16 << 20
 
 	extentSeals  = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_FUTURE_WRITE | unix.F_SEAL_SEAL
 	stagingSeals = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_SEAL
@@ -32,9 +33,9 @@ type Backing uint8
 
 // Kinds of backing.
 const (
-	BackingSmall       Backing = iota // pages of 4 KiB
-	BackingTransparent                // transparent 2 MiB pages, where available
-	BackingHuge                       // 2 MiB from the hugetlb pool
+	BackingSmall       Backing = iota // ordinary pages
+	BackingTransparent                // transparent huge pages, where available
+	BackingHuge                       // huge pages from the hugetlb pool
 )
 
 // String returns the name used in logs.
@@ -59,19 +60,39 @@ type Memory struct {
 
 // Options configures an extent. Note that the zero value prefers NUMA node 0.
 type Options struct {
-	// HugePages requests 2 MiB pages. They come from the hugetlb pool if the size is a multiple of
-	// 2 MiB and the pool has enough; otherwise transparent huge pages are used. Memory.Backing
-	// reports the result.
+	// HugePages requests huge pages. They come from the hugetlb pool if the size is a multiple of
+	// ReservedPageBytes and the pool and the cgroup have enough; otherwise transparent huge pages are
+	// used. Memory.Backing reports the result.
 	HugePages bool
 	// NUMANode is the preferred node, or -1 for no preference.
 	NUMANode int
 }
 
 // CreateExtent creates, maps and seals an extent. bytes must be a multiple of 4096, and name
-// appears in /proc. The memory is not faulted in; see Populate. It returns ErrNoSpace, ErrInvalid
-// or ErrIO.
+// appears in /proc. Only hugetlb memory is faulted in; see Populate. It returns ErrNoSpace,
+// ErrInvalid or ErrIO.
 func CreateExtent(name string, bytes int64, o Options) (*Memory, error) {
-	m, err := create(name, bytes, o.HugePages)
+	// Try hugetlb first and fall back to ordinary pages. A cgroup's hugetlb limit is only enforced
+	// when a page is faulted in, so a successful mapping proves nothing.
+	if o.HugePages && bytes%ReservedPageBytes() == 0 {
+		if m, err := createSealed(name, bytes, unix.MFD_HUGETLB, o); err == nil {
+			if populate(m.data) == nil {
+				return m, nil
+			}
+			_ = m.Close()
+		}
+	}
+
+	m, err := createSealed(name, bytes, 0, o)
+	if err == nil && o.HugePages && shmemTHPEnabled() && unix.Madvise(m.data, unix.MADV_HUGEPAGE) == nil {
+		m.backing = BackingTransparent
+	}
+	return m, err
+}
+
+// createSealed creates an extent from a memfd with the given extra MFD flags.
+func createSealed(name string, bytes int64, flags int, o Options) (*Memory, error) {
+	m, err := create(name, bytes, flags)
 	if err != nil {
 		return nil, err
 	}
@@ -92,7 +113,7 @@ func CreateExtent(name string, bytes int64, o Options) (*Memory, error) {
 // CreateStaging creates and maps memory that both sides can write and neither can resize. Its
 // arguments and errors are those of CreateExtent.
 func CreateStaging(name string, bytes int64) (*Memory, error) {
-	m, err := create(name, bytes, false /* huge */)
+	m, err := create(name, bytes, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -103,23 +124,14 @@ func CreateStaging(name string, bytes int64) (*Memory, error) {
 	return m, nil
 }
 
-// create creates and maps an unsealed memfd, with huge pages if they are requested and available.
-func create(name string, bytes int64, huge bool) (*Memory, error) {
+// create creates and maps an unsealed memfd with the given extra MFD flags.
+func create(name string, bytes int64, flags int) (*Memory, error) {
 	if bytes <= 0 || bytes%paging.UnitBytes != 0 {
 		return nil, fmt.Errorf("create %s: %w: %d bytes, want a multiple of %d",
 			name, paging.ErrInvalid, bytes, paging.UnitBytes)
 	}
 
-	// Try hugetlb first and fall back to ordinary pages.
-	var m *Memory
-	err := error(unix.ENOMEM)
-	if huge && bytes%hugeBytes == 0 {
-		m, err = memfd(name, bytes, unix.MFD_HUGETLB|unix.MFD_HUGE_2MB)
-	}
-	if m == nil {
-		m, err = memfd(name, bytes, 0)
-	}
-
+	m, err := memfd(name, bytes, flags)
 	switch {
 	case errors.Is(err, unix.ENOMEM), errors.Is(err, unix.ENOSPC):
 		return nil, fmt.Errorf("create %s of %d bytes: %w: %w", name, bytes, paging.ErrNoSpace, err)
@@ -127,11 +139,8 @@ func create(name string, bytes int64, huge bool) (*Memory, error) {
 		return nil, fmt.Errorf("create %s of %d bytes: %w: %w", name, bytes, paging.ErrIO, err)
 	}
 
-	// Keep tenant data out of core dumps. Both madvise calls are best effort.
+	// Keep tenant data out of core dumps. This is best effort.
 	_ = unix.Madvise(m.data, unix.MADV_DONTDUMP)
-	if huge && m.backing == BackingSmall && shmemTHPEnabled() && unix.Madvise(m.data, unix.MADV_HUGEPAGE) == nil {
-		m.backing = BackingTransparent
-	}
 	return m, nil
 }
 
@@ -214,11 +223,12 @@ func (m *Memory) Backing() Backing { return m.backing }
 // nothing in fully populated memory. It returns ErrNoSpace if memory is exhausted.
 func (m *Memory) Populate(ctx context.Context) error {
 	tryHugePages := m.backing != BackingHuge && m.parent == nil
-	for off := 0; off < len(m.data); off += populateStep {
+	stepBytes := max(minPopulateStep, TransparentPageBytes())
+	for off := 0; off < len(m.data); off += stepBytes {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		step := m.data[off:min(off+populateStep, len(m.data))]
+		step := m.data[off:min(off+stepBytes, len(m.data))]
 
 		// Give up on huge pages after one failure, because failures are slow and tend to repeat.
 		tryHugePages = tryHugePages && collapseToHugePages(step)
@@ -235,20 +245,29 @@ func populate(b []byte) error {
 		switch err := unix.Madvise(b, unix.MADV_POPULATE_WRITE); {
 		case errors.Is(err, unix.EINTR), errors.Is(err, unix.EAGAIN):
 		case errors.Is(err, unix.EINVAL): // a kernel before 5.14
-			touch(b)
-			return nil
+			return touch(b)
 		default:
 			return err
 		}
 	}
 }
 
-// touch writes to each page of b without changing it.
-func touch(b []byte) {
-	for off := 0; off < len(b); off += paging.UnitBytes {
+// touch writes to each page of b without changing it. Like MADV_POPULATE_WRITE, it returns EFAULT if
+// the kernel cannot supply a page.
+func touch(b []byte) (err error) {
+	// The kernel reports that with SIGBUS, which would otherwise end the process.
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
+	defer func() {
+		if recover() != nil {
+			err = unix.EFAULT
+		}
+	}()
+
+	for off := 0; off < len(b); off += os.Getpagesize() {
 		atomic.AddUint32((*uint32)(unsafe.Pointer(&b[off])), 0)
 	}
 	runtime.KeepAlive(b)
+	return nil
 }
 
 // Discard returns the pages to the kernel, even if other processes map them. A later writer is

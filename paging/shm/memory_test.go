@@ -165,15 +165,15 @@ func TestMapRejectsUnsealedMemory(t *testing.T) {
 
 // Staging must not be hugetlb memory, because touching an unpopulated page can raise SIGBUS.
 func TestMapRejectsHugetlb(t *testing.T) {
-	fd, err := unix.MemfdCreate("huge", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING|unix.MFD_HUGETLB|unix.MFD_HUGE_2MB)
+	fd, err := unix.MemfdCreate("huge", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING|unix.MFD_HUGETLB)
 	if err != nil {
 		t.Skipf("hugetlb is unavailable: %v", err)
 	}
 	defer unix.Close(fd)
-	requireNoError(t, unix.Ftruncate(fd, hugeBytes))
+	requireNoError(t, unix.Ftruncate(fd, ReservedPageBytes()))
 	_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, stagingSeals)
 	requireNoError(t, err)
-	_, err = MapReadWrite(fd, hugeBytes)
+	_, err = MapReadWrite(fd, ReservedPageBytes())
 	wantError(t, "map", err, paging.ErrIncompatible)
 }
 
@@ -211,7 +211,7 @@ func TestPopulate(t *testing.T) {
 	}
 
 	fresh := newExtent(t, 1<<20)
-	touch(fresh.Bytes())
+	requireNoError(t, touch(fresh.Bytes()))
 	if got := residentPages(t, fresh); got != 1<<20/os.Getpagesize() {
 		t.Errorf("touch made %d pages resident, want all of them", got)
 	}
@@ -220,9 +220,20 @@ func TestPopulate(t *testing.T) {
 	}
 }
 
+// The kernel raises the same SIGBUS past the end of a file as at a cgroup's hugetlb limit.
+func TestTouchSurvivesMissingPage(t *testing.T) {
+	m, err := memfd("kvtier-test", 1<<20, 0)
+	requireNoError(t, err)
+	defer m.Close()
+	requireNoError(t, unix.Ftruncate(m.FD(), 0))
+	wantError(t, "touch", touch(m.Bytes()), unix.EFAULT)
+}
+
 // Populate gives both mappings huge pages regardless of shmem_enabled, and keeps the seals.
 func TestPopulateFindsHugePages(t *testing.T) {
-	const size = 20<<20 + 8192 // more than one step, plus a partial huge page
+	hugeBytes := TransparentPageBytes()
+	wholeBytes := max(minPopulateStep, hugeBytes) + hugeBytes // more than one step
+	size := int64(wholeBytes + 8192)                          // plus a partial huge page
 	if !CanCollapseHugePages() {
 		t.Skip("this kernel does not support MADV_COLLAPSE on shared memory")
 	}
@@ -235,7 +246,7 @@ func TestPopulateFindsHugePages(t *testing.T) {
 	defer r.Close()
 
 	orOfBytesRead := byte(0)
-	for off := 0; off < size; off += os.Getpagesize() {
+	for off := 0; off < int(size); off += os.Getpagesize() {
 		orOfBytesRead |= r.Bytes()[off]
 	}
 
@@ -244,8 +255,8 @@ func TestPopulateFindsHugePages(t *testing.T) {
 	}
 
 	for name, b := range map[string][]byte{"creator": m.Bytes(), "reader": r.Bytes()} {
-		if got := hugePageBytes(t, b); got != 20<<20 {
-			t.Errorf("%s: %d bytes in huge pages, want 20 MiB", name, got)
+		if got := hugePageBytes(t, b); got != wholeBytes {
+			t.Errorf("%s: %d bytes in huge pages, want %d", name, got, wholeBytes)
 		}
 	}
 

@@ -4,6 +4,7 @@ package shm
 
 import (
 	"fmt"
+	"os"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
@@ -36,9 +37,10 @@ func Reserve(bytes int64) (*Range, error) {
 // Bytes returns the whole range. Only its mapped parts may be accessed.
 func (r *Range) Bytes() []byte { return r.data }
 
-// MapReadOnly maps an extent at the given offset. Close the Memory before the Range.
+// MapReadOnly maps an extent at the given offset, a multiple of the kernel's page size. Close the
+// Memory before the Range.
 func (r *Range) MapReadOnly(offset int64, fd int, bytes int64) (*Memory, error) {
-	if offset < 0 || offset%paging.UnitBytes != 0 || bytes <= 0 || offset > int64(len(r.data))-bytes {
+	if offset < 0 || offset%int64(os.Getpagesize()) != 0 || bytes <= 0 || offset > int64(len(r.data))-bytes {
 		return nil, fmt.Errorf("map %d bytes at %d of a range of %d: %w", bytes, offset, len(r.data), paging.ErrInvalid)
 	}
 	if err := checkShared(fd, bytes, extentSeals); err != nil {

@@ -41,8 +41,8 @@ type Config[M Memory] struct {
 	ExtentBytes int64
 	// FixedSize gives every extent the size ExtentBytes. Otherwise they shrink as tenants are added.
 	FixedSize bool
-	// HugePages prefers sizes that are multiples of 2 MiB.
-	HugePages bool
+	// HugePageBytes, if set, makes the arena prefer extent sizes that are multiples of it.
+	HugePageBytes int64
 	// TableBytes returns Memory.FirstOffset for an extent size. It is optional (default: 0).
 	TableBytes func(extentBytes int64) int64
 	// StagingBytes is the part of the budget kept for staging.

@@ -123,7 +123,8 @@ func (a *Arena[M]) createFirst(ctx context.Context) error {
 		if !a.startedShort || !errors.Is(err, paging.ErrNoSpace) {
 			return err
 		}
-		if a.cfg.FixedSize || a.cfg.HugePages || bytes <= max(a.mu.spareSize/minFirstExtentDivisor, hugePageBytes) {
+		smallest := max(a.mu.spareSize/minFirstExtentDivisor, preferredMinExtentBytes)
+		if a.cfg.FixedSize || a.cfg.HugePageBytes > 0 || bytes <= smallest {
 			a.mu.growError = err.Error()
 			a.cfg.Logger.Warn(a.cfg.Name+" starts without memory, and grows when some is free", "error", err)
 			return nil

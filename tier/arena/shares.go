@@ -30,7 +30,8 @@ const (
 	extentsPerShare = 16
 	// Extents do not shrink below capacity/maxSmallExtents, because each needs a file descriptor.
 	maxSmallExtents = 512
-	hugePageBytes   = 2 << 20
+	// Extents are only smaller than this if the tenants' guarantees are.
+	preferredMinExtentBytes = 2 << 20
 
 	// A tenant takes a spare only if the unusable gap after the last slot is small: at most
 	// 1/maxGapDivisor of the spare, or 1/maxQuotaGapDivisor for a tenant with a quota.
@@ -78,12 +79,12 @@ func (a *Arena[M]) tenantLocked(name string) *tenant[M] {
 
 // spareSizeFor returns the size of the spares of an arena with that many tenants.
 func (a *Arena[M]) spareSizeFor(tenants int) int64 {
-	size := SharedExtentBytes(a.capacity, tenants, hugePageBytes)
+	size := SharedExtentBytes(a.capacity, tenants, preferredMinExtentBytes)
 	switch {
 	case a.cfg.FixedSize || size >= a.cfg.ExtentBytes:
 		return a.cfg.ExtentBytes
-	case a.cfg.HugePages && size >= hugePageBytes:
-		return size - size%hugePageBytes
+	case a.cfg.HugePageBytes > 0 && size >= a.cfg.HugePageBytes:
+		return size - size%a.cfg.HugePageBytes
 	}
 
 	// Round the slot space down to a power of two. Most page sizes are powers of two as well, and
@@ -285,8 +286,8 @@ func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slotBytes, room int64) in
 		}
 
 		size := a.sizeForSpace(space)
-		if a.cfg.HugePages && roundUp(size, hugePageBytes) <= room {
-			size = roundUp(size, hugePageBytes)
+		if huge := a.cfg.HugePageBytes; huge > 0 && huge <= spare && roundUp(size, huge) <= room {
+			size = roundUp(size, huge)
 		}
 		if size <= room {
 			return size

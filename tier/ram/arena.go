@@ -61,7 +61,7 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 		BudgetBytes:    cfg.BudgetBytes,
 		ExtentBytes:    cfg.ExtentBytes,
 		FixedSize:      cfg.fixedSize,
-		HugePages:      cfg.HugePages,
+		HugePageBytes:  cfg.hugePageBytes,
 		TableBytes:     shm.GenTableBytes,
 		StagingBytes:   cfg.StagingBytes,
 		Quotas:         cfg.Quotas,
@@ -113,6 +113,12 @@ func (c *Config) create(ctx context.Context, bytes int64, numaNode int) (*memory
 		shm.Options{HugePages: c.HugePages, NUMANode: numaNode})
 	if err != nil {
 		return nil, fmt.Errorf("ram tier: %w", err)
+	}
+
+	// A remainder that is not a whole number of huge pages is expected to use other memory.
+	isRemainder := bytes < c.ExtentBytes && c.HugePages && bytes%c.hugePageBytes != 0
+	if c.HugePages && !isRemainder && mem.Backing() != shm.BackingHuge {
+		c.warnFallback()
 	}
 
 	if err := mem.Populate(ctx); err != nil {

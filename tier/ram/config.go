@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"sync"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
@@ -29,7 +30,7 @@ type Config struct {
 	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
 
-	HugePages bool // use 2 MiB pages where available
+	HugePages bool // use huge pages where available
 	// NUMANodes lists the nodes that share the extents equally. If it is empty, the tier spans all
 	// usable nodes of Topology.
 	NUMANodes []int
@@ -50,8 +51,10 @@ type Config struct {
 	// Logger, if set, receives state changes.
 	Logger *slog.Logger
 
-	fixedSize    bool                                                               // the caller has set ExtentBytes
-	createExtent func(name string, bytes int64, o shm.Options) (*shm.Memory, error) // replaced by tests
+	hugePageBytes int64                                                              // 0 without HugePages
+	warnFallback  func()                                                             // logs, once, that an extent got no reserved huge pages
+	fixedSize     bool                                                               // the caller has set ExtentBytes
+	createExtent  func(name string, bytes int64, o shm.Options) (*shm.Memory, error) // replaced by tests
 }
 
 // Limits and defaults; see Config. The divisors apply to the budget.
@@ -99,9 +102,20 @@ func (c Config) withDefaults() (Config, error) {
 		c.StagingBytes = 0
 	}
 
+	if c.HugePages {
+		c.hugePageBytes = shm.ReservedPageBytes()
+	}
+
 	c.fixedSize = c.ExtentBytes != 0
 	if c.ExtentBytes == 0 {
 		c.ExtentBytes = max(min(maxDefaultExtentBytes, c.BudgetBytes/minExtents), minExtentBytes(c.MaxPageBytes))
+
+		// Only an extent of whole huge pages can come from the hugetlb pool.
+		if c.HugePages {
+			if whole := c.ExtentBytes - c.ExtentBytes%c.hugePageBytes; whole >= minExtentBytes(c.MaxPageBytes) {
+				c.ExtentBytes = whole
+			}
+		}
 	}
 
 	c.ExtentBytes &^= paging.UnitBytes - 1
@@ -122,6 +136,9 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
+	c.warnFallback = sync.OnceFunc(func() {
+		c.Logger.Warn("the RAM tier cannot get reserved huge pages and uses other memory; run kvtier doctor")
+	})
 
 	if len(errs) > 0 {
 		return c, fmt.Errorf("ram tier: %w: %w", errors.Join(errs...), paging.ErrInvalid)

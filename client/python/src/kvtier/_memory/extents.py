@@ -47,7 +47,7 @@ SlotTable = npt.NDArray[np.void]
 ByteArray = npt.NDArray[np.uint8]
 
 MAX_MAPPINGS = 1 << 16  # sanity limit on extents per attachment
-_HUGE_PAGE_BYTES = 2 << 20  # huge pages need mappings with this alignment
+_HUGE_PAGE_BYTES = mmap.PAGESIZE // 8 * mmap.PAGESIZE  # what one page of page-table entries maps
 _INVALID_OFFSET_BITS = np.uint64(1 << 63 | UNIT_BYTES - 1)  # set in a huge or unaligned offset
 
 
@@ -70,6 +70,12 @@ def group_by_extent(slots: SlotTable) -> tuple[SlotTable, list[int], list[int]]:
     ids = used["extent"]
     starts = [0, *(np.flatnonzero(ids[1:] != ids[:-1]) + 1).tolist()]
     return used, ids[starts].tolist(), [*starts, used.size]
+
+
+def _alignment(extent: Extent) -> int:
+    """Return the alignment at which the kernel can map the extent with huge pages."""
+    transparent = _HUGE_PAGE_BYTES if extent.bytes >= _HUGE_PAGE_BYTES else mmap.PAGESIZE
+    return max(transparent, os.fstat(extent.fd).st_blksize)  # a hugetlb file reports its page size
 
 
 _mappings: weakref.WeakSet[Mapping] = weakref.WeakSet()
@@ -103,9 +109,10 @@ class Mapping:
         # extents than the usual limit. So mmap only reserves the address range, and map_at
         # maps the file over it.
         try:
-            memory = mmap.mmap(-1, extent.bytes + _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE, prot=protection)
+            alignment = _alignment(extent)
+            memory = mmap.mmap(-1, extent.bytes + alignment, flags=mmap.MAP_PRIVATE, prot=protection)
             reserved = np.frombuffer(memory, np.uint8)
-            start = -reserved.ctypes.data % _HUGE_PAGE_BYTES
+            start = -reserved.ctypes.data % alignment
             map_at(reserved.ctypes.data + start, extent, protection)
         except OSError as e:
             if e.errno != errno.ENOMEM:
