@@ -109,11 +109,10 @@ func checkKernel(_ context.Context, h *Host, _ *config.Config) finding {
 		return fail("kvtier runs on Linux 5.1 or newer", "cannot read the kernel version: %v", err)
 	}
 
-	var major, minor int
-	if _, err := fmt.Sscanf(release, "%d.%d", &major, &minor); err != nil {
+	if _, err := fmt.Sscanf(release, "%d.%d", new(int), new(int)); err != nil {
 		return warn("", "cannot read version %q", release)
 	}
-	if major < 5 || (major == 5 && minor < 1) {
+	if releaseBefore(release, 5, 1) {
 		return fail("boot Linux 5.1 or newer", "Linux %s cannot seal memory against writes (F_SEAL_FUTURE_WRITE)",
 			release)
 	}
@@ -165,7 +164,7 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 			total, totalText = group.total, fmt.Sprintf("%s allows %s", group.file, units.FormatBytes(group.total))
 		}
 	}
-	if c.HugePages && freeHugePageBytes(h) >= int64(c.RAMBytes) {
+	if usesReservedPages(h, c) {
 		neededBytes -= int64(c.RAMBytes) // the RAM tier uses the reserved huge pages instead
 	}
 
@@ -209,82 +208,115 @@ func maxIndexBytes(c *config.Config) int64 {
 	return min(int64(c.IndexBytes), blocks*tier.IndexBytesPerBlock(1))
 }
 
-// freeHugePageBytes returns the size of the unused reserved huge pages.
-func freeHugePageBytes(h *Host) int64 {
+// usesReservedPages reports whether the whole RAM tier fits in the reserved huge pages that the node
+// may use.
+func usesReservedPages(h *Host, c *config.Config) bool {
 	_, free, pageBytes, _ := h.hugePages()
-	return free * pageBytes
+	usable := free * pageBytes
+	for _, group := range h.hugetlbLimits(pageBytes) {
+		usable = min(usable, group.free)
+	}
+	return c.HugePages && usable >= int64(c.RAMBytes)
 }
 
 // checkHugePages checks whether the RAM tier can get reserved or transparent huge pages.
 func checkHugePages(_ context.Context, h *Host, c *config.Config) finding {
+	if !c.HugePages {
+		return checkUnreservedHugePages(h)
+	}
+
 	total, free, pageBytes, err := h.hugePages()
 	if err != nil {
 		return warn("", "the kernel has no huge pages: %v", err)
 	}
 
+	pool := fmt.Sprintf("%d of %d huge pages of %s are free", free, total, units.FormatBytes(pageBytes))
+	if usesReservedPages(h, c) {
+		return ok("%s", pool)
+	}
+
+	hasTransparent := shmemTHPAutomatic(h) || shmemTHPAdvised(h) || h.canCollapse()
+	fallback := "pages of " + units.FormatBytes(h.pageBytes)
+	if hasTransparent {
+		fallback = "transparent ones"
+	}
+
+	// A kubelet sets a limit of 0 for a pod that requests no huge pages.
+	for _, group := range h.hugetlbLimits(pageBytes) {
+		if group.free < min(free*pageBytes, int64(c.RAMBytes)) {
+			return warn("raise the limit (in a pod, request huge pages), or set huge-pages: false",
+				"%s, but %s leaves %s; the rest of the RAM tier gets %s",
+				pool, group.file, units.FormatBytes(group.free), fallback)
+		}
+	}
+
 	// A shortage of reserved pages is a failure only if transparent huge pages cannot make up for
 	// it.
-	tooFewReserved := c.HugePages && freeHugePageBytes(h) < int64(c.RAMBytes)
-	if tooFewReserved && (shmemTHPEnabled(h) || h.canCollapse()) {
-		return ok("%d of %d huge pages of %s are free; the rest of the RAM tier gets transparent ones",
-			free, total, units.FormatBytes(pageBytes))
+	if hasTransparent {
+		return ok("%s; the rest of the RAM tier gets %s", pool, fallback)
 	}
 
-	if tooFewReserved {
-		pages := (int64(c.RAMBytes) + pageBytes - 1) / max(pageBytes, 1)
-		return fail(
-			fmt.Sprintf("sysctl -w vm.nr_hugepages=%d (plus those in use), or "+
-				"echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled, or set huge-pages: false", pages),
-			"huge-pages is set and ram is %s, but %d of %d huge pages of %s are free",
-			units.FormatBytes(int64(c.RAMBytes)),
-			free,
-			total,
-			units.FormatBytes(pageBytes),
-		)
-	}
+	pages := (int64(c.RAMBytes) + pageBytes - 1) / max(pageBytes, 1)
+	return fail(
+		fmt.Sprintf("sysctl -w vm.nr_hugepages=%d (plus those in use), or "+
+			"echo advise > /%s, or set huge-pages: false", pages, shmemTHPFile),
+		"huge-pages is set and ram is %s, but %s", units.FormatBytes(int64(c.RAMBytes)), pool)
+}
 
-	if c.HugePages {
-		return ok("%d of %d huge pages of %s are free", free, total, units.FormatBytes(pageBytes))
-	}
-
-	// Without huge-pages, the tier still gets huge pages if the kernel can merge small pages
-	// into huge ones (MADV_COLLAPSE).
+// checkUnreservedHugePages checks whether the RAM tier gets huge pages without huge-pages. It does if
+// the kernel uses them for all shared memory, or can merge small pages into them (MADV_COLLAPSE).
+func checkUnreservedHugePages(h *Host) finding {
 	if h.canCollapse() {
 		return ok("no reservation needed: the kernel supports MADV_COLLAPSE")
 	}
+	if shmemTHPAutomatic(h) {
+		return ok("no reservation needed: shared memory gets transparent huge pages")
+	}
+
+	reason := "MADV_COLLAPSE failed, because memory is fragmented or transparent huge pages are disabled"
+	if release, _ := h.kernelRelease(); releaseBefore(release, 6, 1) {
+		reason = "MADV_COLLAPSE needs Linux 6.1"
+	}
 	return warn("reserve huge pages (vm.nr_hugepages) and set huge-pages: true for about 1.3x faster copies",
-		"the RAM tier uses 4 KiB pages: MADV_COLLAPSE needs Linux 6.1 and unfragmented memory")
+		"the RAM tier uses %s pages: %s", units.FormatBytes(h.pageBytes), reason)
 }
 
-// shmemTHPEnabled reports whether shared memory can use transparent huge pages.
-func shmemTHPEnabled(h *Host) bool {
-	setting := h.readLine("sys/kernel/mm/transparent_hugepage/shmem_enabled")
-	for _, value := range []string{"[always]", "[within_size]", "[advise]", "[force]"} {
-		if strings.Contains(setting, value) {
-			return true
-		}
-	}
-	return false
+// releaseBefore reports whether a kernel release is known to be older than the given version.
+func releaseBefore(release string, major, minor int) bool {
+	var got [2]int
+	_, err := fmt.Sscanf(release, "%d.%d", &got[0], &got[1])
+	return err == nil && slices.Compare(got[:], []int{major, minor}) < 0
+}
+
+const shmemTHPFile = "sys/kernel/mm/transparent_hugepage/shmem_enabled"
+
+// shmemTHPAutomatic reports whether shared memory gets transparent huge pages without asking.
+func shmemTHPAutomatic(h *Host) bool {
+	setting := h.readLine(shmemTHPFile)
+	return strings.Contains(setting, "[always]") || strings.Contains(setting, "[within_size]") ||
+		strings.Contains(setting, "[force]")
+}
+
+// shmemTHPAdvised reports whether shared memory gets them if it asks, as it does with huge-pages.
+func shmemTHPAdvised(h *Host) bool {
+	return strings.Contains(h.readLine(shmemTHPFile), "[advise]")
 }
 
 // checkTHP checks the transparent huge page setting for shared memory.
 func checkTHP(_ context.Context, h *Host, c *config.Config) finding {
-	setting := h.readLine("sys/kernel/mm/transparent_hugepage/shmem_enabled")
+	setting := h.readLine(shmemTHPFile)
 	switch {
 	case setting == "":
 		return warn("", "cannot read transparent_hugepage/shmem_enabled")
-	case strings.Contains(setting, "[always]"),
-		strings.Contains(setting, "[within_size]"),
-		strings.Contains(setting, "[force]"):
+	case shmemTHPAutomatic(h), c.HugePages && shmemTHPAdvised(h):
 		return ok("enabled for shared memory (shmem_enabled: %s)", setting)
 	case h.canCollapse():
 		return ok("not needed (shmem_enabled: %s): huge pages are created on request with MADV_COLLAPSE", setting)
-	case c.HugePages:
-		return ok("not needed: huge-pages is set")
+	case usesReservedPages(h, c):
+		return ok("not needed: the RAM tier uses reserved huge pages")
 	}
 
-	return warn("echo within_size > /sys/kernel/mm/transparent_hugepage/shmem_enabled",
-		"disabled for shared memory (shmem_enabled: %s)", setting)
+	return warn("echo within_size > /"+shmemTHPFile, "disabled for shared memory (shmem_enabled: %s)", setting)
 }
 
 // checkLockedMemory warns if RLIMIT_MEMLOCK is too low to lock the whole RAM tier.

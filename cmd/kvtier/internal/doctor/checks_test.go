@@ -49,6 +49,7 @@ func goodHost(t *testing.T) *Host {
 		tryDirectIO: func(string) error { return nil },
 		diskSpeed:   func(context.Context, string) (float64, float64, error) { return 2e9, 1.2e9, nil },
 		trySealing:  func() error { return nil },
+		pageBytes:   4 << 10,
 		canCollapse: func() bool { return true },
 		probeCUDA:   func() (cuda.Report, error) { return twoGPUs(), nil },
 	}
@@ -350,13 +351,62 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "transparent", fix: "",
 		},
 		{
-			name: "huge pages not used",
+			name:   "hugetlb limit, cgroup v2",
+			mutate: func(h *Host, _ *config.Config) { setFile(h, "sys/fs/cgroup/app/hugetlb.2MB.max", "0\n") },
+			check:  "huge pages", verdict: verdictWarn,
+			found: "hugetlb.2MB.max leaves 0 B; the rest of the RAM tier gets transparent", fix: "raise the limit",
+		},
+		{
+			name: "hugetlb limit, cgroup v1, no transparent huge pages",
+			mutate: func(h *Host, _ *config.Config) {
+				h.canCollapse = alwaysFalse
+				setFile(h, shmemEnabled, thpNever)
+				setFile(h, "proc/self/cgroup", "3:hugetlb:/pod/app\n")
+				setFile(h, "sys/fs/cgroup/hugetlb/pod/hugetlb.2MB.limit_in_bytes", "0\n")
+			},
+			check: "huge pages", verdict: verdictWarn,
+			found: "gets pages of 4 KiB", fix: "raise the limit",
+		},
+		{
+			name: "hugetlb limit moves the RAM tier under the memory limit",
+			mutate: func(h *Host, c *config.Config) {
+				c.RAMBytes = 2 << 30
+				setFile(h, "sys/fs/cgroup/app/hugetlb.2MB.max", "0\n")
+				setFile(h, "sys/fs/cgroup/app/memory.max", "2147483648\n")
+			},
+			check: "memory", verdict: verdictFail,
+			found: "memory.max allows 2 GiB", fix: "lower ram",
+		},
+		{
+			name: "huge pages not used, old kernel",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				h.canCollapse = alwaysFalse
+				h.kernelRelease = func() (string, error) { return "5.10.0-32-amd64", nil }
+				setFile(h, shmemEnabled, thpNever)
+			},
+			check: "huge pages", verdict: verdictWarn,
+			found: "4 KiB pages: MADV_COLLAPSE needs Linux 6.1", fix: "vm.nr_hugepages",
+		},
+		{
+			name: "huge pages not used, new kernel with 64 KiB pages",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				h.canCollapse = alwaysFalse
+				h.pageBytes = 64 << 10
+				setFile(h, shmemEnabled, thpNever)
+			},
+			check: "huge pages", verdict: verdictWarn,
+			found: "64 KiB pages: MADV_COLLAPSE failed", fix: "vm.nr_hugepages",
+		},
+		{
+			name: "huge pages off, shmem_enabled within_size",
 			mutate: func(h *Host, c *config.Config) {
 				c.HugePages = false
 				h.canCollapse = alwaysFalse
 			},
-			check: "huge pages", verdict: verdictWarn,
-			found: "4 KiB", fix: "vm.nr_hugepages",
+			check: "huge pages", verdict: verdictOK,
+			found: "gets transparent huge pages", fix: "",
 		},
 		{
 			name:   "huge pages off, MADV_COLLAPSE works",

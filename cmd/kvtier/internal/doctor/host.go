@@ -33,6 +33,7 @@ type Host struct {
 	tryDirectIO   func(dir string) error
 	diskSpeed     func(ctx context.Context, dir string) (write, read float64, err error) // bytes/s
 	trySealing    func() error
+	pageBytes     int64       // size of an ordinary page
 	canCollapse   func() bool // whether MADV_COLLAPSE works
 	probeCUDA     func() (cuda.Report, error)
 }
@@ -68,6 +69,7 @@ func LocalHost() *Host {
 		tryDirectIO: tryDirectIO,
 		diskSpeed:   measureDisk,
 		trySealing:  trySealing,
+		pageBytes:   int64(os.Getpagesize()),
 		canCollapse: shm.CanCollapseHugePages,
 		probeCUDA:   probeCUDA,
 	}
@@ -257,28 +259,61 @@ type memoryLimit struct {
 	total, free int64
 }
 
-// cgroupLayout names the memory controller's files in one version of cgroups.
+// cgroupLayout names a controller's files in one version of cgroups.
 type cgroupLayout struct {
 	root, limitFile, usedFile string
+	statFile                  string // empty if the controller has no reclaimable usage
 	statPrefix                string // prefix of the memory.stat keys that include descendants
 }
 
 var (
-	cgroupV1 = cgroupLayout{"sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"}
-	cgroupV2 = cgroupLayout{"sys/fs/cgroup", "memory.max", "memory.current", ""}
+	cgroupV1 = cgroupLayout{
+		"sys/fs/cgroup/memory",
+		"memory.limit_in_bytes",
+		"memory.usage_in_bytes",
+		"memory.stat",
+		"total_",
+	}
+	cgroupV2 = cgroupLayout{"sys/fs/cgroup", "memory.max", "memory.current", "memory.stat", ""}
 )
 
 // cgroupLimits returns the memory limits of the process's cgroup and its ancestors.
-func (h *Host) cgroupLimits() (limits []memoryLimit) {
+func (h *Host) cgroupLimits() []memoryLimit {
+	return h.controllerLimits("memory", cgroupV1, cgroupV2)
+}
+
+// hugetlbLimits is like cgroupLimits for reserved huge pages of the given size.
+func (h *Host) hugetlbLimits(pageBytes int64) []memoryLimit {
+	prefix := fmt.Sprintf("hugetlb.%dKB.", pageBytes>>10)
+	switch {
+	case pageBytes >= 1<<30:
+		prefix = fmt.Sprintf("hugetlb.%dGB.", pageBytes>>30)
+	case pageBytes >= 1<<20:
+		prefix = fmt.Sprintf("hugetlb.%dMB.", pageBytes>>20)
+	}
+
+	return h.controllerLimits(
+		"hugetlb",
+		cgroupLayout{
+			root:      "sys/fs/cgroup/hugetlb",
+			limitFile: prefix + "limit_in_bytes",
+			usedFile:  prefix + "usage_in_bytes",
+		},
+		cgroupLayout{root: "sys/fs/cgroup", limitFile: prefix + "max", usedFile: prefix + "current"},
+	)
+}
+
+// controllerLimits returns one controller's limits on the process's cgroup and its ancestors.
+func (h *Host) controllerLimits(controller string, v1, v2 cgroupLayout) (limits []memoryLimit) {
 	text, _ := fs.ReadFile(h.files, "proc/self/cgroup") // if this fails, there are no limits
 	for line := range strings.Lines(string(text)) {
-		// Hierarchy 0 is cgroup v2. In v1, the memory controller has its own hierarchy.
+		// Hierarchy 0 is cgroup v2. In v1, each controller has its own hierarchy.
 		switch parts := strings.SplitN(strings.TrimSpace(line), ":", 3); {
 		case len(parts) != 3:
 		case parts[0] == "0":
-			limits = append(limits, h.groupAndAncestorLimits(cgroupV2, parts[2])...)
-		case strings.Contains(","+parts[1]+",", ",memory,"):
-			limits = append(limits, h.groupAndAncestorLimits(cgroupV1, parts[2])...)
+			limits = append(limits, h.groupAndAncestorLimits(v2, parts[2])...)
+		case strings.Contains(","+parts[1]+",", ","+controller+","):
+			limits = append(limits, h.groupAndAncestorLimits(v1, parts[2])...)
 		}
 	}
 	return limits
@@ -305,7 +340,7 @@ func (h *Host) groupAndAncestorLimits(layout cgroupLayout, group string) (limits
 // weights that were read once. It counts the file LRU lists, because the "file" and "cache" totals
 // include shared memory.
 func (h *Host) pageCacheBytes(layout cgroupLayout, dir string) (bytes int64) {
-	stat, _ := fs.ReadFile(h.files, path.Join(dir, "memory.stat")) // without it, all usage counts
+	stat, _ := fs.ReadFile(h.files, path.Join(dir, layout.statFile)) // without it, all usage counts
 	for line := range strings.Lines(string(stat)) {
 		key, value, _ := strings.Cut(strings.TrimSpace(line), " ")
 		if key == layout.statPrefix+"active_file" || key == layout.statPrefix+"inactive_file" {
