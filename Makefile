@@ -26,6 +26,7 @@ NGINX     := $(TOOLS)/nginx
 K8S       := $(TOOLS)/kubernetes
 CUDA_STUB := bin/libcuda-stub.so
 GPU_CHECK := bin/gpu-check
+GUESTS    := bin/guests
 
 PIP_INSTALL := bin/pip install -q --disable-pip-version-check
 LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
@@ -33,7 +34,8 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 .PHONY: build static demo demo-engine demo-migration gpu-check dist clean help \
 	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
-	test-engines test-vllm-releases test-budgets test-console test-deploy test-monitoring test-all soak torture fuzz engines \
+	test-engines test-vllm-releases test-budgets test-console test-deploy test-monitoring test-platforms \
+	test-all soak torture fuzz engines \
 	lint lint-go lint-python lint-cuda fmt docs docs-reference proto proto-python proto-check ptx ptx-check
 
 # --- Build and run
@@ -223,7 +225,22 @@ test-monitoring: ## Test the dashboard and the alerts with Prometheus
 		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends prometheus; }
 	$(GO_TEST) -tags monitoring -count=1 $(TESTFLAGS) ./deploy/monitoring
 
-test-all: test test-race test-engines test-budgets test-e2e test-console test-deploy test-monitoring ptx-check ## Run every test level
+# The Debian release, architecture and kernel package of each guest.
+GUEST_KERNELS        := 5.10-amd64 6.1-amd64 6.12-arm64-16k
+guest-5.10-amd64     := bullseye amd64 linux-image-amd64
+guest-6.1-amd64      := bookworm amd64 linux-image-amd64
+guest-6.12-arm64-16k := trixie arm64 linux-image-arm64-16k
+
+test-platforms: $(GUEST_KERNELS:%=$(GUESTS)/%/ready) ## Test on other kernels, on arm64 and across a power cut, in qemu
+	for arch in amd64 arm64; do \
+		GOARCH=$$arch $(GO) build -ldflags '$(LDFLAGS)' -o $(GUESTS)/$$arch/kvtier ./cmd/kvtier && \
+		GOARCH=$$arch $(GO_TEST) -c -tags platforms -ldflags '-s -w' -o $(GUESTS)/$$arch/ ./bench/platforms || exit 1; done
+	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
+	GOARCH=amd64 $(GO) build $(FAILPOINT_FLAGS) -ldflags '-s -w' -o $(GUESTS)/amd64/kvtier-failpoints ./cmd/kvtier
+	PATH="$$PATH:/usr/sbin" KVTIER_GUESTS=$(CURDIR)/$(GUESTS) \
+		$(GO_TEST) -tags platforms -count=1 -timeout 45m $(TESTFLAGS) ./bench/platforms
+
+test-all: test test-race test-engines test-budgets test-e2e test-console test-deploy test-monitoring test-platforms ptx-check ## Run every test level
 
 SOAK ?= 20m
 
@@ -342,6 +359,14 @@ $(K8S)/ready:
 	@command -v micromamba >/dev/null || { echo "install micromamba and try again"; exit 1; }
 	micromamba create -y -q -p $(CURDIR)/$(K8S) -c conda-forge \
 		kubernetes-helm kubernetes-server kubernetes-client etcd goreleaser
+	touch $@
+
+GUEST_DEBS := qemu-system-x86 qemu-system-arm cpio kmod xz-utils e2fsprogs xfsprogs debian-archive-keyring
+
+$(GUESTS)/%/ready: bench/platforms/testdata/fetch-guest.sh
+	dpkg -s $(GUEST_DEBS) >/dev/null 2>&1 || \
+		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends $(GUEST_DEBS); }
+	$< $(@D) $(guest-$*)
 	touch $@
 
 $(TOOLS)/%/ready:

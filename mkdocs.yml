@@ -59,6 +59,7 @@ nav:
       - reference/metrics.md
       - reference/formats.md
       - reference/limits.md
+      - reference/platforms.md
       - glossary.md
   - Design:
       - design/architecture.md

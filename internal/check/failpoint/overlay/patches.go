@@ -134,6 +134,18 @@ var patches = []patch{
 			}`,
 	},
 	{
+		// Page bytes are never synced.
+		file:        "tier/nvme/disk.go",
+		anchor:      "func (f *diskFile) Sync() error {",
+		replacement: `$0 if failpoint.On("skip-disk-sync") { return nil }`,
+	},
+	{
+		// Nor are their records, whose sync would flush the drive's whole cache.
+		file:        "tier/nvme/index.go",
+		anchor:      "appendRecord(value[:0], rec), nil); err != nil {\n\t\t\t\treturn err\n\t\t\t}\n\t\t}",
+		replacement: `$0; if failpoint.On("skip-disk-sync") { return errors.Join(b.Commit(pebble.NoSync), b.Close()) }`,
+	},
+	{
 		// A load reads the adjacent slot.
 		file:   "tier/nvme/load.go",
 		anchor: "defer t.endRead(rd)",
