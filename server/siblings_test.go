@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/servertest"
 )
 
 // shardedNamespace returns a namespace with a part for each of tp ranks. Without an obstacle, it is a
@@ -97,5 +98,33 @@ func TestChainSpreadOverSiblings(t *testing.T) {
 		if err != nil || slices.ContainsFunc(held, paging.PartSet.IsEmpty) {
 			t.Errorf("turn %d: the target has %v, %v; want all blocks", turn, held, err)
 		}
+	}
+}
+
+// Of two engines on one node, only the one that can load a prefix is credited with it.
+func TestQueryCreditsOnlyEnginesThatCanLoad(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	cfg.HTTPListen = "127.0.0.1:0"
+	node := startNode(t, cfg)
+
+	writer, stored := node.client(t, client.Config{Engine: "test"}), shardedNamespace(2, "")
+	tokens := slices.Repeat([]uint32{7}, 32)
+	hashes := must(paging.HashTokens(&stored.Layout, tokens, ""))
+	write(t, writer, must(writer.RegisterNamespace(t.Context(), stored)), hashes)
+
+	pages := kvtierv1.NewPagesServiceClient(dialRaw(t, node.Config.Socket, noToken))
+	for name, format := range map[string]string{"sibling": "heads", "separate": ""} {
+		instance := &kvtierv1.EngineInstance{Id: name, Model: "m", Url: "http://" + name}
+		engine := node.attachRaw(t, noToken, &kvtierv1.Hello{Instance: instance})
+		layout := wireLayout(16384, onePart)
+		layout.HashAlgorithm, layout.ReshardFormat = paging.HashVLLMSHA256, format
+		request := &kvtierv1.RegisterNamespaceRequest{Layout: layout, Attachment: engine.id}
+		must(pages.RegisterNamespace(t.Context(), request))
+	}
+
+	_, reply := node.post(t, "/query", map[string]any{"model": "m", "token_ids": tokens}, noToken)
+	if longestMatch(t, reply, "default", "sibling") != 32 || longestMatch(t, reply, "default", "separate") != 0 {
+		t.Errorf("got %s, want 32 tokens for the sibling and none for the separate engine", reply)
 	}
 }

@@ -8,6 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -31,6 +33,9 @@ var (
 	errDetached     = fmt.Errorf("attach stream has ended; attach again: %w", paging.ErrUnknownAttachment)
 	errFDConnClosed = fmt.Errorf("fd socket was closed: %w", paging.ErrUnknownAttachment)
 )
+
+// maxInstanceNamespaces limits EngineInstance.namespace_ids.
+const maxInstanceNamespaces = 16
 
 // MaxKeptNamespaces limits the namespaces that one attachment protects from expiry. Further ones
 // expire a day after their last use.
@@ -281,4 +286,17 @@ func (a *Attachment) resolveLayout(id paging.NamespaceID) (*paging.Layout, error
 		a.lastNamespace.Store(&namespaceEntry{id, layout})
 	}
 	return layout, err
+}
+
+// describeInstance returns the attachment's engine with the namespaces that it uses.
+func (a *Attachment) describeInstance() *kvtierv1.EngineInstance {
+	inst := proto.CloneOf(a.instance)
+	inst.NamespaceIds = nil
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, id := range a.namespaces[max(len(a.namespaces)-maxInstanceNamespaces, 0):] {
+		inst.NamespaceIds = append(inst.NamespaceIds, id[:])
+	}
+	return inst
 }

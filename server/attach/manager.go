@@ -263,7 +263,7 @@ func (m *Manager) FindActive(caller auth.Caller, id ID) (*Attachment, error) {
 func (m *Manager) Instances(tenant string) (out []*kvtierv1.EngineInstance) {
 	for _, a := range m.attachments.all() {
 		if a.instance != nil && a.caller.Tenant == tenant && a.Err() == nil {
-			out = append(out, a.instance)
+			out = append(out, a.describeInstance())
 		}
 	}
 	return out

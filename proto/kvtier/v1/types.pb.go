@@ -704,7 +704,10 @@ type EngineInstance struct {
 	// Base URL of its HTTP API, "http[s]://host[:port]". Empty: route lookups do not return it.
 	Url string `protobuf:"bytes,11,opt,name=url,proto3" json:"url,omitempty"`
 	// Other names under which it serves the model: at most 16, of up to 256 bytes each.
-	Aliases       []string `protobuf:"bytes,12,rep,name=aliases,proto3" json:"aliases,omitempty"`
+	Aliases []string `protobuf:"bytes,12,rep,name=aliases,proto3" json:"aliases,omitempty"`
+	// Set by the node: the last 16 namespaces that the engine's attachment registered, 32 bytes each.
+	// Empty: unknown.
+	NamespaceIds  [][]byte `protobuf:"bytes,13,rep,name=namespace_ids,json=namespaceIds,proto3" json:"namespace_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -823,6 +826,13 @@ func (x *EngineInstance) GetAliases() []string {
 	return nil
 }
 
+func (x *EngineInstance) GetNamespaceIds() [][]byte {
+	if x != nil {
+		return x.NamespaceIds
+	}
+	return nil
+}
+
 var File_kvtier_v1_types_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_types_proto_rawDesc = "" +
@@ -863,7 +873,7 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\x0fblocks_per_page\x18\x03 \x01(\rR\rblocksPerPage\x12\x1f\n" +
 	"\vlast_blocks\x18\x04 \x01(\rR\n" +
 	"lastBlocks\x12\x14\n" +
-	"\x05ranks\x18\x05 \x03(\rR\x05ranks\"\xc4\x02\n" +
+	"\x05ranks\x18\x05 \x03(\rR\x05ranks\"\xe9\x02\n" +
 	"\x0eEngineInstance\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05model\x18\x02 \x01(\tR\x05model\x12\x12\n" +
@@ -878,7 +888,8 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\x0freplay_endpoint\x18\n" +
 	" \x01(\tR\x0ereplayEndpoint\x12\x10\n" +
 	"\x03url\x18\v \x01(\tR\x03url\x12\x18\n" +
-	"\aaliases\x18\f \x03(\tR\aaliasesB\n" +
+	"\aaliases\x18\f \x03(\tR\aaliases\x12#\n" +
+	"\rnamespace_ids\x18\r \x03(\fR\fnamespaceIdsB\n" +
 	"\n" +
 	"\b_dp_rank*X\n" +
 	"\x04Tier\x12\x14\n" +

@@ -124,9 +124,9 @@ func (api *API) query(
 	}
 
 	// Nodes without a registered instance are reported under their own name.
-	for id, prefix := range byNode {
+	for id, prefixes := range byNode {
 		if len(engines[id]) == 0 {
-			engines[id] = []*instance{{Id: prefix.GetName()}}
+			engines[id] = []*instance{{Id: prefixes.longestFor(nil).GetName()}}
 		}
 	}
 
@@ -134,10 +134,10 @@ func (api *API) query(
 	for id := range engines {
 		// Most routers read only the lengths, so a draining node must not report a match. As with
 		// /route, it keeps the sessions that it still owns.
-		prefix := byNode[id]
+		prefixes := byNode[id]
 		draining := api.isDraining(id)
 		if draining && !owner.is(id) {
-			prefix = nil
+			prefixes = nil
 		}
 
 		for _, inst := range engines[id] {
@@ -147,7 +147,7 @@ func (api *API) query(
 
 			// The data-parallel ranks of one instance can be on several nodes.
 			m := cmp.Or(out[inst.GetId()], &match{DP: map[string]uint64{}})
-			m.addRank(fmt.Sprint(inst.GetDpRank()), prefix)
+			m.addRank(fmt.Sprint(inst.GetDpRank()), prefixes.longestFor(inst))
 			m.URL = cmp.Or(m.URL, inst.GetUrl())
 			m.Owner = m.Owner || owner.is(id)
 			m.Draining = m.Draining || draining
@@ -185,19 +185,35 @@ func (m *match) addRank(rank string, prefix *kvtierv1.NodePrefix) {
 	m.DP[rank] = max(m.DP[rank], longest)
 }
 
-// longestPrefixes returns each node's longest nonempty prefix over all namespaces that match q.
+// nodePrefixes holds one node's nonempty prefixes, by namespace.
+type nodePrefixes map[paging.NamespaceID]*kvtierv1.NodePrefix
+
+// longestFor returns the longest prefix that inst can load, or nil. If inst is nil or its namespaces
+// are unknown, it considers them all.
+func (prefixes nodePrefixes) longestFor(inst *instance) (longest *kvtierv1.NodePrefix) {
+	used := inst.GetNamespaceIds()
+	for id, prefix := range prefixes {
+		canLoad := len(used) == 0 || slices.ContainsFunc(used, func(b []byte) bool { return bytes.Equal(b, id[:]) })
+		if canLoad && prefix.GetUsableTokens() > longest.GetUsableTokens() {
+			longest = prefix
+		}
+	}
+	return longest
+}
+
+// longestPrefixes returns each node's prefixes in the namespaces that match q.
 func (api *API) longestPrefixes(
 	ctx context.Context,
 	c auth.Caller,
 	q *routerQuery,
 	byHash bool,
-) (map[ids.NodeID]*kvtierv1.NodePrefix, error) {
-	byNode := map[ids.NodeID]*kvtierv1.NodePrefix{}
+) (map[ids.NodeID]nodePrefixes, error) {
+	byNode := map[ids.NodeID]nodePrefixes{}
 	var hashErr error // returned only if no namespace could be queried
 	queried := false
 
 	// A model may have several namespaces, one per layout and salt, and the router does not know
-	// which one an engine uses. Query them all and keep each node's best result.
+	// which one an engine uses. Query them all.
 	selection := api.locator.Resolve(paging.Selector{Tenant: q.Tenant, Model: q.Model})
 	for id, ns := range api.locator.Namespaces() {
 		blockSizeMatches := q.BlockSize == 0 || q.BlockSize == ns.Layout.BlockTokens
@@ -224,8 +240,11 @@ func (api *API) longestPrefixes(
 			return nil, err
 		}
 		for _, p := range res.Nodes {
-			if node := ids.NodeID(p.GetNode()); p.GetUsableTokens() > byNode[node].GetUsableTokens() {
-				byNode[node] = p
+			if node := ids.NodeID(p.GetNode()); p.GetUsableTokens() > 0 {
+				if byNode[node] == nil {
+					byNode[node] = nodePrefixes{}
+				}
+				byNode[node][id] = p
 			}
 		}
 	}

@@ -168,7 +168,7 @@ class Part(_message.Message):
     def __init__(self, name: _Optional[str] = ..., page_bytes: _Optional[int] = ..., blocks_per_page: _Optional[int] = ..., last_blocks: _Optional[int] = ..., ranks: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class EngineInstance(_message.Message):
-    __slots__ = ("id", "model", "lora", "tenant", "block_size", "dp_rank", "salt", "type", "endpoint", "replay_endpoint", "url", "aliases")
+    __slots__ = ("id", "model", "lora", "tenant", "block_size", "dp_rank", "salt", "type", "endpoint", "replay_endpoint", "url", "aliases", "namespace_ids")
     ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     LORA_FIELD_NUMBER: _ClassVar[int]
@@ -181,6 +181,7 @@ class EngineInstance(_message.Message):
     REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
     ALIASES_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACE_IDS_FIELD_NUMBER: _ClassVar[int]
     id: str
     model: str
     lora: str
@@ -193,4 +194,5 @@ class EngineInstance(_message.Message):
     replay_endpoint: str
     url: str
     aliases: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, id: _Optional[str] = ..., model: _Optional[str] = ..., lora: _Optional[str] = ..., tenant: _Optional[str] = ..., block_size: _Optional[int] = ..., dp_rank: _Optional[int] = ..., salt: _Optional[str] = ..., type: _Optional[str] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., url: _Optional[str] = ..., aliases: _Optional[_Iterable[str]] = ...) -> None: ...
+    namespace_ids: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, id: _Optional[str] = ..., model: _Optional[str] = ..., lora: _Optional[str] = ..., tenant: _Optional[str] = ..., block_size: _Optional[int] = ..., dp_rank: _Optional[int] = ..., salt: _Optional[str] = ..., type: _Optional[str] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., url: _Optional[str] = ..., aliases: _Optional[_Iterable[str]] = ..., namespace_ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
