@@ -140,8 +140,10 @@ func TestEquallySlowDisksStayInUse(t *testing.T) {
 	t.Parallel()
 	runWithDisks(t, 4, func(t *testing.T, cache *testCache, disks []*tiertest.Faulty) {
 		cache.serveFor(3 * time.Second)
+
+		// Placement varies from run to run, so any one disk must be able to serve a whole prompt in time.
 		for _, d := range disks {
-			limitReads(d, mib)
+			limitReads(d, 2*mib)
 		}
 		for range 5 {
 			if rate := cache.serveFor(time.Second); rate != 1 || cache.slowDisks() != nil {
