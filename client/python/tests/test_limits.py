@@ -25,8 +25,8 @@ def test_long_prompt_of_wide_layout(shared_node: Node) -> None:
     with local_client(shared_node) as local, remote_client(shared_node, read_buffer_bytes=32 * blocks) as remote:
         ns = local.register(layout)
         remote.register(layout)
-        write(local, ns, hashes[:-window], parts=1 << 71, raise_on_failure=True)
-        write(remote, ns, hashes[-window:], first_block=blocks - window, raise_on_failure=True)
+        write(local, ns, hashes[:-window], parts=1 << 71)
+        write(remote, ns, hashes[-window:], first_block=blocks - window)
 
         for client in (local, remote):
             assert client.lookup(ns, hashes).usable_blocks == blocks
@@ -41,7 +41,7 @@ def test_hashes_beyond_the_default_grpc_message_size(shared_node: Node) -> None:
     hashes = chain(2, 140_000)
     with local_client(shared_node) as client:
         ns = client.register(LAYOUT)
-        write(client, ns, hashes[:3], raise_on_failure=True)
+        write(client, ns, hashes[:3])
         assert client.fetch(ns, hashes).usable_blocks == 3
         assert client.drop(ns, hashes).count(kvtier.ItemOutcome.MISSING) == len(hashes) - 3
 
