@@ -44,11 +44,12 @@ def finish_saves(engine: SimulatedEngine) -> None:
 def test_rpcs_per_decode_step(start: Start, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, model: str) -> None:
     """256 requests with sessions decode for one period of their saves (272 steps), while another is queued."""
     requests, steps = 256, 272
-    options = {"max_num_seqs": requests, "max_num_batched_tokens": 8192, "num_gpu_blocks_override": 20_000}
+    options = {"max_num_seqs": requests, "max_num_batched_tokens": 8192, "num_gpu_blocks_override": 33_000}
     node = nodes(bootstrap="true", **CLUSTER | {"ram": "512MiB"})
     engine = start(node, MODELS[model], overlap=True, engine=options, staging_bytes=8 << 20)
+    # Requests are admitted in different steps. The first ones must outlast the wait for the last.
     running = [
-        engine.add(prompt(BLOCK + i % BLOCK + 1, seed=i), new=560, params={"kvtier": {"session": f"s{i}"}})
+        engine.add(prompt(BLOCK + i % BLOCK + 1, seed=i), new=2000, params={"kvtier": {"session": f"s{i}"}})
         for i in range(requests)
     ]
     engine.add(prompt(BLOCK))
