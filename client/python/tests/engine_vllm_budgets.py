@@ -40,20 +40,28 @@ def finish_saves(engine: SimulatedEngine) -> None:
         worker.connector.worker.saver.wait_for_jobs()
 
 
+def finish_lookups(engine: SimulatedEngine) -> None:
+    """Wait for the calls that replace the index while a namespace is new. Simulated steps would outrun them."""
+    for tracked in engine.connector_scheduler._queued.values():
+        if tracked.match is not None and tracked.match.future is not None:
+            tracked.match.future.result()
+
+
 @each_model
 def test_rpcs_per_decode_step(start: Start, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, model: str) -> None:
     """256 requests with sessions decode for one period of their saves (272 steps), while another is queued."""
     requests, steps = 256, 272
-    options = {"max_num_seqs": requests, "max_num_batched_tokens": 8192, "num_gpu_blocks_override": 33_000}
+    options = {"max_num_seqs": requests, "max_num_batched_tokens": 8192, "num_gpu_blocks_override": 20_000}
     node = nodes(bootstrap="true", **CLUSTER | {"ram": "512MiB"})
     engine = start(node, MODELS[model], overlap=True, engine=options, staging_bytes=8 << 20)
-    # Requests are admitted in different steps. The first ones must outlast the wait for the last.
     running = [
-        engine.add(prompt(BLOCK + i % BLOCK + 1, seed=i), new=2000, params={"kvtier": {"session": f"s{i}"}})
+        engine.add(prompt(BLOCK + i % BLOCK + 1, seed=i), new=560, params={"kvtier": {"session": f"s{i}"}})
         for i in range(requests)
     ]
     engine.add(prompt(BLOCK))
-    engine.step_until(lambda: all(request.num_output_tokens > 32 for request in running))
+    while not all(request.num_output_tokens > 32 for request in running):
+        engine.step()
+        finish_lookups(engine)
     scheduler_client = engine.connector_scheduler.link.client
 
     def await_appends(blocks: int) -> None:

@@ -189,6 +189,7 @@ func (g *guard) protectUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 		defer cancel()
 
 		err = g.run(ctx, c, func() (err error) {
+			g.awaitStartup(ctx, c)
 			resp, err = handler(srv, ctx, func(m any) error { return g.receive(ctx, c, recv, m) }, nil)
 			g.reportIfStale(ctx, c)
 			if err != nil {
@@ -222,9 +223,18 @@ func (g *guard) protectStream(handler grpc.StreamHandler, clientStreaming bool) 
 		c := callFrom(ctx)
 		c.clientStreaming = clientStreaming
 		return g.run(ctx, c, func() error {
+			g.awaitStartup(ctx, c)
 			g.reportIfStale(ctx, c)
 			return handler(srv, &guardedStream{stream, g, c})
 		})
+	}
+}
+
+// awaitStartup briefly delays an administrator's call if this node has only just started.
+func (g *guard) awaitStartup(ctx context.Context, c *call) {
+	isAdmin := c.rule.permission == auth.ReadAdmin || c.rule.permission == auth.WriteAdmin
+	if node := g.locator.Cluster.Node(); node != nil && isAdmin {
+		node.Directory().AwaitStartup(ctx)
 	}
 }
 

@@ -75,6 +75,7 @@ func Open(cfg Config) (*Directory, error) {
 		raftCallPermits: make(chan struct{}, maxProposals),
 		feed:            newSessionFeed(),
 	}
+	d.freshness.started = time.Now()
 	d.nodeGate.contendedLimit = contendedLimitOnNode
 	d.leaderGate.contendedLimit = contendedLimitOnLeader
 	d.checkpoints = make(chan checkpoint, 1)

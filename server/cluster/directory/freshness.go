@@ -1,6 +1,7 @@
 package directory
 
 import (
+	"context"
 	"fmt"
 	"sync"
 	"time"
@@ -12,13 +13,17 @@ import (
 // leaderInterval, at which even an idle leader commits an entry.
 const minStaleAfter = 3 * time.Second
 
+// startupGrace is how long a replica that has just started is expected to take to catch up.
+const startupGrace = 5 * time.Second
+
 // freshness tracks how recent the local replica is. Heartbeats do not show that: they keep arriving
 // when larger messages are lost, or when the replica cannot keep up.
 //
 // It takes the commit index that the leader announced last as its target. Once the replica has
 // applied that index, it is as recent as that announcement, and the next one becomes the target.
 type freshness struct {
-	target commitNotice // owned by watchdogLoop
+	started time.Time
+	target  commitNotice // owned by watchdogLoop
 
 	mu      sync.Mutex
 	current time.Time // the replica has everything that was committed before this time
@@ -64,6 +69,18 @@ func (d *Directory) observeFreshness(r *replica) {
 			return
 		}
 		f.advance(notice.at)
+	}
+}
+
+// AwaitStartup waits until the replica has been up to date once, so that a command that follows the
+// node's start is not answered as stale. It returns at once after the first startupGrace.
+func (d *Directory) AwaitStartup(ctx context.Context) {
+	for d.freshness.lastCurrent().IsZero() && time.Since(d.freshness.started) < startupGrace {
+		select {
+		case <-time.After(watchdogInterval / 4):
+		case <-ctx.Done():
+			return
+		}
 	}
 }
 
