@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/speed"
 )
 
 // catalog records where every page is. A level is RAM, the HBM of one device, or the disks, and a
@@ -49,6 +50,7 @@ func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 		l := newMemoryLevel(paging.TierHBM, device)
 		l.device = i
 		l.copyIDs = make(map[blockID]uint32)
+		l.speed = new(speed.Meter)
 		c.devices = append(c.devices, l)
 	}
 	c.ram = newMemoryLevel(paging.TierRAM, cfg.Arena)

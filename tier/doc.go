@@ -60,13 +60,13 @@
 //
 // An unreadable or corrupt copy is dropped, counted and reported as a miss. A disk that rejects
 // writes is bypassed until it recovers, and blocks that exist only on a hung disk may be written
-// again. A disk that is far slower than the others is treated as absent until it recovers
-// (slowdisk.go). A failed device loses its copies and does not affect other devices. When write-back
-// falls behind, the coldest dirty blocks are dropped and counted; leased blocks and durable commits
-// never are.
+// again. A disk or device that is far slower than the others is treated as absent until it recovers
+// (slowdisk.go, slowdevice.go). A failed device loses its copies and does not affect other devices.
+// When write-back falls behind, the coldest dirty blocks are dropped and counted; leased blocks and
+// durable commits never are.
 //
 // # Goroutines
 //
-// The flusher has one goroutine from Open to Close. Every running batch, prefetch, purge and disk
-// probe has a goroutine of its own.
+// The flusher has one goroutine from Open to Close. Every running batch, prefetch, purge and probe
+// has a goroutine of its own.
 package tier

@@ -142,8 +142,8 @@ func (h *Hierarchy) eachBlockLocked(visit func(b *block)) {
 }
 
 // Tick expires reservations, incomplete blocks, pins, prefetches and idle namespaces, drains
-// recalled extents, and notices failed devices and slow disks. Call it a few times per second. Commit
-// enforces reservation deadlines even without it.
+// recalled extents, and notices failed or slow devices and slow disks. Call it a few times per second.
+// Commit enforces reservation deadlines even without it.
 func (h *Hierarchy) Tick() {
 	now := time.Now()
 	h.mu.Lock()
@@ -153,22 +153,14 @@ func (h *Hierarchy) Tick() {
 	}
 
 	h.judgeDisksLocked(now)
+	h.judgeDevicesLocked(now)
 	h.reservations.expireLocked(now)
 	h.retention.expire(uint32(now.Unix()), func() { h.mu.maybeYield(4 * lookupCost) })
 
-	// Empty the extents that the arenas are moving to other tenants, and hide the copies on a
-	// device that has just failed.
+	// Empty the extents that the arenas are moving to other tenants.
 	h.evictor.evictRecalledLocked(h.catalog.ram)
 	for _, l := range h.catalog.devices {
 		h.evictor.evictRecalledLocked(l)
-		if !l.failed && l.arena.Usage().State == Bypass {
-			l.failed = true
-			h.eachBlockLocked(func(b *block) {
-				if l.copyID(b) != 0 {
-					h.catalog.hideDeviceCopy(l, b)
-				}
-			})
-		}
 	}
 
 	// Deleting a namespace from a disk is I/O, so it happens after unlocking.

@@ -7,6 +7,7 @@ import (
 	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/speed"
 )
 
 // level is one cache level: RAM, the HBM of one device, or all disks together. A block's pages in a
@@ -30,7 +31,8 @@ type level struct {
 	copyIDs     map[blockID]uint32              // for HBM; the other levels use fields of the block
 	policyNodes policy.Blocks                   // per-copy policy state, shared by the tenants' policies
 	shares      []*tenantShare                  // indexed by tenant number
-	failed      bool                            // the device has failed, so none of its copies is readable
+	speed       *speed.Meter                    // for HBM
+	bypassed    bool                            // the device has failed or is too slow, so none of its copies is readable
 
 	blocks        int64 // copies that have pages
 	evictedBlocks int64
@@ -239,7 +241,7 @@ func (l *level) refsOf(b *block) []Ref {
 
 // ref returns the ref of a readable page, or 0.
 func (l *level) ref(b *block, part int) Ref {
-	if c := l.copyOf(b); c == nil || c.has(hidden) || l.failed {
+	if c := l.copyOf(b); c == nil || c.has(hidden) || l.bypassed {
 		return 0
 	}
 	return l.refsOf(b)[part]
@@ -248,7 +250,7 @@ func (l *level) ref(b *block, part int) Ref {
 // parts returns the parts of b that are readable in this level.
 func (l *level) parts(b *block) (parts paging.PartSet) {
 	c := l.copyOf(b)
-	if c == nil || c.units == 0 || c.has(hidden) || l.failed {
+	if c == nil || c.units == 0 || c.has(hidden) || l.bypassed {
 		return parts
 	}
 

@@ -260,7 +260,9 @@ func (l *loader) advanceRowLocked(i int) allocFailure {
 			l.onReady(i)
 		}
 		return allocFailure{}
-	case l.target.failed:
+	case l.target.bypassed && l.target.speed.Excluded():
+		return allocFailure{reason: paging.ReasonTooSlow}
+	case l.target.bypassed:
 		return allocFailure{reason: paging.ReasonIO}
 	case l.target.copyOf(blk).has(hidden): // a corrupt copy that others have pinned is in the way
 		return allocFailure{reason: paging.ReasonCorrupt}

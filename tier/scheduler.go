@@ -19,7 +19,7 @@ import (
 //
 // A transfer moves one page. Callers that need the same page share one transfer, which is cancelled
 // if they all withdraw before it starts. A running transfer completes, and its page is cached,
-// unless it is abandoned because its disk is slow.
+// unless it is abandoned because its disk or device is slow.
 //
 // Each disk, each direction of each device, and the network has its own queue, called a lane, so a
 // slow or hung resource does not delay the others. The transfers of one request form a flow. A lane
@@ -369,14 +369,19 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 
 	// Look up the driver while the lock is held, because DetachDisk may clear it.
 	var driver Durable
-	var diskSpeed *speed.Meter
+	var meter *speed.Meter
 	batch.started = time.Now()
 	l.inDriver = append(l.inDriver, batch)
-	if first := batch.transfers[0]; first.from == s.catalog.disk {
+	switch first := batch.transfers[0]; first.from {
+	case s.catalog.disk:
 		d := s.catalog.disks.diskOf(first.source)
-		driver, diskSpeed = d.driver, d.speed
-		diskSpeed.Start(batch.started)
+		driver, meter = d.driver, d.speed
+	case s.catalog.ram:
+		meter = first.to.speed
+	default:
+		meter = first.from.speed
 	}
+	meter.Start(batch.started)
 
 	s.lifecycle.workers.Go(func() {
 		// If the batch hangs, let the lane start another in its place.
@@ -408,18 +413,13 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 		}
 
 		l.inDriver = slices.DeleteFunc(l.inDriver, func(other *transferBatch) bool { return other == batch })
-		if diskSpeed != nil {
-			recordDiskRead(diskSpeed, batch, start, end, errs)
-		}
+		recordBatch(meter, batch, start, end, errs)
 
 		for i, t := range batch.transfers {
 			if t.abandonedIn == nil {
 				s.finishLocked(t, batch.queue.flow, pages[i].Checksum, errs[i])
-			} else if t.to != nil {
-				s.lifecycle.afterIOLocked(
-					errs[i],
-					func() { s.catalog.freeReserved(t.to, t.abandonedIn, t.part, t.slot) },
-				)
+			} else {
+				s.lifecycle.afterIOLocked(errs[i], func() { s.releaseAbandonedLocked(t) })
 			}
 		}
 		l.finishBatch(batch)
@@ -498,6 +498,8 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 			catalog.publish(t.to, blk, t.part, t.slot, sum)
 			t.slot = 0
 		}
+	case errors.Is(err, errTooSlow) && t.from.kind == paging.TierHBM && catalog.sourceLevel(blk, t.part) != nil:
+		// The waiters request the page again from another device or a disk.
 	case runner == nil:
 		reason = reasonOfError(err, paging.ReasonIO)
 	default:
@@ -637,7 +639,7 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 // reasonOfError returns the miss reason for an error, or fallback if there is no specific one.
 func reasonOfError(err error, fallback paging.Reason) paging.Reason {
 	switch {
-	case errors.Is(err, errSlowDisk):
+	case errors.Is(err, errTooSlow):
 		return paging.ReasonTooSlow
 	case errors.Is(err, paging.ErrCorrupt):
 		return paging.ReasonCorrupt

@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"time"
@@ -13,8 +14,8 @@ import (
 // the others. An excluded disk keeps its pages, but nobody sees them: lookups miss, peers are not
 // offered them, and engines may write them again. They return when the disk recovers.
 
-// errSlowDisk ends the transfers that wait for a slow disk.
-var errSlowDisk = fmt.Errorf("the disk is too slow: %w", paging.ErrUnavailable)
+// errTooSlow ends the transfers that wait for a slow disk or device.
+var errTooSlow = fmt.Errorf("the disk or device is too slow: %w", paging.ErrUnavailable)
 
 // judgeDisksLocked excludes and restores disks, and starts their probes. It may release the lock.
 func (h *Hierarchy) judgeDisksLocked(now time.Time) {
@@ -27,7 +28,7 @@ func (h *Hierarchy) judgeDisksLocked(now time.Time) {
 	}
 
 	for _, i := range speed.Judge(now, meters) {
-		h.probeDiskLocked(attached[i])
+		h.probeLocked(attached[i].driver.Probe, meters[i])
 	}
 
 	for _, d := range attached {
@@ -41,8 +42,9 @@ func (h *Hierarchy) judgeDisksLocked(now time.Time) {
 	}
 }
 
-// recordDiskRead reports a batch that has ended to its disk's meter and its lane. The lock must be held.
-func recordDiskRead(meter *speed.Meter, batch *transferBatch, start, end time.Time, errs []error) {
+// recordBatch reports a batch that has ended to its lane, and to the meter of its disk or device. The
+// lock must be held.
+func recordBatch(meter *speed.Meter, batch *transferBatch, start, end time.Time, errs []error) {
 	l := batch.queue.lane
 	read := speed.Read{Start: start, End: end, Saturated: l.hasBacklog()}
 	for i, t := range batch.transfers {
@@ -59,11 +61,10 @@ func recordDiskRead(meter *speed.Meter, batch *transferBatch, start, end time.Ti
 	}
 }
 
-// probeDiskLocked measures a disk in the background.
-func (h *Hierarchy) probeDiskLocked(d *disk) {
-	driver, meter := d.driver, d.speed
+// probeLocked measures a disk or device in the background.
+func (h *Hierarchy) probeLocked(probe func(context.Context) (int64, time.Duration), meter *speed.Meter) {
 	h.lifecycle.workers.Go(func() {
-		bytes, took := driver.Probe(h.lifecycle.requestCtx)
+		bytes, took := probe(h.lifecycle.requestCtx)
 		now := time.Now()
 
 		h.mu.Lock()
@@ -100,7 +101,8 @@ func (h *Hierarchy) reportExclusionLocked(d *disk) {
 	})
 }
 
-// abandonLaneLocked ends all transfers on the lane of an excluded disk, except those of a scrub.
+// abandonLaneLocked ends all transfers on a lane of an excluded disk or device, except those of a
+// scrub.
 func (s *scheduler) abandonLaneLocked(l *lane) {
 	var transfers []*transfer
 	for _, batch := range l.inDriver {
@@ -118,14 +120,18 @@ func (s *scheduler) abandonLaneLocked(l *lane) {
 	}
 }
 
-// abandonLocked ends a disk transfer at once, so that its page can come from a peer or be written
-// again. If the read is running, it keeps only its slot, and its result is discarded.
+// abandonLocked ends a local transfer at once, so that its page can come from another source or be
+// written again. If it is running, it keeps only the memory that the driver uses, and its result is
+// discarded.
 func (s *scheduler) abandonLocked(t *transfer) {
 	switch t.state {
 	case transferDone:
 		return
 	case transferRunning:
 		t.abandonedIn = s.catalog.index.namespaceOf(t.block)
+		if t.from != s.catalog.disk {
+			t.from.pin(t.block)
+		}
 	case transferQueued:
 		t.lane.queuedPages--
 
@@ -134,7 +140,17 @@ func (s *scheduler) abandonLocked(t *transfer) {
 			t.waiters[0].flow.queueOn(t.lane).addPeerBytes(t.bytes)
 		}
 	}
-	s.finishLocked(t, nil, 0, errSlowDisk)
+	s.finishLocked(t, nil, 0, errTooSlow)
+}
+
+// releaseAbandonedLocked frees what abandonLocked has kept, once the driver no longer uses it.
+func (s *scheduler) releaseAbandonedLocked(t *transfer) {
+	if t.to != nil {
+		s.catalog.freeReserved(t.to, t.abandonedIn, t.part, t.slot)
+	}
+	if t.from != s.catalog.disk {
+		s.catalog.unpin(t.from, t.block)
+	}
 }
 
 // isOverdue reports whether the lane's reads currently take so long that another source is worth asking.

@@ -31,16 +31,21 @@ func runWithDisks(t *testing.T, count int, test func(t *testing.T, cache *testCa
 		}
 
 		cache := openCache(t, singlePartNamespace(pageBytes), 16*mib, tier.Config{}, drivers...)
-		var ticks sync.WaitGroup
-		ticks.Go(func() {
-			for t.Context().Err() == nil {
-				cache.Tick()
-				time.Sleep(250 * time.Millisecond)
-			}
-		})
-		t.Cleanup(ticks.Wait)
+		cache.tickUntilEnd()
 		test(t, cache, disks)
 	})
+}
+
+// tickUntilEnd calls Tick in the background until the test ends.
+func (cache *testCache) tickUntilEnd() {
+	var ticks sync.WaitGroup
+	ticks.Go(func() {
+		for cache.t.Context().Err() == nil {
+			cache.Tick()
+			time.Sleep(250 * time.Millisecond)
+		}
+	})
+	cache.t.Cleanup(ticks.Wait)
 }
 
 // fetchWithin fetches a prompt as an engine would, and returns the hits and the reason of the first miss.

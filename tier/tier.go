@@ -285,6 +285,10 @@ type Device interface {
 	// LoadAll copies the page at refs[i] into dst[i], verifies it against pages[i].Checksum, and
 	// sets errs[i] to nil or to one of the errors of Durable.Load.
 	LoadAll(pages []Page, refs []Ref, dst [][]byte, errs []error)
+
+	// Probe is like Durable.Probe, and measures copies in both directions. A copy that has started is
+	// not cancelled by ctx.
+	Probe(ctx context.Context) (bytes int64, took time.Duration)
 }
 
 // Pool describes a Device's memory to the engines that map it.

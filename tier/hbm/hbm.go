@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/paging"
@@ -184,6 +185,39 @@ func (a *Arena) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs [
 			errs[i] = fmt.Errorf("the page on the device does not match its checksum: %w", paging.ErrCorrupt)
 		}
 	}
+}
+
+// A probe copies probeCopyBytes at a time, until it reaches probeBytes or probeTime.
+const (
+	probeCopyBytes = 1 << 20
+	probeBytes     = 8 << 20
+	probeTime      = 200 * time.Millisecond
+)
+
+// Probe implements tier.Device. It uses memory of its own, because the pool may be full or empty.
+func (a *Arena) Probe(ctx context.Context) (bytes int64, took time.Duration) {
+	a.closeMu.RLock()
+	defer a.closeMu.RUnlock()
+	if a.closed {
+		return 0, 0
+	}
+
+	scratch, err := a.cfg.Device.Alloc(probeCopyBytes, gpu.Private)
+	if err != nil {
+		a.cfg.Logger.Debug("cannot measure the speed of the device", "error", err)
+		return 0, 0
+	}
+	defer scratch.Free() //nolint:errcheck // it fails only if the device has, and closing that frees it
+
+	item := pageTransfer{slot: scratch.Addr(), host: make([]byte, probeCopyBytes)}
+	start := time.Now()
+	for ; bytes < probeBytes && time.Since(start) < probeTime && ctx.Err() == nil; bytes += probeCopyBytes {
+		item.toDevice = !item.toDevice
+		if a.transfer([]pageTransfer{item}) != nil { //nolint:contextcheck // a copy cannot be cancelled
+			break
+		}
+	}
+	return bytes, time.Since(start)
 }
 
 // transfer runs items on a lane. An error applies to all of them. The caller holds a.closeMu and

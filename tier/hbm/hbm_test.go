@@ -148,6 +148,14 @@ func (b *batch) checkErrors(t *testing.T, what string) {
 	}
 }
 
+// A probe needs no stored page, and leaks no device memory.
+func TestProbe(t *testing.T) {
+	hbm := openArena(t, Config{Device: openHostDevice(t, true /* strict */), BudgetBytes: 64 << 20})
+	if bytes, took := hbm.Probe(t.Context()); bytes == 0 || took == 0 {
+		t.Errorf("Probe = %d bytes in %v, want a measurement", bytes, took)
+	}
+}
+
 // Batches work with registered and unregistered memory, and a modified slot is detected on the way
 // out.
 func TestBatches(t *testing.T) {

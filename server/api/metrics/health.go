@@ -96,6 +96,12 @@ func (m *Monitor) tierProblems() (out []string) {
 		} else if u.Degraded {
 			out = append(out, fmt.Sprintf("tier hbm on device %v: %s", d, u.Reason))
 		}
+		if d.HBM == nil {
+			continue
+		}
+		if problem := m.Hierarchy.DeviceSpeedProblem(d.Index); problem != "" {
+			out = append(out, fmt.Sprintf("device %v is degraded: %s", d, problem))
+		}
 	}
 
 	addTierProblem(paging.TierRAM, m.RAM.Usage())
