@@ -137,6 +137,27 @@ func TestPartialPartitionOfTheLeader(t *testing.T) {
 	}
 }
 
+// Gossip routes around a link on which only its own port is blocked, but health must still name it.
+func TestBlockedGossipPort(t *testing.T) {
+	c := startDroppingCluster(t)
+	link := fmt.Sprintf("%s cannot reach %s at %s:%d", harness.NodeName(0), harness.NodeName(1),
+		c.net.address(1), gossipPort)
+	for _, protocol := range []string{"UDP", "TCP"} {
+		ctx, cancel := context.WithTimeout(t.Context(), 3*bench.RecoveryTimeout)
+		defer cancel()
+		c.awaitHealthy(ctx)
+
+		c.net.drop(0, 1, fmt.Sprint(strings.ToLower(protocol), " dport ", gossipPort))
+		for node := range faultClusterNodes {
+			c.awaitOutput(ctx, node, "health", func(output string, ok bool) bool {
+				return !ok && strings.Contains(output, link) && strings.Contains(output, protocol)
+			})
+		}
+		c.must(c.AwaitPropagation(ctx, 0, 1))
+		c.healPartialFaults()
+	}
+}
+
 // Every command that reports cluster state must say that its node is cut off, and fail if its exit
 // code is a verdict.
 func TestCommandsOnACutOffNode(t *testing.T) {

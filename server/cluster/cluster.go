@@ -37,6 +37,8 @@ type Members interface {
 	Conflicts() int64
 	// GossipBlocked reports whether other nodes respond on their peer port but not to gossip.
 	GossipBlocked() bool
+	// Probe tests the direct path to a node's gossip port.
+	Probe(node placement.NodeInfo) error
 	// Refused counts packets that were not valid gossip of this cluster.
 	Refused() int64
 	// Duplicates delivers other peer addresses at which this node's ID has been seen.
@@ -264,7 +266,7 @@ func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 		defer stopPublishing()
 		n.claims.maintain(n.ctx)
 	})
-	n.loops.Go(func() { n.links.run(n.ctx, n.probeTargets) })
+	n.loops.Go(func() { n.links.run(n.ctx, n.probeTargets, n.members) })
 	n.loops.Go(n.verifyLoop)
 	n.loops.Go(n.maintenanceLoop)
 	n.loops.Go(n.announceLoop)

@@ -27,6 +27,8 @@ const (
 	// At most maxProbesPerTick probes start per tick, which limits the traffic in a large cluster.
 	linkTickInterval = 250 * time.Millisecond
 	maxProbesPerTick = 2
+
+	minGossipFailures = 2 // in a row, after which a gossip port is reported
 )
 
 // linkMonitor tests this node's link to each live peer. Gossip cannot do that: it uses another port,
@@ -34,7 +36,8 @@ const (
 //
 // A probe opens a new connection to the peer port, and sends linkProbeBytes each way. The first byte
 // of the reply says how often the peer's own probes of this node have failed, so both ends learn of
-// a fault that affects only one direction. It is safe for concurrent use.
+// a fault that affects only one direction. If that works, the gossip port is tested too. A fault there
+// is only reported, because pages and Raft do not use that port. It is safe for concurrent use.
 type linkMonitor struct {
 	mux     *peer.Mux
 	timeout time.Duration // for one probe
@@ -52,6 +55,9 @@ type link struct {
 	probedAt     time.Time // when the latest probe ended
 	failingSince time.Time
 	lastErr      error
+
+	gossipFailures int // in a row
+	gossipErr      error
 }
 
 // probeTarget is a node that gossip knows.
@@ -69,7 +75,7 @@ func newLinkMonitor(mux *peer.Mux, peerTimeout time.Duration, log *slog.Logger) 
 }
 
 // run probes the nodes that targets returns until ctx ends.
-func (m *linkMonitor) run(ctx context.Context, targets func() []probeTarget) {
+func (m *linkMonitor) run(ctx context.Context, targets func() []probeTarget, members Members) {
 	tick := time.NewTicker(linkTickInterval)
 	defer tick.Stop()
 
@@ -83,10 +89,16 @@ func (m *linkMonitor) run(ctx context.Context, targets func() []probeTarget) {
 		case <-tick.C:
 		}
 
-		for id, l := range m.startDueProbes(targets(), time.Now()) {
+		for node, l := range m.startDueProbes(targets(), time.Now()) {
 			probes.Go(func() {
-				if peerFailures, err := m.probe(ctx, id); ctx.Err() == nil {
-					m.recordProbe(l, peerFailures, err)
+				peerFailures, err := m.probe(ctx, node.ID)
+				if ctx.Err() != nil {
+					return
+				}
+
+				m.recordProbe(l, peerFailures, err)
+				if err == nil {
+					m.recordGossipProbe(l, members.Probe(node))
 				}
 			})
 		}
@@ -94,7 +106,7 @@ func (m *linkMonitor) run(ctx context.Context, targets func() []probeTarget) {
 }
 
 // startDueProbes updates the set of peers, and returns the links that the caller must probe now.
-func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[ids.NodeID]*link {
+func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[placement.NodeInfo]*link {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -121,10 +133,10 @@ func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[i
 	m.links = links
 
 	slices.SortFunc(due, func(a, b *link) int { return a.probedAt.Compare(b.probedAt) })
-	started := map[ids.NodeID]*link{}
+	started := map[placement.NodeInfo]*link{}
 	for _, l := range due[:min(len(due), maxProbesPerTick)] {
 		l.probing = true
-		started[l.peer.ID] = l
+		started[l.peer.NodeInfo] = l
 	}
 	return started
 }
@@ -200,6 +212,18 @@ func (m *linkMonitor) recordProbe(l *link, peerFailures int, err error) {
 	}
 }
 
+// recordGossipProbe updates a link with the result of a probe of the gossip port.
+func (m *linkMonitor) recordGossipProbe(l *link, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	l.gossipErr = err
+	l.gossipFailures++
+	if err == nil {
+		l.gossipFailures = 0
+	}
+}
+
 // state returns the state of the link to a live peer, and the zero value for any other node.
 func (m *linkMonitor) state(id ids.NodeID) placement.Link {
 	m.mu.Lock()
@@ -224,6 +248,9 @@ func (m *linkMonitor) brokenLinks(self string) (problems []string) {
 		case l.BrokenInbound():
 			problems = append(problems, fmt.Sprintf("%s cannot reach %s, although %s can reach %s; "+
 				"check the firewall of the peer port", l.peer.Name, self, self, l.peer.Name))
+		case l.gossipFailures >= minGossipFailures:
+			problems = append(problems,
+				fmt.Sprintf("%s cannot reach %s at %s: %v", self, l.peer.Name, l.peer.GossipAddress, l.gossipErr))
 		}
 	}
 	slices.Sort(problems)

@@ -1,6 +1,7 @@
 package clustertest
 
 import (
+	"errors"
 	"math/rand/v2"
 	"sync"
 	"time"
@@ -220,6 +221,18 @@ func (*Member) Refused() int64 { return 0 }
 
 // GossipBlocked implements cluster.Members.
 func (*Member) GossipBlocked() bool { return false }
+
+// Probe implements cluster.Members.
+func (m *Member) Probe(node placement.NodeInfo) error {
+	m.g.mu.Lock()
+	defer m.g.mu.Unlock()
+	for i, other := range m.g.nodes {
+		if other.ID == node.ID && (m.g.mute[i] || m.g.mute[m.self]) {
+			return errors.New("its gossip port does not answer")
+		}
+	}
+	return nil
+}
 
 // Duplicates implements cluster.Members.
 func (m *Member) Duplicates() <-chan string { return m.duplicates }

@@ -8,6 +8,7 @@ import (
 	"log"
 	"log/slog"
 	"net"
+	"net/netip"
 	"slices"
 	"strconv"
 	"sync"
@@ -40,6 +41,7 @@ const (
 	warnInterval        = time.Minute
 	maxAwareness        = 2 // a slow machine may probe this much slower
 	streamTimeout       = 3 * time.Second
+	pingAttempts        = 5 // of Probe, each of which waits probeTimeout
 	maxViewNodes        = 1024
 	maxClusterBytes     = 255
 )
@@ -273,8 +275,9 @@ type events struct {
 
 // change is the latest membership event of one node.
 type change struct {
-	meta []byte
-	seen bool // the node is alive
+	meta    []byte
+	address string
+	seen    bool // the node is alive
 }
 
 func newEvents() *events {
@@ -283,7 +286,7 @@ func newEvents() *events {
 
 // record stores a node's latest event and wakes viewLoop.
 func (e *events) record(n *memberlist.Node, seen bool) {
-	c := change{meta: slices.Clone(n.Meta), seen: seen}
+	c := change{meta: slices.Clone(n.Meta), address: n.Address(), seen: seen}
 	e.mu.Lock()
 	e.pending[n.Name] = c
 	e.mu.Unlock()
@@ -381,6 +384,7 @@ func nextView(old *placement.View, changes map[string]change, now time.Time) *pl
 			node.Incarnation = info.incarnation
 			node.Name = info.name
 			node.PeerAddress = info.peer
+			node.GossipAddress = update.address
 			node.RPCAddress = info.rpc
 			left = info.leaving
 		}
@@ -497,6 +501,39 @@ func (m *Members) failedPeers() (peers []string, alone bool) {
 		}
 	}
 	return slices.DeleteFunc(peers, func(address string) bool { return addressInUse[address] }), alone
+}
+
+// The ways in which Probe can fail. A reply to a ping is addressed to the sender's own gossip port, so
+// a failed ping does not tell which direction is blocked.
+var (
+	errNoPing   = errors.New("its gossip port does not answer over UDP; check the firewalls of both nodes")
+	errNoStream = errors.New("its gossip port accepts no TCP connection; check its firewall")
+)
+
+// Probe tests the direct path to a node's gossip port, which gossip itself replaces silently with one
+// through other nodes. It takes at most a few seconds.
+func (m *Members) Probe(node placement.NodeInfo) error {
+	address, err := netip.ParseAddrPort(node.GossipAddress)
+	if err != nil {
+		return fmt.Errorf("its gossip address is invalid: %w", err)
+	}
+
+	name := node.ID.String()
+	for range pingAttempts {
+		if _, err = m.list.Ping(name, net.UDPAddrFromAddrPort(address)); err == nil {
+			break
+		}
+	}
+	if err != nil {
+		return errNoPing
+	}
+
+	// The receiver ignores the message.
+	target := &memberlist.Node{Name: name, Addr: address.Addr().AsSlice(), Port: address.Port()}
+	if m.list.SendReliable(target, []byte{0}) != nil {
+		return errNoStream
+	}
+	return nil
 }
 
 // View returns the current view, which is never nil.

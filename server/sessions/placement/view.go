@@ -9,14 +9,15 @@ import (
 
 // NodeInfo is a node's gossiped state.
 type NodeInfo struct {
-	ID          ids.NodeID
-	Incarnation ids.Incarnation
-	Name        string    // display name
-	PeerAddress string    // host:port of its peer port
-	RPCAddress  string    // host:port of its gRPC port, if any
-	Seen        bool      // currently alive
-	Left        bool      // announced its departure
-	Since       time.Time // when Seen or Left last changed
+	ID            ids.NodeID
+	Incarnation   ids.Incarnation
+	Name          string    // display name
+	PeerAddress   string    // host:port of its peer port
+	GossipAddress string    // ip:port of its gossip port
+	RPCAddress    string    // host:port of its gRPC port, if any
+	Seen          bool      // currently alive
+	Left          bool      // announced its departure
+	Since         time.Time // when Seen or Left last changed
 }
 
 // View is an immutable snapshot of gossip membership. It is only a hint.
