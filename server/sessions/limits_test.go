@@ -92,6 +92,27 @@ func (m *testNode) startMigration(session string, to *testNode, req *kvtierv1.Mi
 	}
 }
 
+// An operator's migration replaces the tenant's, but not the other way round.
+func TestOperatorPreemptsTenantMigration(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		source := tc.Nodes[0]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 300)
+		byTenant := &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 1, Requester: dirstate.EnginePrefix + "t"}
+		source.startMigration("s", tc.Nodes[1], byTenant)
+		time.Sleep(time.Second)
+
+		source.startMigration("s", tc.Nodes[2],
+			&kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 30 * pageBytes, Requester: "maria"})
+		if _, err := source.svc.migrator.startLocal(t.Context(), "t/s", byTenant); !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("the tenant's next migration returned %v, want a refusal", err)
+		}
+		tc.Eventually(time.Minute, "the migration to end", func() bool { return !source.svc.migrator.isRunning("t/s") })
+		tc.awaitOwner("s", tc.Nodes[2])
+	})
+}
+
 // A resumed migration keeps its rate, tier, deadline and requester.
 func TestMigrationKeepsItsLimits(t *testing.T) {
 	t.Parallel()

@@ -6,7 +6,6 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -114,7 +113,7 @@ func (mg *migration) abort(reason string) {
 // owner returns the tenant whose share the migration uses, or fairslots.Operator if an operator or a
 // plan has requested it.
 func (mg *migration) owner() string {
-	if strings.HasPrefix(mg.opts.requester, dirstate.EnginePrefix) {
+	if mg.opts.isByTenant() {
 		return dirstate.TenantOf(mg.fullName)
 	}
 	return fairslots.Operator

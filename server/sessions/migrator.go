@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -26,6 +27,7 @@ const (
 	maxEndedMigrations      = 1024 // finished migrations whose result is kept
 	defaultMigrationTimeout = 10 * time.Minute
 	maxMigrationTimeout     = 24 * time.Hour
+	preemptTimeout          = 10 * time.Second // for a tenant's migration to stop
 	pollInterval            = 100 * time.Millisecond
 	minPollInterval         = 2 * time.Millisecond
 	maxLongPolls            = 16 // concurrent long polls; further ones return immediately
@@ -51,6 +53,7 @@ type migrator struct {
 	running    map[string]*migration                  // running or queued, by session
 	ended      map[string]*kvtierv1.MigrationProgress // final progress, by session
 	endedOrder []string                               // keys of ended, oldest first
+	preempting map[string]int                         // by session, the operators' migrations that are about to start
 	outcomes   outcomeCounts
 
 	auditLimit auditLimiter
@@ -58,13 +61,14 @@ type migrator struct {
 
 func newMigrator(e *env, records *recordView, hashes *hashStore) *migrator {
 	return &migrator{
-		env:       e,
-		records:   records,
-		hashes:    hashes,
-		slots:     fairslots.Pool{Slots: e.cfg.MaxMigrations, Overcommit: true},
-		longPolls: make(chan struct{}, maxLongPolls),
-		running:   map[string]*migration{},
-		ended:     map[string]*kvtierv1.MigrationProgress{},
+		env:        e,
+		records:    records,
+		hashes:     hashes,
+		slots:      fairslots.Pool{Slots: e.cfg.MaxMigrations, Overcommit: true},
+		longPolls:  make(chan struct{}, maxLongPolls),
+		running:    map[string]*migration{},
+		preempting: map[string]int{},
+		ended:      map[string]*kvtierv1.MigrationProgress{},
 	}
 }
 
@@ -140,6 +144,11 @@ type migrationOptions struct {
 	tier      paging.Tier // tier on the target
 	requester string      // for the audit log; empty for plans
 	pin       bool        // pin the session to the target
+}
+
+// isByTenant reports whether the session's tenant requested the migration, not an operator or a plan.
+func (opts *migrationOptions) isByTenant() bool {
+	return strings.HasPrefix(opts.requester, dirstate.EnginePrefix)
 }
 
 // remaining returns the time until the deadline. It is never 0, which would select the default.
@@ -372,12 +381,65 @@ func (m *migrator) startLocal(
 	}
 
 	plan.TargetName = node.Name
-	if !req.GetDryRun() {
-		if err := m.launch(rec, to, opts); err != nil { //nolint:contextcheck // the migration outlives the call
-			return nil, err
-		}
+	switch {
+	case req.GetDryRun():
+	case opts.isByTenant():
+		err = m.launch(rec, to, opts) //nolint:contextcheck // the migration outlives the call
+	default:
+		err = m.launchPreempting(ctx, rec, to, opts)
+	}
+	if err != nil {
+		return nil, err
 	}
 	return plan, nil
+}
+
+// launchPreempting is launch for an operator. It first aborts the tenant's own migration of the
+// session, and keeps the tenant from starting another.
+func (m *migrator) launchPreempting(
+	ctx context.Context,
+	rec *dirstate.Session,
+	to ids.NodeID,
+	opts migrationOptions,
+) error {
+	fullName := rec.GetSession()
+	m.mu.Lock()
+	m.preempting[fullName]++
+	other := m.running[fullName]
+	m.mu.Unlock()
+
+	defer func() {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		if m.preempting[fullName]--; m.preempting[fullName] == 0 {
+			delete(m.preempting, fullName)
+		}
+	}()
+
+	if other != nil && other.opts.isByTenant() {
+		other.abort("an operator is migrating the session")
+		ctx, cancel := context.WithTimeout(ctx, preemptTimeout)
+		defer cancel()
+		select {
+		case <-other.ended:
+		case <-ctx.Done():
+		}
+
+		// The abort comes too late for a migration that is already committing.
+		var err error
+		rec, err = m.records.await(ctx, fullName,
+			func(latest *dirstate.Session) bool { return targetOf(latest) == ids.NodeID{} })
+		switch {
+		case err != nil:
+			return fmt.Errorf("the tenant's migration of session %q has not stopped yet; try again: %w",
+				fullName, paging.ErrUnavailable)
+		case rec == nil:
+			return notFound(fullName)
+		case ownerOf(rec) != m.cfg.Self:
+			return m.movedError(rec)
+		}
+	}
+	return m.launch(rec, to, opts) //nolint:contextcheck // the migration outlives the call
 }
 
 var errTargetUnresponsive = errors.New("the target is not responding")
@@ -472,6 +534,9 @@ func (m *migrator) register(mg *migration) error {
 			name, other.to.Short(), paging.ErrInvalid)
 	}
 
+	if mg.opts.isByTenant() && m.preempting[mg.fullName] > 0 {
+		return fmt.Errorf("an operator is migrating session %q: %w", mg.fullName, paging.ErrUnavailable)
+	}
 	if m.closed {
 		return fmt.Errorf("this node is shutting down: %w", paging.ErrUnavailable)
 	}
