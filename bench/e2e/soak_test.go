@@ -127,6 +127,15 @@ func TestSoak(t *testing.T) {
 	}()
 
 	cluster := startFaultCluster(t, nil)
+	if !cluster.net.canDrop() {
+		// The short default run is part of the e2e suite, which must also pass without root.
+		const message = "network faults need root, network namespaces and nftables"
+		if os.Getenv("KVTIER_SOAK") != "" {
+			t.Fatal(message)
+		}
+		t.Log(message + "; pausing nodes instead")
+	}
+
 	random := rand.New(rand.NewPCG(cluster.Config.Seed, 0))
 	var samples []resourceUse
 	for round, start := 0, time.Now(); time.Since(start) < duration; round++ {
