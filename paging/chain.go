@@ -5,6 +5,8 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
+	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/zeebo/xxh3"
@@ -21,6 +23,13 @@ const (
 	HashVLLMXXHash = "vllm/xxhash_cbor"
 	HashSGLang     = "sglang/sha256"
 )
+
+// SplitHashAlgorithm returns the name of the layout's hash algorithm, and the comma-separated tokens
+// that stand for images, video or audio, which may follow it.
+func (l *Layout) SplitHashAlgorithm() (name, mediaTokens string) {
+	name, mediaTokens, _ = strings.Cut(l.HashAlgorithm, "/media=")
+	return name, mediaTokens
+}
 
 // VLLMDefaultSeed is the seed that vLLM uses when PYTHONHASHSEED is not set.
 const VLLMDefaultSeed = "vllm-none-hash"
@@ -141,16 +150,24 @@ type SGLangChain struct {
 // looks like one.
 const sglangMediaSalt = "sglang-mm-"
 
-// newSGLangChain returns the empty chain of a request with the given cache salt, which may be empty,
-// and without an extra key.
-func newSGLangChain(salt string) *SGLangChain {
-	if salt == "" {
+// newSGLangChain returns the empty chain of a request with the given extra key and cache salt, which
+// may be empty.
+func newSGLangChain(extraKey, salt string) *SGLangChain {
+	if extraKey == "" && salt == "" {
 		return &SGLangChain{}
 	}
 
-	// The seed marks the extra key as absent (0) and the salt as present (1).
-	seed := binary.LittleEndian.AppendUint64([]byte("sglang-cache-namespace-v1\x00\x01"), uint64(len(salt)))
-	return &SGLangChain{parent: sha256.Sum256(append(seed, salt...)), started: true}
+	// The seed marks each of the two as absent (0) or present (1).
+	seed := []byte("sglang-cache-namespace-v1")
+	for _, part := range []string{extraKey, salt} {
+		if part == "" {
+			seed = append(seed, 0)
+			continue
+		}
+		seed = binary.LittleEndian.AppendUint64(append(seed, 1), uint64(len(part)))
+		seed = append(seed, part...)
+	}
+	return &SGLangChain{parent: sha256.Sum256(seed), started: true}
 }
 
 // sglangPage returns the values that SGLang hashes for a block. With EAGLE, which looks one token
@@ -230,12 +247,26 @@ func appendCBORBytes(b, s []byte) []byte {
 // HashTokens returns the hashes of the full blocks in tokens, as an engine with layout l computes
 // them for a request with the given cache salt, which may be empty. It returns ErrInvalid if it
 // cannot reproduce them.
-func HashTokens(l *Layout, tokens []uint32, salt string) (hashes []BlockHash, err error) {
+func HashTokens(l *Layout, tokens []uint32, salt string) ([]BlockHash, error) {
+	return HashTokensWithExtraKey(l, tokens, salt, "")
+}
+
+// HashTokensWithExtraKey is HashTokens for a request that may have SGLang's extra_key field, which
+// other engines ignore.
+func HashTokensWithExtraKey(l *Layout, tokens []uint32, salt, extraKey string) (hashes []BlockHash, err error) {
+	algorithm, placeholders := l.SplitHashAlgorithm()
+	for text := range strings.SplitSeq(placeholders, ",") {
+		if token, err := strconv.ParseUint(text, 10, 32); err == nil && slices.Contains(tokens, uint32(token)) {
+			return nil, fmt.Errorf("cannot hash a prompt with media (token %d), because the hashes depend on the "+
+				"processed media; pass block hashes instead: %w", token, ErrInvalid)
+		}
+	}
+
 	// Select the engine's chain. next hashes one block and advances the chain.
 	var next func(block, following []uint32) []byte
-	switch l.HashAlgorithm {
+	switch algorithm {
 	case HashVLLMSHA256, HashVLLMXXHash:
-		c, err := NewVLLMChain(l.HashAlgorithm, cmp.Or(l.HashSeed, VLLMDefaultSeed))
+		c, err := NewVLLMChain(algorithm, cmp.Or(l.HashSeed, VLLMDefaultSeed))
 		if err != nil {
 			return nil, err
 		}
@@ -255,7 +286,7 @@ func HashTokens(l *Layout, tokens []uint32, salt string) (hashes []BlockHash, er
 			return nil, fmt.Errorf("cannot hash tokens as SGLang does with a lookahead above 1 or a salt that "+
 				"starts with %q; pass block hashes instead: %w", sglangMediaSalt, ErrInvalid)
 		}
-		c := newSGLangChain(salt)
+		c := newSGLangChain(extraKey, salt)
 		next = func(block, following []uint32) []byte { h := c.Next(sglangPage(block, following)); return h[:] }
 	default:
 		return nil, fmt.Errorf("cannot hash tokens with algorithm %q (supported: %s, %s, %s); "+

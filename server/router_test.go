@@ -308,6 +308,71 @@ func TestRouterEngineHashFormats(t *testing.T) {
 	})
 }
 
+// A token query agrees with the engine or fails, and credits each engine with what it can load.
+func TestRouterAgreesOrFails(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	cfg.HTTPListen = "127.0.0.1:0"
+	node := startNode(t, cfg)
+	engine := node.client(t, client.Config{Engine: "test"})
+	tokens := make([]uint32, 64)
+
+	// Each engine stores a different number of blocks, for a request with the cache salt "user".
+	for i, e := range []struct {
+		name, kind, algorithm, salt string
+		namesNamespace              bool
+	}{
+		{"vllm", "vLLM", paging.HashVLLMSHA256 + "/media=7,8", "", false},
+		{"sglang", "SGLang", paging.HashSGLang + "/media=7,8", "", false},
+		{"salted", "vLLM", paging.HashVLLMSHA256 + "/media=7,8", "fleet", false},
+		{"named", "Mooncake", "other/hash", "", true},
+	} {
+		spec := testNamespace(10000, onePart)
+		spec.Layout.HashAlgorithm, spec.Salt = e.algorithm, []byte(e.salt)
+		ns := must(engine.RegisterNamespace(t.Context(), spec))
+		body := map[string]any{
+			"instance_id": e.name, "type": e.kind, "modelname": "m", "endpoint": "tcp://x:1", "additionalsalt": e.salt,
+		}
+		if e.namesNamespace {
+			body["namespaces"] = []string{ns.String()}
+		} else {
+			write(t, engine, ns, must(paging.HashTokens(&spec.Layout, tokens, "user"))[:1+i])
+		}
+		if status, reply := node.post(t, "/register", body, noToken); status != http.StatusOK {
+			t.Fatalf("register %s: %s", e.name, reply)
+		}
+	}
+
+	query := func(fields map[string]any) (int, string) {
+		body := map[string]any{"model": "m", "token_ids": tokens, "cache_salt": "user", "block_mm_infos": []any{nil}}
+		maps.Copy(body, fields)
+		return node.post(t, "/query", body, noToken)
+	}
+
+	_, reply := query(map[string]any{"additionalsalt": "fleet"})
+	for name, want := range map[string]uint64{"vllm": 16, "sglang": 32, "salted": 48, "named": 0} {
+		if got := longestMatch(t, reply, "default", name); got != want {
+			t.Errorf("%s: %d tokens, want %d: %s", name, got, want, reply)
+		}
+	}
+
+	// An engine whose prefix is unknown says why.
+	_, reply = query(nil)
+	if longestMatch(t, reply, "default", "salted") != 0 || strings.Count(reply, `"error"`) != 2 ||
+		!strings.Contains(reply, "additionalsalt") || !strings.Contains(reply, "other/hash") {
+		t.Errorf("without the engine's salt: %s, want errors for salted and named", reply)
+	}
+
+	for field, value := range map[string]any{
+		"lora_name": "a", "lora_path": "a", "image_data": []string{"a.png"}, "token_ids": []int{1, 8},
+		"model": "m:adapter",
+	} {
+		if status, reply := query(map[string]any{field: value}); status != http.StatusBadRequest {
+			t.Errorf("%s: status %d, want 400: %s", field, status, reply)
+		}
+	}
+}
+
 // The node limits the number of requests whose bodies have stalled, which bounds their memory.
 func TestRouterLimitsConcurrency(t *testing.T) {
 	t.Parallel()

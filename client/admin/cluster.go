@@ -27,6 +27,7 @@ type ExplainRequest struct {
 	Hashes    []paging.BlockHash // in chain order
 	Tokens    []uint32
 	CacheSalt string // of the request that had the tokens
+	ExtraKey  string // likewise; only SGLang hashes it
 }
 
 // Namespace resolves a hex prefix to a namespace ID. It returns ErrInvalid if the prefix is
@@ -59,7 +60,7 @@ func (c *Client) Namespace(ctx context.Context, digits string) (id paging.Namesp
 
 // Explain reports why blocks hit or miss the cache.
 func (c *Client) Explain(ctx context.Context, r ExplainRequest) (*kvtierv1.ExplainResponse, error) {
-	req := &kvtierv1.ExplainRequest{CacheSalt: r.CacheSalt}
+	req := &kvtierv1.ExplainRequest{CacheSalt: r.CacheSalt, ExtraKey: r.ExtraKey}
 	if r.Namespace != (paging.NamespaceID{}) {
 		req.NamespaceId = r.Namespace[:]
 	}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import urllib.error
 import urllib.request
 from pathlib import Path
 from types import SimpleNamespace
@@ -184,3 +185,14 @@ def test_only_listed_releases_share(
         pretend(version)
         hits += start(node, MODELS[model]).run(prompt(100))
     assert hits == [0, hit]
+
+
+def test_token_query_with_media_fails(start: Start, node: Node, tmp_path: Path) -> None:
+    hf.LlamaConfig(architectures=["LlamaForCausalLM"], image_token_id=31_999).save_pretrained(tmp_path)
+    tokens = [token % 31_999 for token in prompt(100)]
+    start(node, engine={"model": str(tmp_path), **CBOR}).run(tokens)
+    assert query(node, str(tmp_path), tokens) == 96
+    with pytest.raises(urllib.error.HTTPError) as refused:
+        query(node, str(tmp_path), [*tokens, 31_999])
+    with refused.value as response:
+        assert b"a prompt with media" in response.read()

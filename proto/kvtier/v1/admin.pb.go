@@ -2942,7 +2942,9 @@ type ExplainRequest struct {
 	// what it has missed, so the blocks may hit by now.
 	MissedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=missed_at,json=missedAt,proto3" json:"missed_at,omitempty"`
 	// The request's cache salt, which is hashed with the tokens. Empty: none.
-	CacheSalt     string `protobuf:"bytes,5,opt,name=cache_salt,json=cacheSalt,proto3" json:"cache_salt,omitempty"`
+	CacheSalt string `protobuf:"bytes,5,opt,name=cache_salt,json=cacheSalt,proto3" json:"cache_salt,omitempty"`
+	// The request's extra_key, which SGLang hashes with the tokens. Empty: none.
+	ExtraKey      string `protobuf:"bytes,6,opt,name=extra_key,json=extraKey,proto3" json:"extra_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3008,6 +3010,13 @@ func (x *ExplainRequest) GetMissedAt() *timestamppb.Timestamp {
 func (x *ExplainRequest) GetCacheSalt() string {
 	if x != nil {
 		return x.CacheSalt
+	}
+	return ""
+}
+
+func (x *ExplainRequest) GetExtraKey() string {
+	if x != nil {
+		return x.ExtraKey
 	}
 	return ""
 }
@@ -6519,14 +6528,15 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05queue\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05queue\x12-\n" +
 	"\x04disk\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x04disk\x123\n" +
 	"\anetwork\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\anetwork\x121\n" +
-	"\x06device\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06device\"\xc6\x01\n" +
+	"\x06device\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06device\"\xe3\x01\n" +
 	"\x0eExplainRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x16\n" +
 	"\x06tokens\x18\x03 \x01(\fR\x06tokens\x127\n" +
 	"\tmissed_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\bmissedAt\x12\x1d\n" +
 	"\n" +
-	"cache_salt\x18\x05 \x01(\tR\tcacheSalt\"\xbc\x01\n" +
+	"cache_salt\x18\x05 \x01(\tR\tcacheSalt\x12\x1b\n" +
+	"\textra_key\x18\x06 \x01(\tR\bextraKey\"\xbc\x01\n" +
 	"\x0fExplainResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x14\n" +

@@ -398,7 +398,8 @@ type Layout struct {
 	ContextParallel uint32 `protobuf:"varint,13,opt,name=context_parallel,json=contextParallel,proto3" json:"context_parallel,omitempty"`
 	// CPU instruction set, if the bytes depend on it.
 	Isa string `protobuf:"bytes,14,opt,name=isa,proto3" json:"isa,omitempty"`
-	// Name of the hash that block hashes come from, such as "vllm/sha256_cbor". Not empty.
+	// Name of the hash that block hashes come from, such as "vllm/sha256_cbor". Not empty. A
+	// suffix such as "/media=7,8" lists the placeholder tokens of media, which the node cannot hash.
 	HashAlgorithm string `protobuf:"bytes,15,opt,name=hash_algorithm,json=hashAlgorithm,proto3" json:"hash_algorithm,omitempty"`
 	// Seed of that hash. Empty: none.
 	HashSeed string `protobuf:"bytes,16,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
@@ -706,7 +707,7 @@ type EngineInstance struct {
 	// Other names under which it serves the model: at most 16, of up to 256 bytes each.
 	Aliases []string `protobuf:"bytes,12,rep,name=aliases,proto3" json:"aliases,omitempty"`
 	// Set by the node: the last 16 namespaces that the engine's attachment registered, 32 bytes each.
-	// Empty: unknown.
+	// For an engine that was registered over HTTP, those that it named. Empty: unknown.
 	NamespaceIds  [][]byte `protobuf:"bytes,13,rep,name=namespace_ids,json=namespaceIds,proto3" json:"namespace_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

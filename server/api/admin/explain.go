@@ -108,7 +108,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 	packed := req.GetBlockHashes()
 	if len(req.GetTokens()) > 0 {
 		var err error
-		if packed, err = s.hashTokens(id, req.GetTokens(), req.GetCacheSalt()); err != nil {
+		if packed, err = s.hashTokens(id, req.GetTokens(), req.GetCacheSalt(), req.GetExtraKey()); err != nil {
 			return nil, err
 		}
 	}
@@ -208,7 +208,7 @@ func (s *Service) isClaimed(id paging.NamespaceID, hash paging.BlockHash) (claim
 }
 
 // hashTokens returns the packed block hashes of little-endian uint32 tokens.
-func (s *Service) hashTokens(id, tokens []byte, salt string) ([]byte, error) {
+func (s *Service) hashTokens(id, tokens []byte, salt, extraKey string) ([]byte, error) {
 	if len(id) != len(paging.NamespaceID{}) {
 		return nil, invalid("tokens require a namespace_id, which determines the hash algorithm")
 	}
@@ -226,7 +226,7 @@ func (s *Service) hashTokens(id, tokens []byte, salt string) ([]byte, error) {
 		list[i] = binary.LittleEndian.Uint32(tokens[4*i:])
 	}
 
-	hashes, err := paging.HashTokens(&ns.Layout, list, salt)
+	hashes, err := paging.HashTokensWithExtraKey(&ns.Layout, list, salt, extraKey)
 	if err != nil {
 		return nil, err
 	}

@@ -7,7 +7,7 @@ import (
 )
 
 // dynamoResponse is the /query response of Dynamo's indexer. Lengths are in tokens, and instances
-// without a match are omitted, unless they own the session.
+// without a match are omitted, unless they own the session or have an error.
 type dynamoResponse struct {
 	Scores      map[string]map[string]uint64 `json:"scores"` // GPU-resident tokens by instance and rank
 	Frequencies []uint64                     `json:"frequencies"`
@@ -45,7 +45,7 @@ func (api *API) queryTokens(ctx context.Context, c auth.Caller, q *routerQuery) 
 
 	// Dynamo reports per-rank lengths for GPU memory only, so cap each rank's match at the GPU prefix.
 	for id, m := range found[q.Tenant] {
-		if m.Longest == 0 && !m.Owner {
+		if m.Longest == 0 && !m.Owner && m.Error == "" {
 			continue
 		}
 		ranks := map[string]uint64{}

@@ -169,7 +169,7 @@ func (t eventHashTable) update(l *paging.Layout, b *tier.BlockState) {
 // eventHash derives a block's event hash. It returns false if the layout's algorithm does not allow
 // that.
 func eventHash(l *paging.Layout, block *paging.BlockHash) (uint64, bool) {
-	switch l.HashAlgorithm {
+	switch algorithm, _ := l.SplitHashAlgorithm(); algorithm {
 	case paging.HashVLLMSHA256:
 		return paging.VLLMEventHash(block[:]), true
 	case paging.HashSGLang:

@@ -3,6 +3,7 @@ package routerapi
 import (
 	"cmp"
 	"context"
+	"encoding/hex"
 	"fmt"
 	"log/slog"
 	"net/netip"
@@ -217,18 +218,19 @@ func (api *API) instancesByNode(
 
 // registration is the body of /register and /unregister.
 type registration struct {
-	ID             string  `json:"instance_id"`
-	Type           string  `json:"type"`
-	Model          string  `json:"modelname"`
-	LoRA           string  `json:"lora_name"`
-	Tenant         string  `json:"tenant_id"`
-	BlockSize      uint32  `json:"block_size"`
-	DPRank         *uint32 `json:"dp_rank"`
-	Salt           string  `json:"additionalsalt"`
-	URL            string  `json:"url"`
-	Endpoint       string  `json:"endpoint"`
-	ReplayEndpoint string  `json:"replay_endpoint"`
-	TTLSeconds     uint32  `json:"ttl_seconds"`
+	ID             string   `json:"instance_id"`
+	Type           string   `json:"type"`
+	Model          string   `json:"modelname"`
+	LoRA           string   `json:"lora_name"`
+	Tenant         string   `json:"tenant_id"`
+	BlockSize      uint32   `json:"block_size"`
+	DPRank         *uint32  `json:"dp_rank"`
+	Salt           string   `json:"additionalsalt"`
+	URL            string   `json:"url"`
+	Endpoint       string   `json:"endpoint"`
+	ReplayEndpoint string   `json:"replay_endpoint"`
+	TTLSeconds     uint32   `json:"ttl_seconds"`
+	Namespaces     []string `json:"namespaces"` // IDs, in hex
 }
 
 // authorize returns the instance that r describes, or paging.ErrDenied if c may not modify it.
@@ -236,6 +238,15 @@ func (r *registration) authorize(c auth.Caller) (*instance, error) {
 	tenant, err := resolveTenant(c, r.Tenant)
 	if err != nil {
 		return nil, err
+	}
+
+	var namespaces [][]byte
+	for _, digits := range r.Namespaces {
+		id, err := hex.DecodeString(digits)
+		if err != nil || len(id) != len(paging.NamespaceID{}) {
+			return nil, invalid("namespace %.80q: want 64 hex digits", digits)
+		}
+		namespaces = append(namespaces, id)
 	}
 
 	return &instance{
@@ -250,6 +261,7 @@ func (r *registration) authorize(c auth.Caller) (*instance, error) {
 		Url:            r.URL,
 		Endpoint:       r.Endpoint,
 		ReplayEndpoint: r.ReplayEndpoint,
+		NamespaceIds:   namespaces,
 	}, nil
 }
 

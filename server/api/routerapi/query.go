@@ -6,8 +6,10 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
@@ -24,17 +26,66 @@ const maxQueryBlocks = paging.MaxCallBlocks
 
 // routerQuery is the body of /query and /query_by_hash.
 type routerQuery struct {
-	Model     string      `json:"model"`
-	ModelName string      `json:"model_name"` // Dynamo's name for model
-	LoRA      string      `json:"lora_name"`
-	TokenIDs  []uint32    `json:"token_ids"`
-	SeqHashes eventHashes `json:"seq_hashes"`
-	OldHashes eventHashes `json:"block_hash"` // Mooncake's earlier name for seq_hashes
-	Tenant    string      `json:"tenant_id"`
-	Instance  string      `json:"instance_id"`
-	BlockSize uint32      `json:"block_size"`
-	Salt      string      `json:"cache_salt"`
-	Session   string      `json:"session"`
+	Model      string      `json:"model"`
+	ModelName  string      `json:"model_name"` // Dynamo's name for model
+	LoRA       string      `json:"lora_name"`
+	TokenIDs   []uint32    `json:"token_ids"`
+	SeqHashes  eventHashes `json:"seq_hashes"`
+	OldHashes  eventHashes `json:"block_hash"` // Mooncake's earlier name for seq_hashes
+	Tenant     string      `json:"tenant_id"`
+	Instance   string      `json:"instance_id"`
+	BlockSize  uint32      `json:"block_size"`
+	Salt       string      `json:"cache_salt"`
+	ExtraKey   string      `json:"extra_key"`      // SGLang's
+	EngineSalt string      `json:"additionalsalt"` // the salt setting of the engines, named as in /register
+	Session    string      `json:"session"`
+
+	// Inputs that engines hash but the node cannot, under the names that engines and routers use.
+	LoRAPath     isSet `json:"lora_path"`
+	Images       isSet `json:"image_data"`
+	Videos       isSet `json:"video_data"`
+	Audio        isSet `json:"audio_data"`
+	Media        isSet `json:"multi_modal_data"`
+	MediaHashes  isSet `json:"mm_hashes"`
+	MediaBlocks  isSet `json:"block_mm_infos"`
+	InputEmbeds  isSet `json:"input_embeds"`
+	PromptEmbeds isSet `json:"prompt_embeds"`
+}
+
+// isSet records only whether a JSON field has a nonempty value.
+type isSet bool
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (s *isSet) UnmarshalJSON(b []byte) error {
+	*s = len(bytes.Trim(bytes.ReplaceAll(b, []byte("null"), nil), "\"[]{}, \t\r\n")) > 0
+	return nil
+}
+
+// checkHashable returns paging.ErrInvalid if engines hash the prompt with more than the node knows.
+func (api *API) checkHashable(q *routerQuery) error {
+	// SGLang's OpenAI API selects an adapter with the model name "base:adapter".
+	base, _, hasColon := strings.Cut(q.Model, ":")
+	namesAdapter := hasColon && !api.hasModel(q.Tenant, q.Model) && api.hasModel(q.Tenant, base)
+
+	switch {
+	case q.LoRA != "" || bool(q.LoRAPath) || namesAdapter:
+		return invalid("cannot hash tokens for a LoRA adapter, because the hashes depend on its files or ID")
+	case bool(q.Images || q.Videos || q.Audio || q.Media || q.MediaHashes || q.MediaBlocks):
+		return invalid("cannot hash a prompt with media, because the hashes depend on the processed media")
+	case bool(q.InputEmbeds || q.PromptEmbeds):
+		return invalid("cannot hash a prompt with embeddings")
+	}
+	return nil
+}
+
+// hasModel reports whether a tenant has a namespace of the model with this name.
+func (api *API) hasModel(tenant, name string) bool {
+	for id, ns := range api.locator.Namespaces() {
+		if ns.Tenant == tenant && api.locator.HasName(id, ns, name) {
+			return true
+		}
+	}
+	return false
 }
 
 // eventHashes is a list of KV event hashes: unsigned from vLLM, signed from SGLang. Decoding stops
@@ -92,6 +143,7 @@ type instanceStatus struct {
 	URL      string `json:"url,omitempty"`
 	Owner    bool   `json:"owner,omitempty"`    // its node owns the query's session
 	Draining bool   `json:"draining,omitempty"` // its node is draining or drained
+	Error    string `json:"error,omitempty"`    // why its prefix is unknown
 }
 
 // query returns the match of each instance, by tenant and instance ID. An instance's match is the
@@ -112,7 +164,12 @@ func (api *API) query(
 		return nil, err
 	}
 
-	byNode, err := api.longestPrefixes(ctx, c, q, byHash)
+	if !byHash {
+		if err := api.checkHashable(q); err != nil {
+			return nil, err
+		}
+	}
+	results, err := api.queryNamespaces(ctx, c, q, byHash)
 	if err != nil {
 		return nil, err
 	}
@@ -124,9 +181,11 @@ func (api *API) query(
 	}
 
 	// Nodes without a registered instance are reported under their own name.
-	for id, prefixes := range byNode {
-		if len(engines[id]) == 0 {
-			engines[id] = []*instance{{Id: prefixes.longestFor(nil).GetName()}}
+	for _, r := range results {
+		for id, prefix := range r.prefixes {
+			if len(engines[id]) == 0 {
+				engines[id] = []*instance{{Id: prefix.GetName()}}
+			}
 		}
 	}
 
@@ -134,11 +193,8 @@ func (api *API) query(
 	for id := range engines {
 		// Most routers read only the lengths, so a draining node must not report a match. As with
 		// /route, it keeps the sessions that it still owns.
-		prefixes := byNode[id]
 		draining := api.isDraining(id)
-		if draining && !owner.is(id) {
-			prefixes = nil
-		}
+		reportsMatch := !draining || owner.is(id)
 
 		for _, inst := range engines[id] {
 			if q.Instance != "" && inst.GetId() != q.Instance {
@@ -147,7 +203,14 @@ func (api *API) query(
 
 			// The data-parallel ranks of one instance can be on several nodes.
 			m := cmp.Or(out[inst.GetId()], &match{DP: map[string]uint64{}})
-			m.addRank(fmt.Sprint(inst.GetDpRank()), prefixes.longestFor(inst))
+			prefix, err := results.longestFor(id, inst)
+			if err != nil {
+				m.Error = err.Error()
+			}
+			if !reportsMatch {
+				prefix = nil
+			}
+			m.addRank(fmt.Sprint(inst.GetDpRank()), prefix)
 			m.URL = cmp.Or(m.URL, inst.GetUrl())
 			m.Owner = m.Owner || owner.is(id)
 			m.Draining = m.Draining || draining
@@ -185,50 +248,82 @@ func (m *match) addRank(rank string, prefix *kvtierv1.NodePrefix) {
 	m.DP[rank] = max(m.DP[rank], longest)
 }
 
-// nodePrefixes holds one node's nonempty prefixes, by namespace.
-type nodePrefixes map[paging.NamespaceID]*kvtierv1.NodePrefix
+// namespaceResult is the outcome of a query in one namespace.
+type namespaceResult struct {
+	id       paging.NamespaceID
+	ns       *paging.Namespace
+	prefixes map[ids.NodeID]*kvtierv1.NodePrefix // the nonempty ones
+	err      error                               // why the prompt's blocks are unknown
+}
 
-// longestFor returns the longest prefix that inst can load, or nil. If inst is nil or its namespaces
-// are unknown, it considers them all.
-func (prefixes nodePrefixes) longestFor(inst *instance) (longest *kvtierv1.NodePrefix) {
-	used := inst.GetNamespaceIds()
-	for id, prefix := range prefixes {
-		canLoad := len(used) == 0 || slices.ContainsFunc(used, func(b []byte) bool { return bytes.Equal(b, id[:]) })
-		if canLoad && prefix.GetUsableTokens() > longest.GetUsableTokens() {
+// loadableBy reports whether inst can load pages of the namespace. Unless inst names its
+// namespaces, it is assumed to load all that fit its description.
+func (r *namespaceResult) loadableBy(inst *instance) bool {
+	if used := inst.GetNamespaceIds(); len(used) > 0 {
+		return slices.ContainsFunc(used, func(id []byte) bool { return bytes.Equal(id, r.id[:]) })
+	}
+	if size := inst.GetBlockSize(); size != 0 && size != r.ns.Layout.BlockTokens {
+		return false
+	}
+
+	writer, _, _ := strings.Cut(r.ns.Layout.HashAlgorithm, "/")
+	hasSalt := inst.GetSalt() == string(r.ns.Salt)
+	switch inst.GetType() {
+	case "vLLM":
+		return hasSalt && writer != "sglang"
+	case "SGLang":
+		return hasSalt && writer != "vllm"
+	case "LMCache": // its namespaces belong to the LMCache server's attachment
+		return writer == "lmcache"
+	}
+	return true
+}
+
+// queryResults holds the results for the namespaces of a model, ordered by ID.
+type queryResults []*namespaceResult
+
+// longestFor returns the longest prefix on a node that inst, which may be nil, can load. It returns
+// nil if there is none, and an error if the query failed in all of the instance's namespaces.
+func (results queryResults) longestFor(node ids.NodeID, inst *instance) (longest *kvtierv1.NodePrefix, err error) {
+	queried := false
+	for _, r := range results {
+		if !r.loadableBy(inst) {
+			continue
+		}
+		queried, err = queried || r.err == nil, cmp.Or(err, r.err)
+		if prefix := r.prefixes[node]; prefix.GetUsableTokens() > longest.GetUsableTokens() {
 			longest = prefix
 		}
 	}
-	return longest
+	if queried {
+		return longest, nil
+	}
+	return nil, err
 }
 
-// longestPrefixes returns each node's prefixes in the namespaces that match q.
-func (api *API) longestPrefixes(
+// queryNamespaces looks up the prompt in the namespaces that match q. It fails if there are some,
+// but the prompt's blocks are unknown in all of them.
+func (api *API) queryNamespaces(
 	ctx context.Context,
 	c auth.Caller,
 	q *routerQuery,
 	byHash bool,
-) (map[ids.NodeID]nodePrefixes, error) {
-	byNode := map[ids.NodeID]nodePrefixes{}
-	var hashErr error // returned only if no namespace could be queried
-	queried := false
-
+) (results queryResults, _ error) {
 	// A model may have several namespaces, one per layout and salt, and the router does not know
 	// which one an engine uses. Query them all.
 	selection := api.locator.Resolve(paging.Selector{Tenant: q.Tenant, Model: q.Model})
-	for id, ns := range api.locator.Namespaces() {
+	namespaces := api.locator.Namespaces()
+	byID := func(a, b paging.NamespaceID) int { return bytes.Compare(a[:], b[:]) }
+	for _, id := range slices.SortedFunc(maps.Keys(namespaces), byID) {
+		ns := namespaces[id]
 		blockSizeMatches := q.BlockSize == 0 || q.BlockSize == ns.Layout.BlockTokens
-		saltMatches := len(ns.Salt) == 0 || string(ns.Salt) == q.Salt
-		if q.Model == "" || !selection.Matches(id, ns) || !blockSizeMatches || !saltMatches {
+		if q.Model == "" || !selection.Matches(id, ns) || !blockSizeMatches {
 			continue
 		}
 
 		blocks, err := api.promptBlocks(ctx, ns, q, byHash)
-		if err != nil {
-			hashErr = err
-			continue
-		}
-
-		queried = true
+		result := &namespaceResult{id: id, ns: ns, prefixes: map[ids.NodeID]*kvtierv1.NodePrefix{}, err: err}
+		results = append(results, result)
 		if len(blocks) == 0 {
 			continue
 		}
@@ -240,19 +335,14 @@ func (api *API) longestPrefixes(
 			return nil, err
 		}
 		for _, p := range res.Nodes {
-			if node := ids.NodeID(p.GetNode()); p.GetUsableTokens() > 0 {
-				if byNode[node] == nil {
-					byNode[node] = nodePrefixes{}
-				}
-				byNode[node][id] = p
+			if p.GetUsableTokens() > 0 {
+				result.prefixes[ids.NodeID(p.GetNode())] = p
 			}
 		}
 	}
 
-	if queried {
-		return byNode, nil
-	}
-	return byNode, hashErr
+	_, err := results.longestFor(api.locator.NodeID, nil)
+	return results, err
 }
 
 // promptBlocks returns the block hashes that the prompt has in a namespace.
@@ -262,15 +352,21 @@ func (api *API) promptBlocks(
 	q *routerQuery,
 	byHash bool,
 ) ([]paging.BlockHash, error) {
+	// An engine's salt is part of its namespace, not of the hashes. It may be a secret, so a query
+	// must present it. Mooncake's clients send it as the cache salt.
+	requestSalt := q.Salt
+	if engineSalt := string(ns.Salt); engineSalt != "" && engineSalt != q.EngineSalt {
+		if q.EngineSalt != "" || engineSalt != q.Salt {
+			return nil, invalid("the engine has a salt setting that the query lacks; send it as additionalsalt")
+		}
+		requestSalt = ""
+	}
+
 	switch {
 	case byHash && len(q.SeqHashes) > 0:
 		return api.resolveChain(ctx, ns, q.SeqHashes), nil
 	case byHash:
 		return api.resolveChain(ctx, ns, q.OldHashes), nil
-	case q.LoRA != "":
-		return nil, invalid("cannot hash tokens for LoRA adapter %q, because the hashes depend on its files", q.LoRA)
-	case len(ns.Salt) > 0: // the salt is part of the namespace, not of the hashes
-		return paging.HashTokens(&ns.Layout, q.TokenIDs, "")
 	}
-	return paging.HashTokens(&ns.Layout, q.TokenIDs, q.Salt)
+	return paging.HashTokensWithExtraKey(&ns.Layout, q.TokenIDs, requestSalt, q.ExtraKey)
 }

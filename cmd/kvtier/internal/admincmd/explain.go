@@ -23,7 +23,7 @@ import (
 // newExplain returns the "explain" command, which accepts a block hash or a file of token IDs.
 func newExplain(out *cli.Output) *cobra.Command {
 	var target cli.Target
-	var namespace, salt string
+	var namespace, salt, extraKey string
 	cmd := &cobra.Command{
 		Use:   "explain BLOCK|FILE",
 		Short: "Explain why blocks hit or miss the cache",
@@ -33,7 +33,8 @@ listed by a stale claim.
 
 The argument is either a block hash (64 hex digits, or a prefix if this node has the block)
 or a file of token IDs, as a JSON array or separated by commas or whitespace. A token file
-requires --namespace, which determines the hash algorithm.`,
+requires --namespace, which determines the hash algorithm. Requests with a LoRA adapter or media
+can be explained only by block hash.`,
 		Example: "  kvtier explain 1f0c4be2\n  kvtier explain --namespace 9b1d07aa prompt.json",
 		Args:    cli.OneArg("a block hash or a token file"),
 	}
@@ -41,6 +42,12 @@ requires --namespace, which determines the hash algorithm.`,
 	cmd.Flags().StringVar(&namespace, "namespace", "",
 		"namespace `id`, a unique prefix of it, or a model name (default: the one that contains the block)")
 	cmd.Flags().StringVar(&salt, "cache-salt", "", "the request's cache `salt`, which is hashed with a file's tokens")
+	cmd.Flags().StringVar(
+		&extraKey,
+		"extra-key",
+		"",
+		"the SGLang request's extra `key`, which is hashed with a file's tokens",
+	)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		// The argument is a token file if such a file exists, and otherwise a block hash.
 		var req admin.ExplainRequest
@@ -52,7 +59,7 @@ requires --namespace, which determines the hash algorithm.`,
 			return cli.Usagef("%s is a token file, which requires --namespace", args[0])
 		}
 
-		req.Tokens, req.CacheSalt = tokens, salt
+		req.Tokens, req.CacheSalt, req.ExtraKey = tokens, salt, extraKey
 		block := hexArgument(args[0])
 		if !isFile && strings.Trim(block, "0123456789abcdefABCDEF/") != "" {
 			return cli.Usagef("%s is neither a file nor a hexadecimal block hash", args[0])

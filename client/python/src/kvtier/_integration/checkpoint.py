@@ -67,6 +67,13 @@ def model_aliases(model: str, *names: str | None) -> tuple[str, ...]:
     return tuple(aliases)
 
 
+def media_suffix(config_json: str) -> str:
+    """Return what tells the node, after a hash algorithm's name, which of a model's tokens stand for media."""
+    pattern = r'"(?:image|video|audio|media_placeholder|img_context)_token_(?:id|index)":\s*(\d+)'
+    tokens = sorted(set(map(int, re.findall(pattern, config_json))))
+    return f"/media={','.join(map(str, tokens))}" if tokens else ""
+
+
 def checkpoint_digest(path: str) -> str:
     """Hash the config and sampled weights of a local file or directory. Returns "" without weight files."""
     root = Path(path).expanduser()

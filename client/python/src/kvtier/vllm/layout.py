@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ import blake3
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import compute_layer_kv_cache_shape_bytes
 
+from kvtier._integration.checkpoint import media_suffix
 from kvtier._integration.jobs import Shard
 from kvtier.errors import IncompatibleError
 from kvtier.types import MAX_PARTS, Layout, Part
@@ -178,7 +180,7 @@ def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Grou
         pipeline_parallel=parallel.pipeline_parallel_size,
         context_parallel=parallel.decode_context_parallel_size,
         isa=identity.cpu_isa() if vllm_config.device_config.device_type == "cpu" else "",
-        hash_algorithm=algorithm,
+        hash_algorithm=algorithm + media_suffix(json.dumps(model.hf_config.to_dict(), default=str)),
         hash_seed=seed,
         block_tokens=kv_cache_config.hash_block_size,
         parts=(),
