@@ -131,9 +131,9 @@ class Engine:
         self.manager.on_new_request(context)
         return context
 
-    def store(self, name: str, keys: list[Any]) -> list[np.ndarray]:
+    def store(self, name: str, keys: list[Any], context: ReqContext | None = None) -> list[np.ndarray]:
         """Simulate a worker writing a request's chunks to the host region."""
-        context = self.request(name)
+        context = context or self.request(name)
         prepared = self.manager.prepare_store(keys, context, **STORE_OPTIONS)
         assert prepared is not None
         assert list(prepared.keys_to_store) == keys
@@ -518,3 +518,15 @@ def test_invalid_config_and_interface_are_rejected(engine: Any) -> None:
     newer = type("Newer", (), {"__abstractmethods__": frozenset({"teleport"})})
     with pytest.raises(kvtier.IncompatibleError, match=r"teleport.*works with vLLM"):
         compat.check_interface(newer, compat.TIER)
+
+
+def test_request_that_began_before_a_purge_stores_nothing(engine: Any, node: Node) -> None:
+    driver = engine("purged")
+    old, before = driver.request("old"), driver.tier._client.latest_purge()
+    driver.store("first", keys(1, seed=1))
+    node.purge()
+    eventually("the purge to be announced", lambda: driver.tier._client.latest_purge() > before)
+    driver.store("old", keys(2, seed=2), old)
+    driver.store("new", keys(2, seed=3))
+    driver.clear_host_region()
+    assert [driver.hits(driver.request(f"reader {seed}"), keys(2, seed)) for seed in (2, 3)] == [0, 2]

@@ -148,6 +148,20 @@ def test_untested_release_offloads_without_the_tier(make_config: Any, monkeypatc
         connector(config(fail_on_untested_version=True))
 
 
+def test_untested_release_is_in_the_metrics(make_config: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    from prometheus_client import REGISTRY
+    from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorProm
+    from vllm.v1.metrics.prometheus import unregister_vllm_metrics
+
+    config = make_config()
+    monkeypatch.setattr("kvtier.vllm.release.vllm", SimpleNamespace(__version__="0.99.0"))
+    try:
+        KVConnectorProm(config, ["engine"], {0: ["0"]})
+        assert REGISTRY.get_sample_value("vllm:kvtier_untested_version", {"engine": "0"}) == 1
+    finally:
+        unregister_vllm_metrics()
+
+
 def test_vllm_resolves_connector_by_name(make_config: Any) -> None:
     """Lookup by name also works inside a MultiConnector, whose metrics come from another process."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory

@@ -5,6 +5,7 @@ It imports the tier on demand, so that an engine of an untested release can star
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole, offloading_connector
@@ -29,6 +30,17 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
                 tier for tier in tiers if tier.get("type") != _TIER or _prepare(tier, vllm_config, kv_cache_config)
             ]
         super().__init__(vllm_config, role, kv_cache_config)
+
+    @classmethod
+    def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> Any:
+        """Add the connector's series for an untested release to vLLM's own. Called in the API server."""
+        exporter = super().build_prom_metrics(*args, **kwargs)
+        if not release.is_tested():
+            with contextlib.suppress(Exception):  # the log has the warning too
+                from kvtier.vllm import metrics
+
+                metrics.Exporter(*args, **kwargs, only=("untested_version",))
+        return exporter
 
 
 def _prepare(tier: dict[str, Any], vllm_config: Any, kv_cache_config: Any) -> bool:

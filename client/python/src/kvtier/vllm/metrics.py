@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
@@ -73,10 +74,11 @@ class Metrics:
 class Exporter(KVConnectorPromMetrics):  # type: ignore[misc]
     """Registers the series in vLLM's API server and applies Stats to them."""
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, only: Collection[str] = (*COUNTERS, *GAUGES), **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._series = {}
-        for name, help_text in (COUNTERS | GAUGES).items():
+        for name in only:
+            help_text = (COUNTERS | GAUGES)[name]
             options = {"name": f"vllm:kvtier_{name}", "documentation": help_text, "labelnames": self._labelnames}
             if name in GAUGES:
                 metric = self._gauge_cls(**options, multiprocess_mode="mostrecent")
@@ -86,8 +88,9 @@ class Exporter(KVConnectorPromMetrics):  # type: ignore[misc]
                 self._series[name, engine] = metric.labels(*labels)
 
         # An engine without the cache reports nothing.
+        initial = {"attached": 0, "untested_version": int(not release.is_tested())}
         for engine in self.per_engine_labelvalues:
-            self.observe({"attached": 0, "untested_version": int(not release.is_tested())}, engine)
+            self.observe({name: value for name, value in initial.items() if name in only}, engine)
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         for name, value in transfer_stats_data.items():

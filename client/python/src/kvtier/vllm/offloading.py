@@ -195,8 +195,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                         self._lookups[key].found = found
 
     def on_new_request(self, req_context: Any) -> Any:
-        if not self._client.streamed:  # a remote client would have to wait for its node
-            self._began_after[req_context.req_id] = self._client.latest_purge()
+        self._began_after[req_context.req_id] = self._client.latest_purge()
         return compat.tier_request_context()
 
     def on_request_finished(self, req_context: Any) -> None:
