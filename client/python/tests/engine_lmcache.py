@@ -32,6 +32,7 @@ from lmcache.v1.distributed.storage_manager import StorageManager, l1_owners_of
 from lmcache.v1.memory_management import MemoryFormat, MemoryObjMetadata, TensorMemoryObj
 
 import kvtier
+from kvtier.lmcache import BEGAN_AFTER, MODEL_NAMES
 
 SHAPE = torch.Size([2, 3, 64, 48])
 DTYPE = torch.float16
@@ -144,8 +145,13 @@ def test_context_parallel_model_keeps_its_names_and_weights(adapter: Any, tmp_pa
     snapshot = tmp_path / "models--org--tiny/snapshots/0123"
     snapshot.mkdir(parents=True)
     (snapshot / "model.safetensors").write_bytes(b"1" * 10_000)
-    keys = object_keys(1, seed=99, model_name=f"{snapshot}{_DCP_LAYOUT_NAMESPACE}d2-interleave1")
-    l2_adapter = adapter(served_model_names={"org/tiny": ["chat"]})
+    keys = object_keys(
+        1,
+        seed=99,
+        model_name=f"{snapshot}{_DCP_LAYOUT_NAMESPACE}d2-interleave1",
+        extra_attributes={MODEL_NAMES: ["chat"]},
+    )
+    l2_adapter = adapter()
     store(l2_adapter, keys, memory_objects(1, seed=1))
     (ns,) = l2_adapter._namespaces.values()
     assert set(ns.layout.aliases) == {str(snapshot), "org/tiny", "chat"}
@@ -153,8 +159,24 @@ def test_context_parallel_model_keeps_its_names_and_weights(adapter: Any, tmp_pa
     assert lookup(adapter(), keys) == [0]
     (snapshot / "model.safetensors").write_bytes(b"2" * 10_000)
     assert lookup(adapter(), keys) == []
-    with pytest.raises(kvtier.InvalidError, match="served_model_names"):
-        adapter(served_model_names=["chat"])
+
+
+@pytest.mark.parametrize("sign", ["attribute", "lookup"])
+def test_request_that_began_before_a_purge_stores_nothing(adapter: Any, node: Node, sign: str) -> None:
+    l2_adapter = adapter()
+
+    def begin(seed: int) -> list[Any]:
+        attributes = {BEGAN_AFTER: l2_adapter._client.latest_purge()} if sign == "attribute" else {}
+        keys = object_keys(1, seed, model_name=f"purged/{sign}", extra_attributes=attributes)
+        assert lookup(l2_adapter, keys) == []
+        return keys
+
+    old, before = begin(1), l2_adapter._client.latest_purge()
+    node.purge()
+    eventually("the purge to be announced", lambda: l2_adapter._client.latest_purge() > before)
+    keys = old + begin(2)
+    assert not store(l2_adapter, keys, memory_objects(2, seed=1)).is_successful()
+    assert lookup(l2_adapter, keys) == [1]
 
 
 def test_store_lookup_and_load(adapter: Any) -> None:

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import sys
+import urllib.error
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,9 +20,15 @@ from servers import (
     TIMEOUTS,
     AdapterChecks,
     HTTPServer,
+    command,
+    new_prompt,
     offline_environment,
     reserve_address,
+    router,
+    stored_blocks,
 )
+
+ENGINE_URL = "http://vllm.test:8000"
 
 
 class LMCache(HTTPServer):
@@ -29,26 +36,26 @@ class LMCache(HTTPServer):
 
     def __init__(self, directory: Path) -> None:
         self.port = int(reserve_address().rpartition(":")[2])
-        settings = TIMEOUTS | {"chunk_size": BLOCK_TOKENS, "served_model_names": {MODEL: [SERVED_NAME]}}
+        settings = TIMEOUTS | {"chunk_size": BLOCK_TOKENS}
         adapter = {"type": "plugin", "module_path": "kvtier.lmcache", "class_name": "KvtierL2"}
-        command = [sys.executable, "-m", "lmcache.cli.main", "server", "--supported-transfer-mode=auto"]
-        command += ["--l1-size-gb=0.125", "--eviction-policy=LRU", f"--chunk-size={BLOCK_TOKENS}"]
-        command += ["--host=127.0.0.1", f"--port={self.port}"]
-        command += ["--l2-adapter", json.dumps(adapter | {"adapter_params": settings})]
-        super().__init__(command, os.environ, directory / "lmcache.log", flag_prefix="--http-")
+        argv = [sys.executable, "-m", "lmcache.cli.main", "server", "--supported-transfer-mode=auto"]
+        argv += ["--l1-size-gb=0.125", "--eviction-policy=LRU", f"--chunk-size={BLOCK_TOKENS}"]
+        argv += ["--host=127.0.0.1", f"--port={self.port}"]
+        argv += ["--l2-adapter", json.dumps(adapter | {"adapter_params": settings})]
+        super().__init__(argv, os.environ, directory / "lmcache.log", flag_prefix="--http-")
 
 
 class LMCacheServer(NamedServer):
     def __init__(self, node: Node, directory: Path, cache: LMCache) -> None:
-        self._cache = cache
+        self.cache = cache
         settings = {"lmcache.mp.host": "tcp://127.0.0.1", "lmcache.mp.port": cache.port}
-        module = "lmcache.integration.vllm.lmcache_mp_connector"
-        super().__init__(node, directory, "LMCacheMPConnector", module, settings)
+        settings |= {"lmcache.mp.save_decode_cache": True, "kvtier.engine_url": ENGINE_URL, "kvtier.stall_timeout": 120}
+        super().__init__(node, directory, "LMCacheMPConnector", "kvtier.vllm_lmcache", settings)
 
     def forget(self) -> None:
         def clear() -> bool:
-            self._cache.request("/cache/clear", {})  # keeps the objects that are being stored
-            return not self._cache.request("/status")["storage_manager"]["l1_manager"]["total_object_count"]
+            self.cache.request("/cache/clear", {})  # keeps the objects that are being stored
+            return not self.cache.request("/status")["storage_manager"]["l1_manager"]["total_object_count"]
 
         super().forget()
         eventually("an empty LMCache", clear)
@@ -72,4 +79,30 @@ def engine(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LMC
 
 
 class TestLMCacheServer(AdapterChecks):
-    pass
+    @pytest.mark.parametrize("name", [MODEL, SERVED_NAME])
+    def test_routers_know_the_name(self, engine: LMCacheServer, node: Node, name: str) -> None:
+        prompt, _ = self.store(engine, node)
+        assert json.loads(router(node, f"/route?model={name}"))["url"] == ENGINE_URL
+        with pytest.raises(urllib.error.HTTPError) as refused:
+            router(node, "/query", {"model": name, "token_ids": prompt})
+        with refused.value as response:
+            assert b"cannot hash tokens" in response.read()
+
+    def test_request_that_began_before_a_purge_stores_nothing(self, engine: LMCacheServer, node: Node) -> None:
+        """It stores generated tokens, which no lookup covers."""
+
+        def failed_stores() -> int:
+            return engine.cache.log().count("failed for keys")
+
+        self.store(engine, node)
+        with engine.open("/v1/completions", engine.body(new_prompt(), 1500, stream=True)) as stream:
+            stream.readline()
+            engine.request("/pause?mode=keep&clear_cache=false", {})
+            purge = command(node, "purge", "--tenant=chat", "--yes")
+            before = failed_stores()
+            engine.request("/resume", {})
+            eventually("refused stores", lambda: failed_stores() >= before + 3)
+        assert purge.returncode == 0, purge.stderr
+        engine.forget()
+        assert stored_blocks(node) == 0
+        self.store(engine, node)

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 import time
 import types
+from array import array
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
+import sglang_cpu  # noqa: F401  # isort: split
 import torch
 from conftest import Node, Nodes, eventually, token_counts
 from sglang.srt import runtime_context
+from sglang.srt.disaggregation.decode_kvcache_offload_manager import DecodeKVCacheOffloadManager
 from sglang.srt.lora.lora_registry import LoRARef
 from sglang.srt.managers.cache_controller import HiCacheController
+from sglang.srt.managers.req import Req
+from sglang.srt.managers.scheduler import Scheduler
+from sglang.srt.managers.scheduler_components import weight_updater
 from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
 from sglang.srt.mem_cache.hicache_storage import (
@@ -26,10 +34,14 @@ from sglang.srt.mem_cache.hicache_storage import (
 from sglang.srt.mem_cache.pool_host.base import HostKVCache
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.storage.backend_factory import StorageBackendFactory
-from sglang.srt.mem_cache.utils import get_storage_hash_str
+from sglang.srt.mem_cache.utils import get_hash_str, get_storage_hash_str
+from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
+from sglang.srt.model_executor.weight_checker import WeightChecker
+from sglang.srt.sampling.sampling_params import SamplingParams
 
 import kvtier
 import kvtier.sglang.keys as sglang_keys
+from kvtier.sglang import weights as weight_updates
 
 PAGE = 16
 PAGES = 24
@@ -269,7 +281,7 @@ def engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Any]]:
         engine_id = os.urandom(4).hex()
         monkeypatch.setattr(sglang_keys, "_engine_id", lambda: engine_id)
         monkeypatch.setattr(sglang_keys, "_clear_count", 0)
-        monkeypatch.setattr(sglang_keys, "_updates_at_flush", 0)
+        monkeypatch.setattr(weight_updates, "_state", weight_updates._State())
         overrides.append(runtime_context.get_context().override_server_args(**{"model_path": "org/none", **settings}))
         overrides[0].install()
         return runtime_context.get_context()
@@ -277,6 +289,41 @@ def engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Any]]:
     yield start
     while overrides:
         overrides.pop().restore()
+
+
+def fake_updater() -> Any:
+    """Return what WeightUpdater's methods need, with a model that has no weights."""
+    return types.SimpleNamespace(weight_scope=contextlib.nullcontext, get_model=torch.nn.Module, device="cpu")
+
+
+def update_weights(kind: str) -> None:
+    """Run one of SGLang's updates without a version or a flush. Loads fail, as they may after some writes."""
+    runner = mock.MagicMock(**{"weight_updater.load_rejection.return_value": None})
+    for method in ("update_weights_from_disk", "update_weights_from_ipc", "update_weights_from_tensor"):
+        getattr(runner.weight_updater, method).return_value = False, "failed"
+    runner.weight_updater.load_weights_from_distributed.return_value = False, "failed"
+    worker = mock.MagicMock(**{"weight_update_runners.return_value": [("target", runner)]})
+
+    with mock.patch.multiple(weight_updater, get_parallel=mock.DEFAULT, control_request_barrier=mock.DEFAULT):
+        manager = weight_updater.SchedulerWeightUpdaterManager(
+            **dict.fromkeys(("memory_saver_adapter", "flush_cache", "is_fully_idle", "scheduler"), mock.MagicMock()),
+            tp_worker=worker,
+            draft_worker=None,
+            _session=mock.Mock(),
+            offload_tags={"weights"},
+            stashed_model_static_state={"buffers": []},
+        )
+        if kind == "version":
+            runtime_context.get_context().override("test", weight_version="2")
+        elif kind == "session":  # a peer writes the weights by RDMA in between
+            WeightUpdater.begin_weight_update(fake_updater())
+            WeightUpdater.end_weight_update(fake_updater(), run_post_load=False)
+        elif kind == "release":
+            manager.resume_memory_occupation(types.SimpleNamespace(tags=["weights"]))
+        elif kind == "reset":
+            WeightChecker._reset_tensors(mock.MagicMock())
+        else:
+            getattr(manager, f"update_weights_from_{kind}")(mock.MagicMock(selector="all"))
 
 
 def test_clear_hides_pages_from_all_ranks(backend: Any, engine: Any) -> None:
@@ -295,18 +342,17 @@ def test_clear_hides_pages_from_all_ranks(backend: Any, engine: Any) -> None:
     assert storage.batch_exists(hashes) == 4, "an engine that was not cleared still hits"
 
 
-@pytest.mark.parametrize("update", [{"weight_version": "2"}, {"model_path": "org/none", "load_format": "auto"}])
-def test_weight_update_hides_old_pages(backend: Any, engine: Any, update: dict[str, str]) -> None:
-    """Both kinds of update that SGLang logs, a named version and a load from disk, hide old pages."""
-    context = engine()
+@pytest.mark.parametrize("update", ["version", "disk", "ipc", "tensor", "distributed", "session", "release", "reset"])
+def test_weight_update_hides_old_pages(backend: Any, engine: Any, update: str) -> None:
+    context = engine(enable_memory_saver=True)
     host = pool("page_first")
     hashes = keys(2, seed=52)
-    storage = backend(host, model_name=f"updated/{min(update)}")
+    storage = backend(host, model_name=f"updated/{update}")
     assert storage.batch_set_v1(hashes, indices([0, 1])) == [True] * 2
 
     context.override("test", schedule_policy="fcfs")
     assert storage.batch_exists(hashes) == 2, "unrelated overrides keep the pages"
-    context.override("test", **update)
+    update_weights(update)
     assert storage.batch_exists(hashes) == 0
     assert storage.batch_set_v1(hashes, indices([0, 1])) == [False] * 2, "stores fail until the cache is flushed"
 
@@ -316,6 +362,60 @@ def test_weight_update_hides_old_pages(backend: Any, engine: Any, update: dict[s
     assert storage.batch_exists(hashes) == 1
     engine()
     assert storage.batch_exists(hashes) == 2, "an engine with the old weights still hits"
+
+
+@pytest.mark.parametrize("has_request", [False, True])
+def test_nothing_is_cached_while_an_update_is_open(backend: Any, engine: Any, has_request: bool) -> None:
+    engine()
+    host, hashes = pool("page_first"), keys(1, seed=53)
+    storage = backend(host, model_name="open update")
+    WeightUpdater.begin_weight_update(fake_updater())
+    host.clear()
+    if has_request:
+        assert storage.batch_set_v1(hashes, indices([0])) == [False]
+    WeightUpdater.end_weight_update(fake_updater(), run_post_load=False)
+    assert storage.batch_set_v1(hashes, indices([0])) == [not has_request]
+
+
+def test_backend_that_is_attached_at_runtime_shares_nothing(backend: Any, engine: Any) -> None:
+    engine()
+    host, hashes = pool("page_first"), keys(1, seed=54)
+    assert all(backend(host, model_name="late").batch_set_v1(hashes, indices([0])))
+    attached = []
+    scheduler = mock.MagicMock(**{"tree_cache.attach_storage_backend": lambda **_: attach()})
+
+    def attach() -> tuple[bool, str]:
+        attached.append(backend(host, model_name="late"))
+        return False, ""
+
+    Scheduler.attach_hicache_storage_wrapped(scheduler, mock.MagicMock())
+    assert attached[0].batch_exists(hashes) == 0
+
+
+def test_decode_offload_is_fenced_by_its_request(backend: Any, engine: Any, node: Node) -> None:
+    engine()
+    storage = backend(pool("page_first"), model_name="decode")
+    manager = types.SimpleNamespace(page_size=PAGE, cache_controller=types.SimpleNamespace(get_hash_str=get_hash_str))
+
+    def offload(request: Req) -> list[bool]:
+        hashes = DecodeKVCacheOffloadManager._compute_prefix_hash(manager, request, request.origin_input_ids)
+        return list(storage.batch_set_v1(hashes, indices([0])))
+
+    old = Req("old", "", array("q", [1] * PAGE), SamplingParams())
+    assert offload(old) == [True]
+    before = storage._client.latest_purge()
+    node.purge()
+    eventually("the purge to be announced", lambda: storage._client.latest_purge() > before)
+    assert offload(Req("new", "", array("q", [2] * PAGE), SamplingParams())) == [True]
+    assert offload(old) == [False]
+
+
+def test_hash_algorithm_names_what_token_queries_cannot_reproduce(engine: Any, tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text('{"video_token_id": 8, "eos_token_id": 2, "x": {"image_token_index": 7}}')
+    engine(model_path=str(tmp_path))
+    assert sglang_keys.identify("").hash_algorithm == "sglang/sha256/media=7,8"
+    engine(elastic_ep_backend="mooncake")
+    assert sglang_keys.identify("").hash_algorithm != kvtier.hashing.SGLANG
 
 
 def test_ranks_agree_on_salt_after_clear() -> None:

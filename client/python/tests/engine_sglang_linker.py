@@ -11,7 +11,6 @@ import random
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import prometheus_client
@@ -19,14 +18,13 @@ import pytest
 import torch
 from conftest import ROOT, Node, Nodes, eventually, lease_count, local_client, token_counts
 from sglang.srt import runtime_context
-from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.server_args import ServerArgs
 from sglang_ranks import PAGE, Engine, attention_pool, model_config
 from test_session_tracker import find_session, start_two_nodes
 
 import kvtier
-from kvtier.sglang import keys
+from kvtier.sglang import keys, weights
 from kvtier.sglang.device_pools import DevicePools
 
 KINDS = ("gqa", "mla", "indexer", "window", "states", "states and mla", "gqa draft", "mla draft")
@@ -42,7 +40,7 @@ def node() -> Iterator[Node]:
 def model(request: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """Publish SGLang's settings, with a model name that no other test uses."""
     monkeypatch.setattr(keys, "_clear_count", 0)
-    monkeypatch.setattr(keys, "_updates_at_flush", 0)
+    monkeypatch.setattr(weights, "_state", weights._State())
     name = f"org/{request.node.name}"
     settings = {"page_size": PAGE, "device": "cpu", "unified_cache_external_linker_config": {}}
     with runtime_context.get_context().override_server_args(model_path=name, **settings):
@@ -246,21 +244,15 @@ def test_prefix_on_disk_is_loaded(engines: Any, nodes: Nodes) -> None:
     assert engines(node, "window", fetch_timeout=60).restore(tokens) == 8 * PAGE
 
 
-@pytest.mark.parametrize("versioned", [True, False])
-def test_weight_update_hides_old_pages(engines: Any, node: Node, versioned: bool) -> None:
+def test_weight_update_hides_old_pages(engines: Any, node: Node) -> None:
     tokens = prompt(2)
     engine = engines(node)
     engine.compute(tokens)
     engine.flush()
     assert engine.restore(tokens) == 2 * PAGE, "a plain flush keeps the pages"
 
-    if versioned:
-        runtime_context.get_context().override("test", weight_version="2")
-        engine.flush()
-    else:
-        updater = SimpleNamespace(flush_cache=lambda **_: engine.flush() or True)
-        update = SimpleNamespace(flush_cache=True, torch_empty_cache=False)
-        SchedulerWeightUpdaterManager.flush_cache_after_weight_update(updater, update, True, "")
+    runtime_context.get_context().override("test", weight_version="2")
+    engine.flush()
     assert engine.restore(tokens) == 0
     engine.compute(tokens)
     engine.flush()
@@ -287,13 +279,15 @@ def test_one_session_covers_all_ranks_and_follows_its_requests(engines: Any, nod
     assert "finding a page's prefix" not in failures()
 
 
-@pytest.mark.parametrize("salt", [None, "tenant ü"])
+@pytest.mark.parametrize(("salt", "extra_key"), [(None, None), ("tenant ü", None), (None, "ü"), ("a", "b")])
 @pytest.mark.parametrize("kind", ["gqa", "gqa draft"])
-def test_token_queries_agree_with_sglang(engines: Any, node: Node, model: str, kind: str, salt: str | None) -> None:
+def test_token_queries_agree_with_sglang(
+    engines: Any, node: Node, model: str, kind: str, salt: str | None, extra_key: str | None
+) -> None:
     tokens = prompt(3)
     with runtime_context.get_parallel().override(dp_rank=None):
-        engines(node, kind, engine_url="http://engine:1").compute(tokens, salt=salt)
-    query = {"model": model, "block_size": PAGE, "token_ids": tokens, "cache_salt": salt or ""}
+        engines(node, kind, engine_url="http://engine:1").compute(tokens, salt=salt, extra_key=extra_key)
+    query = {"model": model, "block_size": PAGE, "token_ids": tokens, "cache_salt": salt, "extra_key": extra_key}
     url = f"http://127.0.0.1:{node.http_port}/query"
     request = urllib.request.Request(url, json.dumps(query).encode(), {"Content-Type": "application/json"})
     with urllib.request.urlopen(request, timeout=60) as response:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import json
 import os
+import pickle  # noqa: TID251  # SGLang's format for tensors
 import re
 import shlex
 import sys
@@ -16,6 +18,7 @@ from typing import Any
 
 import engine_models
 import pytest
+import safetensors.torch
 import torch
 from conftest import ROOT, Node, eventually, local_client
 from servers import (
@@ -29,8 +32,8 @@ from servers import (
     command,
     new_prompt,
     offline_environment,
+    router,
     stored_blocks,
-    token_of,
 )
 from test_session_tracker import CLUSTER, find_session
 
@@ -76,14 +79,6 @@ def guide_flags(config_flag: str, **settings: Any) -> list[str]:
     return [*flags, json.dumps(json.loads(config) | settings)]
 
 
-def router(node: Node, path: str, body: Any = None) -> Any:
-    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {token_of('chat')}"}
-    url = f"http://127.0.0.1:{node.http_port}{path}"
-    request = urllib.request.Request(url, json.dumps(body).encode() if body else None, headers)
-    with urllib.request.urlopen(request, timeout=60) as response:
-        return response.read().decode()
-
-
 @pytest.fixture(scope="class")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     with offline_environment(tmp_path_factory.mktemp("node"), bootstrap="true", name="only", **CLUSTER) as started:
@@ -97,7 +92,53 @@ def engine(request: Any, node: Node, tmp_path_factory: pytest.TempPathFactory) -
         yield server
 
 
-class TestLinkerServer(AdapterChecks):
+class PurgeChecks(AdapterChecks):
+    @pytest.mark.parametrize("cached", [False, True], ids=["with a lookup", "without"])
+    def test_request_that_began_before_a_purge_stores_nothing(self, engine: SGLang, node: Node, cached: bool) -> None:
+        prompt = new_prompt()
+        engine.generate(prompt if cached else new_prompt(), new=1)
+        sampling = {"temperature": 0, "max_new_tokens": 1500, "ignore_eos": True}
+        request = {"rid": f"long-{cached}", "input_ids": prompt, "sampling_params": sampling, "stream": True}
+        with engine.open("/generate", request) as stream:
+            events = (json.loads(line[5:]) for line in stream if line.startswith(b"data: {"))
+            next(event for event in events if event["meta_info"]["completion_tokens"] > 2 * BLOCK_TOKENS)
+            engine.request("/pause_generation", {"mode": "in_place"})
+            purge = command(node, "purge", "--tenant=chat", "--yes")
+            engine.request("/continue_generation", {})
+            engine.open("/abort_request", {"rid": request["rid"]}).close()  # SGLang caches what it has generated
+            *_, last = events
+        assert (purge.returncode, last["meta_info"]["finish_reason"]["type"]) == (0, "abort")
+        engine.forget()
+        assert stored_blocks(node) == 0
+
+        prompt, output = self.store(engine, node)  # later requests store again
+        assert engine.generate(prompt) == (output, CACHED_TOKENS)
+
+
+class UpdateChecks:
+    """Each class of tests has an engine of its own, because an update stops token queries from matching."""
+
+    def test_update_without_a_version_or_a_flush(self, engine: SGLang, node: Node) -> None:
+        prompt, output = AdapterChecks().store(engine, node)
+        (checkpoint,) = Path(os.environ["HF_HUB_CACHE"]).glob("*/snapshots/*/*.safetensors")
+        name = "model.embed_tokens.weight"
+        tensors = pickle.dumps([(name, safetensors.torch.load_file(checkpoint)[name].float().roll(1, 0))])
+        update = {"serialized_named_tensors": [base64.b64encode(tensors).decode()], "flush_cache": False}
+        engine.request("/begin_weight_update", {})
+        engine.request("/update_weights_from_tensor", update)
+        engine.request("/end_weight_update", {})
+
+        new_output, cached = engine.generate(prompt)
+        assert (cached, new_output != output) == (0, True)
+        engine.forget()
+        assert engine.generate(prompt) == (new_output, 0)
+        assert "the weights are changing" in engine.log()
+
+        prompt, output = AdapterChecks().store(engine, node)
+        assert engine.generate(prompt) == (output, CACHED_TOKENS)
+
+
+class TestLinkerServer(PurgeChecks):
     @staticmethod
     def flags() -> list[str]:
         settings = TIMEOUTS | {"engine_url": ENGINE_URL}
@@ -123,24 +164,6 @@ class TestLinkerServer(AdapterChecks):
         (tmp_path / "prompt").write_text(json.dumps(prompt))
         explained = command(node, "explain", f"--namespace={name}", str(tmp_path / "prompt"))
         assert "9 of 9 blocks" in explained.stdout, explained
-
-    @pytest.mark.parametrize("cached", [False, True], ids=["with a lookup", "without"])
-    def test_request_that_began_before_a_purge_stores_nothing(self, engine: SGLang, node: Node, cached: bool) -> None:
-        prompt = new_prompt()
-        engine.generate(prompt if cached else new_prompt(), new=1)
-        sampling = {"temperature": 0, "max_new_tokens": 1500, "ignore_eos": True}
-        request = {"rid": f"long-{cached}", "input_ids": prompt, "sampling_params": sampling, "stream": True}
-        with engine.open("/generate", request) as stream:
-            events = (json.loads(line[5:]) for line in stream if line.startswith(b"data: {"))
-            next(event for event in events if event["meta_info"]["completion_tokens"] > 2 * BLOCK_TOKENS)
-            engine.request("/pause_generation", {"mode": "in_place"})
-            purge = command(node, "purge", "--tenant=chat", "--yes")
-            engine.request("/continue_generation", {})
-            engine.open("/abort_request", {"rid": request["rid"]}).close()  # SGLang caches what it has generated
-            *_, last = events
-        assert (purge.returncode, last["meta_info"]["finish_reason"]["type"]) == (0, "abort")
-        engine.forget()
-        assert stored_blocks(node) == 0
 
     def test_session_id_records_a_session(self, engine: SGLang, node: Node) -> None:
         prompt = new_prompt()
@@ -173,8 +196,16 @@ class TestLatentAttention:
             assert "parts per page: 1" in engine.log()
 
 
-class TestStorageServer(AdapterChecks):
+class TestStorageServer(PurgeChecks):
     @staticmethod
     def flags() -> list[str]:
         flags = guide_flags("--hicache-storage-backend-extra-config", **TIMEOUTS)
         return [*flags, "--hicache-ratio=2", "--hicache-storage-prefetch-policy=wait_complete"]
+
+
+class TestLinkerUpdate(UpdateChecks):
+    flags = staticmethod(TestLinkerServer.flags)
+
+
+class TestStorageUpdate(UpdateChecks):
+    flags = staticmethod(TestStorageServer.flags)

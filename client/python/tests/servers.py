@@ -119,6 +119,14 @@ def command(node: Node, *args: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(argv, capture_output=True, text=True, env=env, timeout=120, check=False)
 
 
+def router(node: Node, path: str, body: Any = None) -> Any:
+    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {token_of('chat')}"}
+    url = f"http://127.0.0.1:{node.http_port}{path}"
+    request = urllib.request.Request(url, json.dumps(body).encode() if body else None, headers)
+    with urllib.request.urlopen(request, timeout=60) as response:
+        return response.read().decode()
+
+
 def stored_blocks(node: Node, tenant: str = "chat") -> int:
     listed = command(node, "blocks", "list", f"--tenant={tenant}", "--limit=1000", "--output=json")
     assert listed.returncode == 0, listed.stderr

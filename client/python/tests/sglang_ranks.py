@@ -162,9 +162,9 @@ class Rank:
             contents.append((raw, rows, torch.from_numpy(mixed.astype(np.uint8))))
         return contents
 
-    def request(self, tokens: list[int], session: str | None = None, salt: str | None = None) -> Req:
+    def request(self, tokens: list[int], session: str | None = None, salt: str | None = None, **fields: Any) -> Req:
         name = f"request-{zlib.crc32(repr(tokens).encode())}"
-        return Req(name, "", array("q", tokens), SamplingParams(), session_id=session, cache_salt=salt)
+        return Req(name, "", array("q", tokens), SamplingParams(), session_id=session, cache_salt=salt, **fields)
 
     def insert(self, req: Req, fill: bool = True) -> None:
         """Compute a request's full pages and insert them into the tree, which offloads the new ones."""

@@ -27,6 +27,7 @@ import numpy as np
 from kvtier._integration.checkpoint import checkpoint_digest, model_aliases
 from kvtier._integration.compat import LMCACHE, check_engine
 from kvtier._integration.logs import log_failure
+from kvtier._integration.purges import KeyFences
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
 from kvtier.errors import IncompatibleError, InvalidError, KvtierError
@@ -34,6 +35,11 @@ from kvtier.lease import Lease
 from kvtier.types import ItemOutcome, Layout, Mode, Namespace, Part, Tier, WriteOutcome
 
 SUPPORTED_VERSIONS = "LMCache 0.5.7"
+
+# The extra attributes that `kvtier.vllm_lmcache` gives each key. An engine's users can set only those
+# that start with "lmcache.".
+MODEL_NAMES = "kvtier.model_names"
+BEGAN_AFTER = "kvtier.began_after"  # `Client.latest_purge` when the request began
 
 try:
     from lmcache.lmcache_native import Bitmap
@@ -78,13 +84,13 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         settings = CommonSettings.parse(options)
         self._revision = options.text("revision")
         self._chunk_tokens = int(options.number("chunk_size", 256))
-        self._served_names = options.name_lists("served_model_names")  # LMCache's keys lack them
         options.reject_unknown()
 
         super().__init__(0)  # no capacity limit: the node handles eviction
         self._salt = settings.salt
         self._fetch_timeout = settings.fetch_timeout
         self._client = settings.connect("lmcache")
+        self._looked_up = KeyFences()  # for keys without BEGAN_AFTER
         self._store_event, self._lookup_event, self._load_event = (create_event_notifier() for _ in range(3))
         self._store_threads = ThreadPoolExecutor(_TRANSFER_THREADS, thread_name_prefix="kvtier-l2-store")
         self._load_threads = ThreadPoolExecutor(_TRANSFER_THREADS, thread_name_prefix="kvtier-l2-load")
@@ -94,7 +100,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         self._closed = False
         self._results: dict[str, dict[int, Any]] = {"store": {}, "lookup": {}, "load": {}}
         self._shapes: dict[_Scope, str] = {}  # "<object size> <shape>", as last seen
-        self._namespaces: dict[tuple[_Scope, str], Namespace] = {}
+        self._namespaces: dict[tuple[_Scope, str, tuple[str, ...]], Namespace] = {}
         # By key, oldest first: the lease and row of each lock that LMCache holds.
         self._locks: OrderedDict[Any, list[tuple[_SharedLease, int]]] = OrderedDict()
         self._lock_count = 0  # total number of locks
@@ -154,21 +160,20 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
     # Namespaces.
 
-    def _namespace(self, scope: _Scope, shape: str, size: int) -> Namespace:
-        """Return the namespace for objects of this scope and shape, registering it on first use."""
+    def _namespace(self, key: Any, shape: str, size: int) -> Namespace:
+        """Return the namespace for objects of this key's scope and shape, registering it for each new set of names."""
+        scope, names = _scope_of(key), tuple(key.extra_attributes.get(MODEL_NAMES, ()))
         with self._lock:
             self._shapes[scope] = f"{size} {shape}"
-            cached = self._namespaces.get((scope, shape))
+            cached = self._namespaces.get((scope, shape, names))
 
         if cached is not None:
             return cached
         model, rank, group = scope
         checkpoint = model.partition(_CONTEXT_PARALLEL_SUFFIX)[0]
-        known_as = (checkpoint, *model_aliases(checkpoint))
-        served_names = [served for name in known_as for served in self._served_names.get(name, ())]
         layout = Layout(
             model=model,
-            aliases=model_aliases(model, *known_as, *served_names),
+            aliases=model_aliases(model, checkpoint, *model_aliases(checkpoint), *names),
             revision="+".join(filter(None, (self._revision, checkpoint_digest(checkpoint)))),
             kv_dtype=shape.split(" ", 1)[0],
             attention="hybrid",  # LMCache does not report the attention type
@@ -182,7 +187,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         ns = self._client.register(layout, self._salt)
 
         with self._lock:
-            self._namespaces[scope, shape] = ns
+            self._namespaces[scope, shape, names] = ns
         return ns
 
     def _find_shape(self, scope: _Scope, descs: Any) -> tuple[str, int] | None:
@@ -201,34 +206,38 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
     def submit_store_task(self, keys: list[Any], objects: list[Any]) -> int:
         def store() -> Any:
-            size = sum(self._store(scope, rows, keys, objects) for scope, rows in _group_by_scope(keys).items())
+            size = sum(self._store(rows, keys, objects) for rows in _group_by_scope(keys).values())
             return L2StoreResult(True, size)
 
         return self._submit("store", self._store_threads, self._store_event, store, lambda: L2StoreResult(False, 0))
 
-    def _store(self, scope: _Scope, rows: list[int], keys: list[Any], objects: list[Any]) -> int:
+    def _store(self, rows: list[int], keys: list[Any], objects: list[Any]) -> int:
         """Store objects and return the bytes newly written. Raises KvtierError if any is not stored."""
         written_bytes = 0
-        by_shape: dict[tuple[str, int], list[int]] = {}
-        for row in rows:
-            by_shape.setdefault(_shape_of_object(objects[row]), []).append(row)
+        batches: dict[tuple[str, int, int | None], list[int]] = {}
+        for row in rows:  # a task may combine several requests
+            began_after = keys[row].extra_attributes.get(BEGAN_AFTER, self._looked_up.get(keys[row]))
+            batches.setdefault((*_shape_of_object(objects[row]), began_after), []).append(row)
 
-        for (shape, size), batch in by_shape.items():
-            ns = self._namespace(scope, shape, size)
+        refused: list[WriteOutcome] = []
+        for (shape, size, began_after), batch in batches.items():
+            ns = self._namespace(keys[batch[0]], shape, size)
             buffers = [_buffer(objects[row], size) for row in batch]
 
             def fill(index: int, part: int, page: ByteArray, buffers: list[ByteArray] = buffers) -> None:
                 page[:] = buffers[index]
 
-            outcomes = self._client.write(ns, [_hash_key(keys[row]) for row in batch], fill, timeout=_STORE_TIMEOUT)
+            hashes = [_hash_key(keys[row]) for row in batch]
+            outcomes = self._client.write(ns, hashes, fill, timeout=_STORE_TIMEOUT, began_after=began_after)
             new_keys = [keys[row] for row, o in zip(batch, outcomes, strict=True) if o is WriteOutcome.COMMITTED]
             if new_keys:
                 self._notify_keys_stored(new_keys, [size] * len(new_keys))
 
-            refused = [o for o in outcomes if not o.stored]
-            if refused:
-                raise InvalidError(f"{len(refused)} of {len(batch)} objects were not stored: {refused[0].name}")
+            refused += [o for o in outcomes if not o.stored]
             written_bytes += size * len(new_keys)
+
+        if refused:
+            raise InvalidError(f"{len(refused)} of {len(rows)} objects were not stored: {refused[0].name}")
         return written_bytes
 
     def pop_completed_store_tasks(self) -> dict[int, Any]:
@@ -241,6 +250,10 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
     # objects that it already has.
 
     def submit_lookup_and_lock_task(self, keys: list[Any], group_layout_descs: Any = None) -> int:
+        # With LMCache's own connector, the lookup is the only sign that a request has begun.
+        unmarked = [key for key in keys if BEGAN_AFTER not in key.extra_attributes]
+        self._looked_up.record(unmarked, self._client.latest_purge())
+
         def lookup() -> Any:
             found = Bitmap(len(keys))
             for scope, rows in _group_by_scope(keys).items():
@@ -257,7 +270,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             return []
 
         try:
-            ns = self._namespace(scope, *shape)
+            ns = self._namespace(keys[rows[0]], *shape)
             counted = _counts_toward_hit_rate(scope)
             hashes = [_hash_key(keys[row]) for row in rows]
             tiers = self._client.lookup(ns, hashes, mode=Mode.SET, counted=counted).tiers
@@ -359,7 +372,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             # After the deadline the timeout is 0, which fetches only resident pages.
             remaining = max(deadline - time.monotonic(), 0)
             try:
-                ns = self._namespace(scope, *shape)
+                ns = self._namespace(keys[batch[0]], *shape)
                 counted = _counts_toward_hit_rate(scope)
                 with self._client.fetch(ns, hashes, mode=Mode.SET, timeout=remaining, counted=counted) as lease:
                     loaded += [
@@ -385,7 +398,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
             batch = [keys[row] for row in rows]
             try:
-                outcomes = self._client.drop(self._namespace(scope, *shape), [_hash_key(key) for key in batch])
+                outcomes = self._client.drop(self._namespace(batch[0], *shape), [_hash_key(key) for key in batch])
             except KvtierError as e:
                 log_failure("delete", e)
                 continue
@@ -440,12 +453,15 @@ def _counts_toward_hit_rate(scope: _Scope) -> bool:
     return global_rank == 0 and group == 0
 
 
+def _scope_of(key: Any) -> _Scope:
+    return key.model_name, key.kv_rank, key.object_group_id
+
+
 def _group_by_scope(keys: Sequence[Any]) -> dict[_Scope, list[int]]:
     """Group the indexes of keys by model, rank and object group."""
     rows_by_scope: dict[_Scope, list[int]] = {}
     for row, key in enumerate(keys):
-        scope = (key.model_name, key.kv_rank, key.object_group_id)
-        rows_by_scope.setdefault(scope, []).append(row)
+        rows_by_scope.setdefault(_scope_of(key), []).append(row)
     return rows_by_scope
 
 

@@ -402,6 +402,7 @@ class EngineInstance:
     block_size: int = 0  # in tokens; 0 matches any
     dp_rank: int = 0
     aliases: tuple[str, ...] = ()  # other names under which it serves the model
+    type: str = ""  # "LMCache" if it loads only through LMCache
 
     def to_proto(self) -> types_pb2.EngineInstance:
         """Return the protobuf form."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
+import inspect
 import logging
 from collections.abc import Sequence
 
@@ -26,15 +27,21 @@ SGLANG: Requirements = {
         *("dtype", "quantization", "modelopt_quant", "quantization_param_path", "kv_cache_dtype"),
         *("json_model_override_args", "enable_lora", "lora_paths", "mamba_ssm_dtype", "mm_process_config"),
         *("served_model_name", "model_impl", "speculative_algorithm", "device", "tp_size"),
+        *("elastic_ep_backend", "enable_memory_saver", "enable_weights_cpu_backup"),
         *("speculative_draft_model_path", "speculative_draft_model_revision"),
         *("speculative_draft_kv_cache_dtype", "speculative_draft_model_quantization"),
     ),
+    "sglang.srt.plugins.hook_registry:HookRegistry": ("register", "apply_hooks"),
+    "sglang.srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager": ("_observe_weight_load",),
+    "sglang.srt.managers.scheduler_components.weight_updater:_import_static_state": (),
+    "sglang.srt.model_executor.model_runner_components.weight_updater:WeightUpdater": (
+        *("begin_weight_update", "end_weight_update"),
+    ),
+    "sglang.srt.model_executor.weight_checker:WeightChecker": ("_reset_tensors",),
+    "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache": ("_checkpoint_into_tree",),
 }
 SGLANG_LINKER: Requirements = {
     "sglang.srt.arg_groups.model_override_base:model_config_of": (),
-    "sglang.srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager": (
-        "flush_cache_after_weight_update",
-    ),
     "sglang.srt.mem_cache.cache_init_params:CacheInitParams": (
         *("token_to_kv_pool_allocator", "page_size", "is_eagle", "tree_slots"),
         *("tp_cache_group", "attn_tp_cache_group", "attn_cp_size"),
@@ -54,10 +61,11 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinkerWrapper": (
         *("cache", "prefetch", "_start_prefetch_load", "_offload_node"),
     ),
-    "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache": ("_checkpoint_into_tree",),
     "sglang.srt.observability.req_time_stats:SchedulerReqTimeStats": ("scheduler_recv_time",),
 }
 SGLANG_STORAGE: Requirements = {
+    "sglang.srt.disaggregation.decode_kvcache_offload_manager:DecodeKVCacheOffloadManager": ("_compute_prefix_hash",),
+    "sglang.srt.managers.req:Req": ("full_untruncated_fill_ids",),
     "sglang.srt.mem_cache.hicache_storage:HiCacheStorageConfig": (
         *("model_name", "extra_config", "is_mla_model", "is_rank_replicated", "is_storage_writer"),
         *("unified_suffixes", "unified_pool_plans"),
@@ -77,7 +85,9 @@ SGLANG_STORAGE: Requirements = {
     "sglang.srt.mem_cache.pool_host.mha:MHATokenToKVPoolHost": ("get_page_buffer_meta",),
 }
 LMCACHE: Requirements = {
-    "lmcache.v1.distributed.api:ObjectKey": ("chunk_hash", "model_name", "kv_rank", "object_group_id", "cache_salt"),
+    "lmcache.v1.distributed.api:ObjectKey": (
+        *("chunk_hash", "model_name", "kv_rank", "object_group_id", "cache_salt", "extra_attributes"),
+    ),
     "lmcache.v1.distributed.api:MemoryLayoutDesc": ("shapes", "dtypes"),
     "lmcache.v1.memory_management:MemoryObj": ("get_shapes", "get_dtypes", "get_size", "byte_array"),
     "lmcache.v1.distributed.l2_adapters.base:L2AdapterInterface": (
@@ -85,6 +95,10 @@ LMCACHE: Requirements = {
         "_notify_keys_accessed",
         "_notify_keys_deleted",
     ),
+}
+LMCACHE_CONNECTOR: Requirements = {
+    "lmcache.integration.vllm.lmcache_mp_connector:LMCacheMPConnector": ("_get_or_create_request_tracker",),
+    "lmcache.integration.vllm.lmcache_mp_metadata:LMCacheMPRequestTracker": ("request_configs",),
 }
 
 
@@ -131,5 +145,5 @@ def _has_attribute(cls: type, name: str) -> bool:
         return True
     if dataclasses.is_dataclass(cls):
         return name in {field.name for field in dataclasses.fields(cls)}
-    code = getattr(cls.__init__, "__code__", None)  # type: ignore[misc]
+    code = getattr(inspect.unwrap(cls.__init__), "__code__", None)  # type: ignore[misc]
     return code is not None and name in code.co_names  # assigned in __init__

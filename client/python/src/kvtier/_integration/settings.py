@@ -61,14 +61,6 @@ class Options:
             raise InvalidError(f"{self._prefix}{key} is {value!r}, want {wanted}")
         return value
 
-    def name_lists(self, key: str) -> dict[str, list[str]]:
-        """Return an object whose values are lists of strings."""
-        value = self._get(key, {})
-        lists = value.values() if isinstance(value, dict) else [None]
-        if not all(isinstance(names, list) and all(isinstance(name, str) for name in names) for names in lists):
-            raise InvalidError(f'{self._prefix}{key} is {value!r}, want an object such as {{"org/model": ["chat"]}}')
-        return dict(value)
-
     def engine_url(self) -> str:
         """Return the engine's URL, validated by the same rules that the node applies.
 

@@ -48,9 +48,9 @@ def offload_chain(keys: list[str], session: str | None) -> Chain:
     return Chain(keys)
 
 
-def is_updating_weights() -> bool:
-    """Return whether SGLang is flushing its cache because it has replaced the weights."""
-    return _locals("weight_updater", "flush_cache_after_weight_update") is not None
+def is_attaching_at_runtime() -> bool:
+    """Return whether SGLang is creating a storage backend after it has started to serve."""
+    return _locals("scheduler", "attach_hicache_storage_wrapped") is not None
 
 
 def _after_node(caller: dict[str, Any], node: Any, keys: list[str], request: Any) -> Chain:

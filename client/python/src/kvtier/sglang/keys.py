@@ -18,8 +18,10 @@ import numpy as np
 import psutil
 import torch
 
-from kvtier._integration.checkpoint import checkpoint_digest, file_stamps, model_aliases
-from kvtier.errors import InvalidError, UnavailableError
+from kvtier._integration.checkpoint import checkpoint_digest, file_stamps, media_suffix, model_aliases
+from kvtier.errors import InvalidError
+from kvtier.hashing import SGLANG
+from kvtier.sglang import weights
 from kvtier.types import BLOCK_HASH_BYTES
 
 log = logging.getLogger("kvtier")
@@ -38,7 +40,6 @@ _CHECKPOINTS = {
 
 # Process-wide, so that a re-created backend does not find cleared pages again.
 _clear_count = 0  # number of clear() calls
-_updates_at_flush = 0  # number of weight updates at SGLang's last cache flush
 
 
 @dataclass(frozen=True)
@@ -49,6 +50,7 @@ class Engine:
     aliases: tuple[str, ...]  # other names that users know it by
     revision: str  # covers the weights and the settings that affect the KV cache
     hashes_bigrams: bool  # with EAGLE, a key covers each token together with the next
+    hash_algorithm: str = SGLANG
 
 
 def hash_keys(keys: Sequence[str]) -> bytes:
@@ -57,9 +59,7 @@ def hash_keys(keys: Sequence[str]) -> bytes:
     Raises:
         UnavailableError: SGLang's cache may still hold pages from before a weight update.
     """
-    updates = _weight_updates()
-    if updates != _updates_at_flush:
-        raise UnavailableError("SGLang has not flushed its cache since its weights were updated")
+    updates = weights.update_count()
     hashes = _decode_keys(keys)
     if not _clear_count and not updates:
         return hashes
@@ -69,12 +69,6 @@ def hash_keys(keys: Sequence[str]) -> bytes:
     return bytes(np.frombuffer(hashes, np.uint8).reshape(-1, len(mask)) ^ np.frombuffer(mask, np.uint8))
 
 
-def record_flush() -> None:
-    """Note that SGLang's own cache has no pages from before its latest weight update."""
-    global _updates_at_flush
-    _updates_at_flush = _weight_updates()
-
-
 def track_flushes(pool: Any) -> None:
     """Wrap a host pool's clear method, because SGLang does not tell a storage backend of a flush."""
     clear = pool.clear
@@ -82,15 +76,9 @@ def track_flushes(pool: Any) -> None:
 
         def flush() -> None:
             clear()
-            record_flush()
+            weights.record_flush()
 
         pool.clear = flush
-
-
-def _weight_updates() -> int:
-    """Count the weight updates that SGLang logs: loads from disk and named versions."""
-    overrides = _context().overrides_log()
-    return sum("model_path" in fields or "weight_version" in fields for _, fields in overrides)
 
 
 def _context() -> Any:
@@ -141,6 +129,9 @@ def identify(revision: str, storage_name: str = "") -> Engine:
         log.debug("settings of %s: %s", storage_name, e)
         return Engine(storage_name, (), "+".join(filter(None, (revision, checkpoint_digest(storage_name)))), False)
 
+    # Elastic expert parallelism adds its current size to every key, so token queries must fail.
+    algorithm = f"{SGLANG}/elastic-ep" if args["elastic_ep_backend"] else SGLANG
+
     # SGLang replaces the name on its command line with a path for ModelScope and GGUF models.
     model = args["model_path"]
     return Engine(
@@ -148,6 +139,7 @@ def identify(revision: str, storage_name: str = "") -> Engine:
         aliases=model_aliases(model, _context().server_args.model_path, args["served_model_name"]),
         revision="+".join(filter(None, (revision, _fingerprint(args, storage_name)))),
         hashes_bigrams=SpeculativeAlgorithm.from_string(args["speculative_algorithm"]).is_eagle(),
+        hash_algorithm=algorithm + media_suffix(_config_text(args).decode(errors="replace")),
     )
 
 
@@ -169,11 +161,16 @@ def _fingerprint(args: dict[str, Any], storage_name: str) -> str:
     )
 
     # Some RoPE variants make the keys depend on the context length.
-    config = Path(_resolve_path(args["model_path"], args["revision"], args["download_dir"]), "config.json")
-    config_text = args["json_model_override_args"].encode() + (config.read_bytes() if config.is_file() else b"")
+    config_text = _config_text(args)
     if b"longrope" in config_text or b"dynamic" in config_text:
         inputs["context_length"] = args["context_length"]
     return blake3.blake3(json.dumps(inputs, sort_keys=True, default=str).encode()).hexdigest(16)
+
+
+def _config_text(args: dict[str, Any]) -> bytes:
+    """Return the overrides of the model's configuration, followed by its config.json."""
+    config = Path(_resolve_path(args["model_path"], args["revision"], args["download_dir"]), "config.json")
+    return str(args["json_model_override_args"]).encode() + (config.read_bytes() if config.is_file() else b"")
 
 
 def _weights_digest(path: str | None, revision: str | None = None, cache_dir: str | None = None) -> str:

@@ -30,8 +30,7 @@ from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._integration.sessions import SessionParams, SessionTracker
 from kvtier._integration.settings import CommonSettings, Options
-from kvtier.hashing import SGLANG
-from kvtier.sglang import callers, keys
+from kvtier.sglang import callers, keys, weights
 from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.purges import PurgeFence
 from kvtier.sglang.release import Release
@@ -85,6 +84,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if not release.is_usable(type(self), SGLANG_LINKER):
             return
 
+        weights.watch()
         pools = DevicePools(server_args, params, components)
         layout = _layout(pools, params, revision)
         instance = _instance(engine_url, layout) if engine_url and pools.rank == 0 else None
@@ -231,9 +231,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             return
         self._transfers.wait()
         self._offloads.clear()
-        if callers.is_updating_weights():  # SGLang logs only some kinds of update
-            keys.clear()
-        keys.record_flush()
+        weights.record_flush()
 
     def close(self) -> None:
         transfers, self._transfers = self._transfers, None
@@ -267,7 +265,7 @@ def _layout(pools: DevicePools, params: Any, revision: str) -> Layout:
         engine_layout=f"sglang-{Release.name()}/linker/{'rocm' if torch.version.hip else pools.device.type}",
         engine_epoch=_PAGE_FORMAT_VERSION,
         tensor_parallel=pools.ranks,
-        hash_algorithm=SGLANG,
+        hash_algorithm=engine.hash_algorithm,
         hash_lookahead=int(params.is_eagle),
         block_tokens=params.page_size,
         parts=tuple(pools.parts),

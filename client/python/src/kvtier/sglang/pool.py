@@ -14,7 +14,6 @@ import torch
 
 from kvtier._memory.extents import ByteArray
 from kvtier.errors import IncompatibleError, InvalidError
-from kvtier.hashing import SGLANG
 from kvtier.sglang.keys import Engine
 from kvtier.sglang.release import Release
 from kvtier.types import Layout, Part
@@ -77,7 +76,7 @@ class HostPool:
             engine_epoch=_PAGE_FORMAT_VERSION,
             tensor_parallel=max(int(config.tp_size), 1),
             pipeline_parallel=max(int(config.pp_size), 1),
-            hash_algorithm=SGLANG,
+            hash_algorithm=engine.hash_algorithm,
             hash_lookahead=int(engine.hashes_bigrams),
             block_tokens=self.page_tokens,
             parts=(Part("page", page_bytes),),

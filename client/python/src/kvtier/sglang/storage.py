@@ -13,6 +13,7 @@ threads.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
@@ -25,6 +26,7 @@ from kvtier._integration.logs import log_failure
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
 from kvtier.errors import InvalidError
+from kvtier.sglang import callers, weights
 from kvtier.sglang.keys import clear, hash_keys, identify, track_flushes
 from kvtier.sglang.pool import (
     KV,
@@ -35,8 +37,11 @@ from kvtier.sglang.pool import (
     leading_hits,
     restorable_lengths,
 )
+from kvtier.sglang.purges import PageFence
 from kvtier.sglang.release import Release
 from kvtier.types import Mode, Namespace, Tier, unpack_hashes
+
+log = logging.getLogger("kvtier")
 
 _POLICIES = ("all_pages", "trailing_pages")  # which pages of a pool a prefix needs
 # Keys of the extra config that SGLang itself reads.
@@ -68,12 +73,18 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
                 "a model name is required to keep the pages of different models apart: set --served-model-name"
             )
 
+        weights.watch()
+        if callers.is_attaching_at_runtime():
+            log.warning("kvtier: the weights may have changed before the backend was attached, so it shares no pages")
+            clear()
+
         self._fetch_timeout = settings.fetch_timeout
         self._salt = settings.salt
         self._engine = identify(revision, str(storage_config.model_name))
         self._zero_copy = bool(extra.get("interface_v1"))
         self._is_storage_writer = bool(storage_config.is_storage_writer)
         self._client = settings.connect("sglang")
+        self._purges = PageFence(self._client)
         self._lock = threading.Lock()
         self._namespaces: dict[str, Namespace] = {}
 
@@ -274,7 +285,10 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         if not self._is_storage_writer and self._pool(name).replicated:
             return [True] * len(keys)  # another rank stores the same bytes
         outcomes = self._client.write(
-            self._namespace(name), unpack_hashes(hash_keys(keys)), lambda index, part, page: fill(index, page)
+            self._namespace(name),
+            unpack_hashes(hash_keys(keys)),
+            lambda index, part, page: fill(index, page),
+            began_after=self._purges.began_after(keys),
         )
         return [outcome.stored for outcome in outcomes]
 
@@ -284,4 +298,5 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     def close(self) -> None:
         if self._enabled:
+            self._purges.close()
             self._client.close()
