@@ -28,8 +28,6 @@ from servers import (
     stored_blocks,
 )
 
-ENGINE_URL = "http://vllm.test:8000"
-
 
 class LMCache(HTTPServer):
     health_path = "/healthcheck"
@@ -49,7 +47,7 @@ class LMCacheServer(NamedServer):
     def __init__(self, node: Node, directory: Path, cache: LMCache) -> None:
         self.cache = cache
         settings = {"lmcache.mp.host": "tcp://127.0.0.1", "lmcache.mp.port": cache.port}
-        settings |= {"lmcache.mp.save_decode_cache": True, "kvtier.engine_url": ENGINE_URL, "kvtier.stall_timeout": 120}
+        settings |= {"lmcache.mp.save_decode_cache": True, "kvtier.stall_timeout": 120}
         super().__init__(node, directory, "LMCacheMPConnector", "kvtier.vllm_lmcache", settings)
 
     def forget(self) -> None:
@@ -80,9 +78,8 @@ def engine(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LMC
 
 class TestLMCacheServer(AdapterChecks):
     @pytest.mark.parametrize("name", [MODEL, SERVED_NAME])
-    def test_routers_know_the_name(self, engine: LMCacheServer, node: Node, name: str) -> None:
+    def test_token_query_fails(self, engine: LMCacheServer, node: Node, name: str) -> None:
         prompt, _ = self.store(engine, node)
-        assert json.loads(router(node, f"/route?model={name}"))["url"] == ENGINE_URL
         with pytest.raises(urllib.error.HTTPError) as refused:
             router(node, "/query", {"model": name, "token_ids": prompt})
         with refused.value as response:

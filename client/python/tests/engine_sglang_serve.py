@@ -41,7 +41,6 @@ CPU_FLAGS = f"""--device cpu --attention-backend torch_native --dtype float32 --
     --max-total-tokens 4096 --context-length 2048 --max-running-requests 4 --chunked-prefill-size 128
     --disable-overlap-schedule --skip-server-warmup --grammar-backend none""".split()
 ADMIN_KEY = "test"  # SGLang pauses only for an administrator
-ENGINE_URL = "http://sglang.test:30000"
 
 
 class SGLang(HTTPServer):
@@ -141,9 +140,8 @@ class UpdateChecks:
 class TestLinkerServer(PurgeChecks):
     @staticmethod
     def flags() -> list[str]:
-        settings = TIMEOUTS | {"engine_url": ENGINE_URL}
         return guide_flags(
-            "--unified-cache-external-linker-config", linker_extra_config=settings, prefetch_policy="wait_complete"
+            "--unified-cache-external-linker-config", linker_extra_config=TIMEOUTS, prefetch_policy="wait_complete"
         )
 
     @pytest.mark.parametrize("name", [MODEL, SERVED_NAME])
@@ -160,7 +158,6 @@ class TestLinkerServer(PurgeChecks):
         assert [matched(salt) for salt in ("a", "b", "")] == [CACHED_TOKENS, 0, 0]
         assert [engine.generate(prompt, **salt)[1] for salt in ({"cache_salt": "a"}, {})] == [CACHED_TOKENS, 0]
         engine.forget()
-        assert "sglang.test:30000" in router(node, f"/route?model={name}&session=new")
         (tmp_path / "prompt").write_text(json.dumps(prompt))
         explained = command(node, "explain", f"--namespace={name}", str(tmp_path / "prompt"))
         assert "9 of 9 blocks" in explained.stdout, explained

@@ -74,7 +74,7 @@ def offloading_config(
             "staging_bytes": 1 << 20,
             "enable_kv_events": events,
             "locality": "LOCAL",
-            "engine": {"model": model, "revision": revision, "blocks": ""},
+            "engine": {"model": model, "revision": revision, "blocks": "", "dp_rank": 0},
             **tier,
         }
     ]

@@ -29,6 +29,7 @@ SERVED_NAME = "assistant"
 TOKENS = 300
 BLOCK_TOKENS = 32
 CACHED_TOKENS = TOKENS // BLOCK_TOKENS * BLOCK_TOKENS
+ENGINE_URL = "http://engine.test:8000"
 TIMEOUTS = {"stall_timeout": 120, "fetch_timeout": 120}  # for a busy machine
 
 
@@ -108,6 +109,7 @@ def offline_environment(directory: Path, **flags: str) -> Iterator[Node]:
         patch.setenv("HF_HUB_CACHE", str(repository.parent))
         patch.setenv("HF_HUB_OFFLINE", "1")
         patch.setenv("KVTIER_SOCKET", node.socket)
+        patch.setenv("KVTIER_ENGINE_URL", ENGINE_URL)
         patch.setenv("KVTIER_TOKEN", token_of("chat"))
         yield node
 
@@ -176,6 +178,11 @@ class AdapterChecks:
         purge = command(node, "purge", "--tenant=chat", f"--model={name}", "--yes")
         assert purge.returncode == 0, purge.stderr
         assert engine.generate(prompt) == (output, 0)
+
+    @pytest.mark.parametrize("name", [MODEL, SERVED_NAME])
+    def test_route_by_name(self, engine: Any, node: Node, name: str) -> None:
+        self.store(engine, node)  # the engine has attached
+        assert json.loads(router(node, f"/route?model={name}"))["url"] == ENGINE_URL
 
     def test_request_survives_the_death_of_the_node(self, engine: Any, node: Node) -> None:
         prompt, output = self.store(engine, node)

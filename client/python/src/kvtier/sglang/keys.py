@@ -22,7 +22,7 @@ from kvtier._integration.checkpoint import checkpoint_digest, file_stamps, media
 from kvtier.errors import InvalidError
 from kvtier.hashing import SGLANG
 from kvtier.sglang import weights
-from kvtier.types import BLOCK_HASH_BYTES
+from kvtier.types import BLOCK_HASH_BYTES, EngineInstance
 
 log = logging.getLogger("kvtier")
 
@@ -51,6 +51,13 @@ class Engine:
     revision: str  # covers the weights and the settings that affect the KV cache
     hashes_bigrams: bool  # with EAGLE, a key covers each token together with the next
     hash_algorithm: str = SGLANG
+
+    def instance(self, url: str, block_tokens: int = 0) -> EngineInstance:
+        """Describe the engine to the node's router API."""
+        from sglang.srt.runtime_context import get_parallel
+
+        dp_rank = get_parallel().dp_rank or 0
+        return EngineInstance(url.partition("://")[2], self.model, url, block_tokens, dp_rank, self.aliases)
 
 
 def hash_keys(keys: Sequence[str]) -> bytes:

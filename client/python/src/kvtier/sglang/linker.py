@@ -35,7 +35,7 @@ from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.purges import PurgeFence
 from kvtier.sglang.release import Release
 from kvtier.sglang.transfers import Pages, Transfers, copy_slots, finished
-from kvtier.types import BLOCK_HASH_BYTES, EngineInstance, Layout, Retention, unpack_hashes
+from kvtier.types import BLOCK_HASH_BYTES, Layout, Retention, unpack_hashes
 
 log = logging.getLogger("kvtier")
 
@@ -86,8 +86,9 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         weights.watch()
         pools = DevicePools(server_args, params, components)
-        layout = _layout(pools, params, revision)
-        instance = _instance(engine_url, layout) if engine_url and pools.rank == 0 else None
+        engine = keys.identify(revision)
+        layout = _layout(pools, params, engine)
+        instance = engine.instance(engine_url, layout.block_tokens) if engine_url and pools.rank == 0 else None
         self._client = settings.connect(
             "sglang", engine_version=sglang.__version__[:64], ranks=(pools.rank,), instance=instance
         )
@@ -248,10 +249,9 @@ def _keys_of(transfers: list[Any]) -> list[str]:
     return list(full.keys)
 
 
-def _layout(pools: DevicePools, params: Any, revision: str) -> Layout:
+def _layout(pools: DevicePools, params: Any, engine: keys.Engine) -> Layout:
     """Return the layout, which is the same on all ranks."""
     pool = pools.first_pool
-    engine = keys.identify(revision)
     attention = "gqa" if hasattr(pool, "head_num") else "mla"
     return Layout(
         model=engine.model,
@@ -270,11 +270,3 @@ def _layout(pools: DevicePools, params: Any, revision: str) -> Layout:
         block_tokens=params.page_size,
         parts=tuple(pools.parts),
     )
-
-
-def _instance(url: str, layout: Layout) -> EngineInstance:
-    """Describe the engine to the node's router API."""
-    from sglang.srt.runtime_context import get_parallel
-
-    dp_rank = get_parallel().dp_rank or 0
-    return EngineInstance(url.partition("://")[2], layout.model, url, layout.block_tokens, dp_rank, layout.aliases)

@@ -62,6 +62,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         settings = CommonSettings.parse(options)
         release = Release.parse(options)
         revision = options.text("revision")
+        engine_url = options.engine_url()
         options.reject_unknown()
 
         self._pools: dict[str, HostPool] = {}
@@ -83,7 +84,9 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         self._engine = identify(revision, str(storage_config.model_name))
         self._zero_copy = bool(extra.get("interface_v1"))
         self._is_storage_writer = bool(storage_config.is_storage_writer)
-        self._client = settings.connect("sglang")
+        self._is_first_rank = not (storage_config.tp_rank or storage_config.pp_rank or storage_config.attn_cp_rank)
+        instance = self._engine.instance(engine_url) if engine_url and self._is_first_rank else None
+        self._client = settings.connect("sglang", instance=instance)
         self._purges = PageFence(self._client)
         self._lock = threading.Lock()
         self._namespaces: dict[str, Namespace] = {}
@@ -122,7 +125,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
         All ranks and pools read the same tokens, so only the first rank's primary pool is counted.
         """
-        return name == KV and not (self._config.tp_rank or self._config.pp_rank or self._config.attn_cp_rank)
+        return name == KV and self._is_first_rank
 
     def _errors_as_miss(self, operation: str, action: Callable[[], T], fallback: T) -> T:
         """Run action, returning fallback on any error, or if the engine runs without the cache."""

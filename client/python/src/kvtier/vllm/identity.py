@@ -50,7 +50,7 @@ def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
 
 
 def engine_identity(vllm_config: Any, kv_cache_config: Any) -> dict[str, Any]:
-    """Return the namespace inputs that an offloading tier needs but vLLM does not pass to it."""
+    """Return what an offloading tier needs to know about the engine, but vLLM does not pass to it."""
     lora = lora_settings(vllm_config)
     # The device determines the attention backend, and therefore the format of a block.
     device = current_platform.device_name, current_platform.get_device_capability()
@@ -59,6 +59,7 @@ def engine_identity(vllm_config: Any, kv_cache_config: Any) -> dict[str, Any]:
     return {
         "model": checkpoint_name(vllm_config.model_config),
         "aliases": aliases(vllm_config.model_config),
+        "dp_rank": vllm_config.parallel_config.data_parallel_index,
         "revision": content_revision(vllm_config),
         "blocks": blake3.blake3(block_format.encode()).hexdigest(16),
     }

@@ -34,7 +34,7 @@ from kvtier._memory.extents import ByteArray
 from kvtier._util.threads import start_pool
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.hostrows import HostRows, find_mapping_fd
-from kvtier.types import Layout, Mode, Namespace, Part, Tier, WriteOutcome
+from kvtier.types import EngineInstance, Layout, Mode, Namespace, Part, Tier, WriteOutcome
 from kvtier.vllm import compat, release
 from kvtier.vllm.identity import check_causal, engine_identity
 from kvtier.vllm.offloading_events import OffloadingEvents
@@ -88,6 +88,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             options.choice(key, (False, True))
         locality = options.text("locality")
         events = options.choice("enable_kv_events", (False, True))
+        url = options.engine_url()
         options.reject_unknown()
 
         super().__init__(offloading_spec, primary_kv_view, tier_type, **base_config)
@@ -105,7 +106,11 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._layout = _build_layout(offloading_spec, self._row_bytes, engine)
         self._salt = settings.salt
         self._fetch_timeout = settings.fetch_timeout
-        self._client = settings.connect("vllm-tier", fences=True)
+        instance = None
+        if url:
+            model, aliases = self._layout.model, self._layout.aliases
+            instance = EngineInstance(url.partition("://")[2], model, url, 0, engine["dp_rank"], aliases)
+        self._client = settings.connect("vllm-tier", fences=True, instance=instance)
 
         # If the host region is a shared file, the node reads stored rows directly from it.
         region_fd = find_mapping_fd(self._rows.ctypes.data)
