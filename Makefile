@@ -35,7 +35,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
 	test-engines test-vllm-releases test-budgets test-console test-deploy test-monitoring test-platforms \
-	test-all soak torture fuzz engines \
+	test-all test-llmd-picker soak torture fuzz engines \
 	lint lint-go lint-python lint-cuda fmt docs docs-reference proto proto-python proto-check ptx ptx-check
 
 # --- Build and run
@@ -174,17 +174,28 @@ tests-sglang       := engine_sglang.py engine_sglang_pools.py engine_sglang_link
 tests-examples     := engine_examples.py
 tests-sessions     := engine_vllm_sessions.py
 tests-events       := engine_vllm_events.py
+tests-llmd         := engine_llmd.py
 
 # Cached bytecode halves an engine's startup time.
 ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
 
-test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) test-vllm-releases demo-migration ## Test the adapters with real engines (installs two environments, 15 GB in total)
+test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) test-vllm-releases test-engine-llmd demo-migration ## Test the adapters with real engines (installs two environments, 15 GB in total)
 
 test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
 		$(PYTESTFLAGS) $(addprefix client/python/tests/,$(tests-$*))
 
 test-engine-events: $(ENGINES)/llmd
+test-engine-llmd: test-llmd-picker
+
+# Without optimization, llm-d's dependencies compile in a few minutes. They need a newer Go, which the
+# go command downloads.
+LLMD_GO    := GOTOOLCHAIN=go1.27.2 $(GO) -C deploy/llmd
+LLMD_FLAGS := -gcflags='all=-N -l -dwarf=false'
+
+test-llmd-picker: ## Test the plug-in for llm-d, and build the picker that test-engine-llmd runs
+	$(LLMD_GO) test -vet=off $(LLMD_FLAGS) .
+	$(LLMD_GO) build $(LLMD_FLAGS) -o $(CURDIR)/bin/llmd/ . ./testdata/pick
 
 # vLLM's official wheel has no CPU kernels. These variables make it use host tensors and run Triton
 # kernels in the interpreter.

@@ -83,7 +83,8 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 
 	// routeResponse returns the expected response for an engine and the session's owner.
 	routeResponse := func(url, id, owner string) string {
-		return `{"url":"` + url + `","instance_id":"` + id + `","node":"n","draining":false,"owner":` + owner + `}`
+		return `{"url":"` + url + `","urls":["` + url + `"],"instance_id":"` + id +
+			`","node":"n","draining":false,"owner":` + owner + `}`
 	}
 	withOwner := routeResponse("http://a", "m", `{"node":"n","epoch":1,"pinned":false}`)
 	for _, tc := range []struct {

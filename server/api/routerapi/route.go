@@ -8,6 +8,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"net/http"
+	"slices"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
@@ -30,6 +31,7 @@ const (
 // route is the response of /route.
 type route struct {
 	URL      string        `json:"url"`
+	URLs     []string      `json:"urls"` // all equally preferred engines, for a router that chooses among them
 	Instance string        `json:"instance_id"`
 	Node     string        `json:"node"`     // the engine's node
 	Draining bool          `json:"draining"` // that node is draining or drained
@@ -98,10 +100,11 @@ func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*
 		isDown,
 	}
 	for _, include := range preferences {
-		node, inst := chooseEngine(api.instancesByNode(ctx, tenant, model, include), cmp.Or(session, rand.Text()))
-		if inst != nil {
+		engines := api.instancesByNode(ctx, tenant, model, include)
+		if node, inst := chooseEngine(engines, cmp.Or(session, rand.Text())); inst != nil {
 			return &route{
 				URL:      inst.GetUrl(),
+				URLs:     routableURLs(engines),
 				Instance: inst.GetId(),
 				Node:     api.nodeRecord(node).Name,
 				Draining: api.isDraining(node),
@@ -113,6 +116,23 @@ func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*
 		model, paging.ErrNotFound)
 }
 
+// isRoutable reports whether any request may be sent to an instance. One that is registered for a LoRA
+// adapter may not serve other requests.
+func isRoutable(inst *instance) bool { return inst.GetUrl() != "" && inst.GetLora() == "" }
+
+// routableURLs returns the distinct URLs of the routable instances, sorted.
+func routableURLs(byNode map[ids.NodeID][]*instance) (urls []string) {
+	for _, engines := range byNode {
+		for _, inst := range engines {
+			if isRoutable(inst) {
+				urls = append(urls, inst.GetUrl())
+			}
+		}
+	}
+	slices.Sort(urls)
+	return slices.Compact(urls)
+}
+
 // chooseEngine picks an engine by rendezvous hashing of the session name, or returns nil if no
 // engine is eligible. All nodes make the same choice. Once the chosen engine's node owns the
 // session, choosing among that node's engines alone gives the same engine again.
@@ -120,8 +140,7 @@ func chooseEngine(byNode map[ids.NodeID][]*instance, session string) (node ids.N
 	var bestScore [sha256.Size]byte
 	for id, engines := range byNode {
 		for _, inst := range engines {
-			// An instance that is registered for one LoRA adapter may not serve other requests.
-			if inst.GetUrl() == "" || inst.GetLora() != "" {
+			if !isRoutable(inst) {
 				continue
 			}
 

@@ -1,0 +1,236 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"sigs.k8s.io/controller-runtime/pkg/log"
+
+	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/plugin"
+	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/requestcontrol"
+	"github.com/llm-d/llm-d-router/pkg/epp/framework/interface/scheduling"
+	"github.com/llm-d/llm-d-router/pkg/epp/framework/plugins/requestcontrol/requestheader/agentidentity"
+)
+
+const (
+	filterType    = "kvtier-filter"
+	sessionHeader = "x-session-id" // the header that vLLM reads
+
+	lookupTimeout   = time.Second // exceeds the 0.5 s that a node waits for a slow peer
+	maxIdleConns    = 64          // per node
+	maxResponseSize = 1 << 20
+	maxErrorSize    = 256
+)
+
+// sessionHeaders name a request's session. The first one that is set counts.
+var sessionHeaders = []string{
+	sessionHeader,
+	agentidentity.ClaudeCodeSessionHeader,
+	agentidentity.OpenCodeSessionHeader,
+	agentidentity.CodexSessionHeader,
+	agentidentity.CodexSessionHeaderLegacy,
+}
+
+// parameters is the filter's section of the picker's configuration.
+type parameters struct {
+	Nodes     []string `json:"nodes"`     // URLs of the router API; any node answers for the whole cluster
+	TokenFile string   `json:"tokenFile"` // the tenant's token, if tenants are configured
+
+	// For HTTPS: the CA of the nodes, and a client certificate if they require one.
+	CAFile   string `json:"caFile"`
+	CertFile string `json:"certFile"`
+	KeyFile  string `json:"keyFile"`
+}
+
+// tlsConfig returns the configuration for HTTPS. The client certificate is read for each connection, so
+// that it can be rotated.
+func (p *parameters) tlsConfig() (*tls.Config, error) {
+	config := &tls.Config{MinVersion: tls.VersionTLS13}
+	if p.CertFile != "" {
+		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			cert, err := tls.LoadX509KeyPair(p.CertFile, p.KeyFile)
+			return &cert, err
+		}
+	}
+
+	if p.CAFile != "" {
+		pem, err := os.ReadFile(p.CAFile)
+		if err != nil {
+			return nil, err
+		}
+		config.RootCAs = x509.NewCertPool()
+		if !config.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, fmt.Errorf("%s contains no certificate", p.CAFile)
+		}
+	}
+	return config, nil
+}
+
+// filter keeps the endpoints that kvtier's /route prefers: those on the node that owns the request's
+// session or, if there is none, those on nodes that are not draining. llm-d's scorers choose among them.
+// It is safe for concurrent use.
+type filter struct {
+	name    string
+	params  parameters
+	client  *http.Client
+	current atomic.Uint32 // selects the node to ask; advanced when it fails
+}
+
+var (
+	_ scheduling.Filter                     = (*filter)(nil)
+	_ requestcontrol.RequestHeaderProcessor = (*filter)(nil)
+)
+
+// newFilter implements plugin.FactoryFunc.
+func newFilter(name string, raw *json.Decoder, _ plugin.Handle) (plugin.Plugin, error) {
+	f := &filter{name: name}
+	if raw != nil {
+		if err := raw.Decode(&f.params); err != nil {
+			return nil, fmt.Errorf("%s: %w", filterType, err)
+		}
+	}
+
+	isInvalid := func(node string) bool { return hostPort(node) == "" }
+	if len(f.params.Nodes) == 0 || slices.ContainsFunc(f.params.Nodes, isInvalid) {
+		return nil, fmt.Errorf("%s: nodes is %q, want URLs such as http://10.0.0.1:7445", filterType, f.params.Nodes)
+	}
+
+	tlsConfig, err := f.params.tlsConfig()
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", filterType, err)
+	}
+	f.client = &http.Client{
+		Timeout:   lookupTimeout,
+		Transport: &http.Transport{MaxIdleConnsPerHost: maxIdleConns, TLSClientConfig: tlsConfig},
+	}
+	return f, nil
+}
+
+// TypedName implements plugin.Plugin.
+func (f *filter) TypedName() plugin.TypedName {
+	return plugin.TypedName{Type: filterType, Name: f.name}
+}
+
+// RequestHeader copies the session to X-Session-ID, from which the engine's connector opens it.
+func (f *filter) RequestHeader(_ context.Context, request *scheduling.InferenceRequest) error {
+	for _, header := range sessionHeaders {
+		if session := strings.TrimSpace(request.Headers[header]); session != "" {
+			request.Headers[sessionHeader] = session
+			break
+		}
+	}
+	return nil
+}
+
+// Filter implements scheduling.Filter. The cache never fails a request, so it keeps every endpoint if
+// the lookup fails or names none of them.
+func (f *filter) Filter(
+	ctx context.Context,
+	request *scheduling.InferenceRequest,
+	endpoints []scheduling.Endpoint,
+) []scheduling.Endpoint {
+	urls, err := f.lookUp(ctx, request.TargetModel, request.Headers[sessionHeader])
+	if err != nil {
+		log.FromContext(ctx).Error(err, "kvtier's route lookup failed; ignoring sessions and drains")
+		return endpoints
+	}
+
+	preferred := map[string]bool{}
+	for _, engine := range urls {
+		preferred[hostPort(engine)] = true
+	}
+	kept := slices.DeleteFunc(slices.Clone(endpoints), func(e scheduling.Endpoint) bool {
+		return !preferred[net.JoinHostPort(e.GetMetadata().Address, e.GetMetadata().Port)]
+	})
+	if len(kept) == 0 {
+		log.FromContext(ctx).Info("no endpoint has an address that kvtier prefers; "+
+			"check that kvtier.engine_url is the endpoint's IP address and port", "preferred", urls)
+		return endpoints
+	}
+	return kept
+}
+
+// lookUp returns the URLs of the preferred engines. It asks at most two nodes.
+func (f *filter) lookUp(ctx context.Context, model, session string) ([]string, error) {
+	var errs []error
+	for range min(2, len(f.params.Nodes)) {
+		current := f.current.Load()
+		node := f.params.Nodes[current%uint32(len(f.params.Nodes))]
+		urls, err := f.ask(ctx, node, url.Values{"model": {model}, "session": {session}})
+		if err == nil {
+			return urls, nil
+		}
+
+		errs = append(errs, err)
+		f.current.CompareAndSwap(current, current+1)
+	}
+	return nil, errors.Join(errs...)
+}
+
+// ask calls /route on one node.
+func (f *filter) ask(ctx context.Context, node string, query url.Values) ([]string, error) {
+	address := strings.TrimSuffix(node, "/") + "/route?" + query.Encode()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
+	if err != nil {
+		return nil, err
+	}
+
+	// Read the token each time, so that it can be rotated.
+	if f.params.TokenFile != "" {
+		token, err := os.ReadFile(f.params.TokenFile)
+		if err != nil {
+			return nil, err
+		}
+		req.Header.Set("Authorization", "Bearer "+strings.TrimSpace(string(token)))
+	}
+
+	resp, err := f.client.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+
+	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseSize))
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", node, err)
+	}
+	if resp.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("%s: %s: %s", node, resp.Status, body[:min(len(body), maxErrorSize)])
+	}
+
+	var route struct {
+		URLs []string `json:"urls"`
+	}
+	if err := json.Unmarshal(body, &route); err != nil {
+		return nil, fmt.Errorf("%s: %w", node, err)
+	}
+	return route.URLs, nil
+}
+
+// hostPort returns the host:port of an HTTP or HTTPS URL, and "" for anything else.
+func hostPort(address string) string {
+	u, err := url.Parse(address)
+	if err != nil || u.Hostname() == "" {
+		return ""
+	}
+
+	defaultPort, isHTTP := map[string]string{"http": "80", "https": "443"}[u.Scheme]
+	if !isHTTP {
+		return ""
+	}
+	return net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), defaultPort))
+}
