@@ -41,6 +41,7 @@ nav:
       - guides/console.md
       - guides/disks.md
       - guides/session-routing.md
+      - guides/hints.md
       - guides/routers.md
       - guides/kubernetes.md
       - guides/capacity.md

@@ -107,6 +107,7 @@ func encodeRetention(r *Retention) (*kvtierv1.Retention, error) {
 		Priority:     uint32(r.Priority),
 		Ttl:          conn.EncodeDuration(r.TTL),
 		RefreshOnHit: r.RefreshOnHit,
+		LowValue:     r.LowValue,
 	}, nil
 }
 

@@ -137,6 +137,7 @@ type Retention struct {
 	Priority     uint8         // 0 (the default, evicted first) to 100
 	TTL          time.Duration // time until the priority reverts to 0; 0 means never
 	RefreshOnHit bool          // restart the TTL on every cache hit
+	LowValue     bool          // instead of the above: evict it before all others, unless it was or is reused
 }
 
 // BlockParts selects some parts of one block.

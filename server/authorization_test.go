@@ -148,6 +148,7 @@ var allowedCallers = map[string]roles{
 	"GET /route":               tenantReaders,
 	"POST /query":              tenantReaders,
 	"POST /query_by_hash":      tenantReaders,
+	"POST /hint":               tenantWriters,
 	"POST /register":           tenantWriters,
 	"POST /unregister":         tenantWriters,
 }
@@ -696,8 +697,18 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 		method, path, _ := strings.Cut(pattern, " ")
 		send := func(token, tenant, session string) string {
 			url := fmt.Sprintf("http://%s%s?model=m&tenant_id=%s&session=%s", node.HTTPAddr(), path, tenant, session)
-			code, body := sendHTTP(t, http.DefaultClient, method, url, token,
-				fmt.Sprintf(`{"model": "m", "tenant_id": %q, "session": %q, "seq_hashes": [1]}`, tenant, session))
+			code, body := sendHTTP(
+				t,
+				http.DefaultClient,
+				method,
+				url,
+				token,
+				fmt.Sprintf(
+					`{"model": "m", "tenant_id": %q, "session": %q, "seq_hashes": [1], "hint": "ended"}`,
+					tenant,
+					session,
+				),
+			)
 			return tenantSpecificText.ReplaceAllString(fmt.Sprint(code, body), "#")
 		}
 		for _, pair := range [][2]string{

@@ -205,6 +205,7 @@ func FuzzRouterAPI(f *testing.F) {
 			`{"model": "m", "token_ids": [1, 2], "seq_hashes": [-1], "session": "session-b", "block_size": 16}`,
 		)
 		f.Add(uint8(i), `{"instance_id": "i", "modelname": "m", "type": "vLLM", "url": "http://e:1", "dp_rank": 1}`)
+		f.Add(uint8(i), `{"session": "session-b", "tenant_id": "b", "hint": "returns_soon", "ttl_seconds": 1}`)
 		f.Add(uint8(i), `{"model_name": "m", "tenant_id": "../a", "cache_salt": "s", "block_hash": null}`)
 	}
 

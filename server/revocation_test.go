@@ -195,6 +195,7 @@ func TestCrossSiteRequestsAreDenied(t *testing.T) {
 		{"POST", "/register", self, "Origin", "http://evil.example", http.StatusForbidden},
 		{"POST", "/register", "evil.example", "Origin", "http://evil.example", http.StatusForbidden},
 		{"GET", "/route?model=m", self, "Sec-Fetch-Site", "cross-site", http.StatusForbidden},
+		{"POST", "/hint", self, "Sec-Fetch-Site", "cross-site", http.StatusForbidden},
 		{"GET", "/metrics", "evil.example", "User-Agent", "Mozilla/5.0", http.StatusForbidden},
 		{"POST", "/register", self, "Origin", "http://" + self, http.StatusOK},
 		{"GET", "/route?model=m", "kvtier_nodes", "X-Session-ID", "s", http.StatusOK},

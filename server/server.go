@@ -461,7 +461,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 	})
 
 	s.monitor.RPC = s.rpc
-	s.router = routerapi.New(accounts, requestBytes, locator, attachments, s.tiers.changes, s.log)
+	s.router = routerapi.New(accounts, requestBytes, locator, attachments, s.member.sessions, s.tiers.changes, s.log)
 	adminService.EngineURLs = s.router.EngineURLs
 
 	// Register the HTTP routes behind authorization.

@@ -373,7 +373,7 @@ func (c *catalog) markDirty(b *block, u urgency) {
 	// Urgency only rises here, so a later write cannot delay a block that a durable commit is
 	// waiting for.
 	u = max(u, urgencyOf(b))
-	if cp.dirty >= u || c.partsMissingBelow(c.ram, b).IsEmpty() {
+	if cp.dirty >= u || (b.lowValue && u < flushNow) || c.partsMissingBelow(c.ram, b).IsEmpty() {
 		return
 	}
 
@@ -411,6 +411,7 @@ const metaRefreshSeconds = 600
 // that served it, where the block would otherwise look cold.
 func (c *catalog) recordHit(h hit) {
 	b := h.block
+	c.restore(b)
 	if h.level.kind == paging.TierHBM {
 		h.level.copyOf(b).flags &^= evictPending
 		h.level.recordHit(h)

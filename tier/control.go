@@ -85,16 +85,33 @@ func (l *backgroundLoads) startLocked(b *block, parts paging.PartSet) bool {
 	return true
 }
 
+// RetainMode says how Retain treats the retention that a block already has.
+type RetainMode uint8
+
+// The modes of Retain. They have the values of the protocol's enum.
+const (
+	RetainReplace RetainMode = iota
+	RetainRaise              // keep a higher priority, or the same one for longer
+	RetainRelease            // end the given priority if it has a TTL, and keep any other
+)
+
 // Retain sets the priority and TTL of blocks. Priorities above MaxPriority are clipped. Errors are
 // those of Lookup.
 func (h *Hierarchy) Retain(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	r paging.Retention,
+	mode RetainMode,
 ) ([]paging.ItemOutcome, error) {
 	now := nowSeconds()
 	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
-		h.retention.retain(b, r, now)
+		have, _ := h.retention.settingsOf(b, now)
+		switch {
+		case mode == RetainReplace, mode == RetainRaise && outranks(r, have.Retention):
+			h.retention.retain(b, r, now)
+		case mode == RetainRelease && have.Retention.Priority == r.Priority && have.Retention.TTL > 0:
+			h.retention.retain(b, paging.Retention{}, now)
+		}
 		if r.Priority > MaxPriority {
 			return paging.ItemClipped
 		}

@@ -240,7 +240,12 @@ func TestRetentionOnTheDevice(t *testing.T) {
 
 		cache.fetchToHBM(retained).Release()
 		cache.fetchToHBM(unretained).Release()
-		if _, err := cache.Retain(cache.nsID, retained, paging.Retention{Priority: 90}); err != nil {
+		if _, err := cache.Retain(
+			cache.nsID,
+			retained,
+			paging.Retention{Priority: 90},
+			tier.RetainReplace,
+		); err != nil {
 			t.Fatal(err)
 		}
 

@@ -11,6 +11,7 @@
 //
 // The parts of a block are stored as they arrive and evicted together, except that spare
 // sliding-window pages go first. A block whose expected parts do not arrive in time is dropped.
+// Low-value blocks are evicted before all others (lowvalue.go).
 //
 // # Terms
 //

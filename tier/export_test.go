@@ -106,6 +106,9 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 		if hasKey(lvl.shareOf(b).spareWindows.entries, b.id) {
 			assertf(blockCopy != nil && b.has(interior), "block %d is listed as spare in %v", b.id, lvl.kind)
 		}
+		if hasKey(lvl.shareOf(b).lowValue.entries, b.id) {
+			assertf(blockCopy != nil && b.lowValue, "block %d is listed as low-value in %v", b.id, lvl.kind)
+		}
 		if blockCopy == nil {
 			assertf(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, lvl.kind)
 			continue

@@ -28,6 +28,7 @@ type block struct {
 	flags    blockFlags
 	hits     uint8 // saturates at 255
 	priority uint8
+	lowValue bool // ranks below priority 0; see lowvalue.go
 }
 
 // blockFlags is a bit set that describes the state of a block.

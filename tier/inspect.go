@@ -26,7 +26,7 @@ type BlockInfo struct {
 	Bytes    int64          // total page size, not counting duplicate copies
 	Position int
 	Hits     int
-	Priority int // current retention priority
+	Priority int // current retention priority; -1 for a low-value block
 	Leases   int // pins on the RAM copy: leases, Pin calls, loads and flushes
 	Idle     time.Duration
 	Retained time.Duration // remaining retention TTL; 0 if there is none
@@ -127,7 +127,7 @@ func (c *catalog) describeBlock(b *block, now uint32) BlockInfo {
 		Bytes:    n.pageBytesOf(c.storedParts(b)),
 		Position: int(b.position),
 		Hits:     int(b.hits),
-		Priority: int(c.index.priorityOf(b, now)),
+		Priority: c.displayPriority(b, now),
 		Idle:     time.Duration(now-min(now, b.lastUsed)) * time.Second,
 	}
 

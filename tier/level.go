@@ -73,6 +73,7 @@ type tenantShare struct {
 	limit        int64 // the quota or the level's budget, whichever is smaller
 	policy       *policy.Policy
 	spareWindows blockList // copies with sliding-window pages unlikely to be read, oldest first
+	lowValue     blockList // copies of low-value blocks, the next victim last
 	loads        loadQueue // for RAM
 
 	// Every stored page is counted in exactly one of these three.
@@ -346,6 +347,9 @@ func (l *level) freePages(b *block, parts paging.PartSet) (bytes int64) {
 		l.blocks--
 	}
 	l.updateSpare(b)
+	if b.lowValue {
+		l.updateLowValue(b)
+	}
 	return bytes
 }
 
@@ -412,6 +416,9 @@ func (l *level) makeEvictable(b *block, c *blockCopy) {
 	if b.has(interior) {
 		l.updateSpare(b)
 	}
+	if b.lowValue {
+		l.updateLowValue(b)
+	}
 }
 
 // updateSpare keeps the tenant's list of copies with spare window pages up to date for b. Spare
@@ -457,6 +464,10 @@ func (l *level) chooseVictim(s *tenantShare, exclude func(*block) bool) (*block,
 			return b, l.index.namespaceOf(b).windowedParts
 		}
 		s.spareWindows.remove(b.id) // makeEvictable lists it again
+	}
+
+	if b := l.lowValueVictim(s, exclude); b != nil {
+		return b, l.index.namespaceOf(b).allParts
 	}
 
 	// Otherwise ask the policy. It sets aside the copies that cannot be evicted now.

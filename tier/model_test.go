@@ -448,8 +448,11 @@ func (m *modelTest) randomBlockOp() {
 	case 2:
 		out, err = m.Pin(m.nsID, hashes, time.Duration(m.rng.IntN(4))*time.Second)
 	case 3:
-		out, err = m.Retain(m.nsID, hashes,
-			paging.Retention{Priority: uint8(m.rng.IntN(120)), TTL: time.Duration(m.rng.IntN(3)) * time.Second})
+		out, err = m.Retain(m.nsID, hashes, paging.Retention{
+			Priority: uint8(m.rng.IntN(120)),
+			TTL:      time.Duration(m.rng.IntN(3)) * time.Second,
+			LowValue: m.rng.IntN(4) == 0,
+		}, tier.RetainMode(m.rng.IntN(3)))
 	case 4:
 		_, err = m.Lookup(tier.FetchRequest{Namespace: m.nsID, Hashes: hashes})
 	case 5:

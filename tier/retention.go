@@ -50,8 +50,16 @@ func secondsOf(d time.Duration) uint32 {
 	return uint32(min((max(d, 0)+time.Second-1)/time.Second, 1<<31))
 }
 
-// retain replaces a block's priority and TTL.
+// retain replaces a block's priority and TTL. A low value only applies to a block that nobody has
+// reused or retained.
 func (r *retention) retain(b *block, want paging.Retention, now uint32) {
+	if want.LowValue {
+		if b.hits == 0 && r.catalog.index.priorityOf(b, now) == 0 {
+			r.catalog.lower(b)
+		}
+		return
+	}
+
 	var ttl priorityTTL
 	if seconds := secondsOf(want.TTL); seconds > 0 {
 		ttl = priorityTTL{until: now + seconds, seconds: seconds, refresh: want.RefreshOnHit}
@@ -63,6 +71,7 @@ func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 		r.catalog.persistMeta(b)
 	}
 	if b.priority > 0 {
+		r.catalog.restore(b)
 		r.catalog.markDirty(b, flushSoon)
 	}
 }

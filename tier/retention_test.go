@@ -137,7 +137,12 @@ func TestRetainOrdersEviction(t *testing.T) {
 		expiring := promptHashes(2, 10)
 		cache.put(retained, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
 		cache.putPrefix(expiring)
-		out, err := cache.Retain(cache.nsID, expiring, paging.Retention{Priority: 90, TTL: time.Minute})
+		out, err := cache.Retain(
+			cache.nsID,
+			expiring,
+			paging.Retention{Priority: 90, TTL: time.Minute},
+			tier.RetainReplace,
+		)
 		requireItemOutcomes(t, out, err, paging.ItemAccepted)
 		for c := 3; c < 6; c++ {
 			cache.putPrefix(promptHashes(c, 40))
@@ -162,7 +167,7 @@ func TestRetainOrdersEviction(t *testing.T) {
 		}
 
 		// Priorities are clipped to 100.
-		out, err = cache.Retain(cache.nsID, retained, paging.Retention{Priority: 101})
+		out, err = cache.Retain(cache.nsID, retained, paging.Retention{Priority: 101}, tier.RetainReplace)
 		requireItemOutcomes(t, out, err, paging.ItemClipped)
 		out, err = cache.Demote(cache.nsID, retained, paging.TierRAM)
 		requireItemOutcomes(t, out, err, paging.ItemRejected) // no disk

@@ -124,6 +124,16 @@ func (p peerService) RetainSession(
 	return p.service.Retain(ctx, req)
 }
 
+func (p peerService) HintSession(
+	ctx context.Context,
+	req *kvtierv1.HintSessionRequest,
+) (*kvtierv1.HintSessionResponse, error) {
+	if _, err := p.checkOwner(req.GetTenant(), req.GetSession()); err != nil {
+		return nil, err
+	}
+	return p.service.Hint(ctx, req)
+}
+
 func (p peerService) StartMigration(
 	ctx context.Context,
 	req *kvtierv1.MigrateSessionRequest,

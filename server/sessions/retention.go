@@ -54,6 +54,10 @@ func toTierRetention(r *kvtierv1.RetainSession) paging.Retention {
 // encodeRetention validates a retention from the API and converts it to the form that a record
 // stores.
 func encodeRetention(r *kvtierv1.Retention) (*kvtierv1.RetainSession, error) {
+	if r.GetLowValue() {
+		return nil, fmt.Errorf("a session cannot have a low value; set it on its writes: %w", paging.ErrInvalid)
+	}
+
 	ttl := r.GetTtl().AsDuration()
 	if r.GetPriority() > maxPriority || ttl < 0 || (ttl > 0 && ttl < time.Millisecond) {
 		return nil, fmt.Errorf(
@@ -89,7 +93,7 @@ func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, h
 	for _, ns := range e.familyIDs(rec) {
 		for chunk := range slices.Chunk(hashes, retainChunkBlocks) {
 			// This fails only for an unknown namespace, which has no local blocks.
-			_, _ = e.tier.Retain(ns, chunk, toTierRetention(r))
+			_, _ = e.tier.Retain(ns, chunk, toTierRetention(r), tier.RetainReplace)
 		}
 	}
 }

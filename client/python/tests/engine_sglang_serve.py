@@ -162,6 +162,17 @@ class TestLinkerServer(PurgeChecks):
         explained = command(node, "explain", f"--namespace={name}", str(tmp_path / "prompt"))
         assert "9 of 9 blocks" in explained.stdout, explained
 
+    @pytest.mark.parametrize(("fields", "want"), [({"priority": -1}, {-1}), ({"store": False}, set())])
+    def test_request_of_little_value(self, engine: SGLang, node: Node, fields: Any, want: set[int]) -> None:
+        def priorities() -> dict[str, int]:
+            engine.forget()  # waits for the saves
+            listed = json.loads(command(node, "blocks", "list", "--limit=0", "-o", "json").stdout)
+            return {block["blockHash"]: block["priority"] for block in listed["blocks"]}
+
+        before = priorities()
+        engine.generate(new_prompt(), sampling_params={"max_new_tokens": 16, "custom_params": {"kvtier": fields}})
+        assert {priority for block, priority in priorities().items() if block not in before} == want
+
     def test_session_id_records_a_session(self, engine: SGLang, node: Node) -> None:
         prompt = new_prompt()
         with local_client(node) as client:

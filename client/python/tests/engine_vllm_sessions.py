@@ -8,10 +8,12 @@ from __future__ import annotations
 import logging
 import subprocess
 import threading
+import zlib
 from collections.abc import Iterator
 from typing import Any
 
 import engine_models as models
+import msgspec
 import pytest
 from conftest import BINARY, Node, Nodes, eventually, local_client
 from engine_vllm import (
@@ -26,6 +28,8 @@ from engine_vllm import (
 )
 from engine_vllm_child import BLOCK, generate, run_child_twice, sampling, start_engine
 from test_session_tracker import block_priorities, find_session, migrate_session, start_two_nodes
+from test_vllm_hints import action, envelope
+from vllm.v1.kv_hints import KvHintsEnvelope
 
 import kvtier
 
@@ -173,6 +177,44 @@ def test_engines_at_two_nodes_share_a_prefix(
     turn = shared + prompt(30, seed=8753)
     first_round, _ = run_child_twice(weights, cluster_nodes[1].socket, [turn])
     assert first_round == [[reference_tokens(model, turn), 128]]
+
+
+def priorities_of(llm: Any, node: Node, ids: list[int]) -> list[int | None]:
+    """Wait for the engine's saves, and return the priority of each of a prompt's blocks."""
+    step_until_idle(llm)
+    found = block_priorities(node)
+    return [found.get(block_hash.hex()) for block_hash in vllm_hashes(llm, ids)]
+
+
+@pytest.mark.parametrize(
+    ("params", "want"),
+    [({"priority": -1}, -1), ({"priority": -1, "session": "batch", "ttl": 60}, -1), ({"store": False}, None)],
+)
+def test_request_of_little_value(llm: Any, cluster_nodes: tuple[Node, Node], params: Any, want: int | None) -> None:
+    """The parameters affect only the blocks that the request adds."""
+    shared = prompt(2 * BLOCK, seed=8760)
+    ids = shared + prompt(2 * BLOCK + 1, seed=zlib.crc32(repr(params).encode()))
+    generate(llm, [shared], new=2)
+    step_until_idle(llm)
+    generate(llm, [ids], params=params)
+    assert priorities_of(llm, cluster_nodes[0], ids) == [0, 0, want, want]
+
+
+def test_hints_retain_and_release(llm: Any, cluster_nodes: tuple[Node, Node]) -> None:
+    ids = prompt(3 * BLOCK + 1, seed=8780)
+    generate(llm, [ids])  # so that the retained blocks are not new
+
+    # vLLM's own field is only in its Python API, so the release is sent as it would be over HTTP.
+    retain = msgspec.convert(envelope(action("cpu.retain")), KvHintsEnvelope)
+    llm.llm_engine.add_request("hinted", {"prompt_token_ids": ids}, sampling(4, None), kv_hints=retain)
+    while llm.llm_engine.has_unfinished_requests():
+        llm.llm_engine.step()
+    eventually("the retain", lambda: priorities_of(llm, cluster_nodes[0], ids) == [1, 1, 1])
+
+    release = sampling(4, None)
+    release.extra_args = {"kv_transfer_params": {"kv_hint": envelope(action("cpu.release"))}}
+    llm.generate([{"prompt_token_ids": prompt(8, seed=8781)}], release, use_tqdm=False)
+    eventually("the release", lambda: priorities_of(llm, cluster_nodes[0], ids) == [0, 0, 0])
 
 
 def test_invalid_session_params_are_logged_and_ignored(

@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 import threading
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -102,11 +103,11 @@ def proxy(engines: list[EchoEngine], stack: contextlib.ExitStack, tmp_path: Path
     return stack.enter_context(contextlib.closing(Proxy(tmp_path, nginx_site_for(engines))))
 
 
-def send(proxy: Proxy, session: str | None = "talk") -> str:
+def send(proxy: Proxy, session: str | None = "talk", header: str = "X-Session-ID") -> str:
     """Return the engine that served a request, which must succeed and arrive unchanged."""
     headers = {"Authorization": "Bearer for-vllm", "X-Kvtier-Engine": "http://127.0.0.1:1"}
     if session is not None:
-        headers["X-Session-ID"] = session
+        headers[header] = session
     with urllib.request.urlopen(urllib.request.Request(proxy.url + PATH, BODY, headers), timeout=120) as response:
         name, received = json.load(response)
     assert received == [PATH, True, session, "Bearer for-vllm"]
@@ -156,6 +157,37 @@ def test_traffic_follows_migration_and_drain(engines: list[EchoEngine], proxy: P
         with client.fetch(ns, HASHES) as lease:
             assert lease.usable_blocks == 12
             assert_pages(lease, HASHES)
+
+
+def test_session_headers_of_agents(engines: list[EchoEngine], proxy: Proxy) -> None:
+    """Each header that llm-d reads selects the owner, and reaches the engine as X-Session-ID."""
+    wait_for_route(proxy, "first")
+    for header in ("x-claude-code-session-id", "x-session-affinity", "session-id"):
+        eventually(header, lambda header=header: {send(proxy, header=header) for _ in range(8)} == {"first"})
+
+
+def test_hints_reach_the_owner(engines: list[EchoEngine]) -> None:
+    def hint(**fields: Any) -> Any:
+        body = json.dumps({"session": "talk", **fields}).encode()
+        try:
+            with urllib.request.urlopen(f"http://127.0.0.1:{engines[1].node.http_port}/hint", body, 120) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as e:
+            e.close()
+            return e.code
+
+    assert [hint(hint="drop"), hint(hint="returns_soon", ttl_seconds=601), hint(hint="ended", session="")] == [400] * 3
+    assert hint(hint="ended", tenant_id="other") == 403
+    for name in ("returns_soon", "ended"):
+        assert hint(hint=name) == {"blocks": 4, "affected_blocks": 4}
+    assert hint(hint="returns_soon") == 404
+
+
+def test_standalone_node_refuses_hints(nodes: Nodes) -> None:
+    url = f"http://127.0.0.1:{nodes(http_listen='127.0.0.1:0').http_port}/hint"
+    with pytest.raises(urllib.error.HTTPError, match="501") as refusal:
+        urllib.request.urlopen(url, b'{"session": "talk", "hint": "ended"}', 120)
+    refusal.value.close()
 
 
 def test_failed_engine_is_bypassed(engines: list[EchoEngine], proxy: Proxy) -> None:

@@ -98,7 +98,7 @@ def find_session(client: kvtier.Client, session: str) -> kvtier.SessionInfo | No
 
 def block_priorities(node: Node) -> dict[str, int]:
     """Return the retention priority of each block on the node, by hexadecimal hash."""
-    args = [str(BINARY), "blocks", "list", "--socket", node.socket, "-o", "json"]
+    args = [str(BINARY), "blocks", "list", "--limit=0", "--socket", node.socket, "-o", "json"]
     listed = json.loads(subprocess.run(args, capture_output=True, text=True, check=True, timeout=30).stdout)
     return {base64.b64decode(block["blockHash"]).hex(): block["priority"] for block in listed["blocks"]}
 

@@ -1417,8 +1417,8 @@ type BlockInfo struct {
 	Position uint32 `protobuf:"varint,8,opt,name=position,proto3" json:"position,omitempty"`
 	// Hits since it was stored or loaded.
 	Hits uint32 `protobuf:"varint,9,opt,name=hits,proto3" json:"hits,omitempty"`
-	// Retention priority.
-	Priority uint32 `protobuf:"varint,10,opt,name=priority,proto3" json:"priority,omitempty"`
+	// Retention priority. -1: low value.
+	Priority int32 `protobuf:"varint,10,opt,name=priority,proto3" json:"priority,omitempty"`
 	// Leases that hold it.
 	Leases uint32 `protobuf:"varint,11,opt,name=leases,proto3" json:"leases,omitempty"`
 	// Time since its last use.
@@ -1522,7 +1522,7 @@ func (x *BlockInfo) GetHits() uint32 {
 	return 0
 }
 
-func (x *BlockInfo) GetPriority() uint32 {
+func (x *BlockInfo) GetPriority() int32 {
 	if x != nil {
 		return x.Priority
 	}
@@ -6407,7 +6407,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\bposition\x18\b \x01(\rR\bposition\x12\x12\n" +
 	"\x04hits\x18\t \x01(\rR\x04hits\x12\x1a\n" +
 	"\bpriority\x18\n" +
-	" \x01(\rR\bpriority\x12\x16\n" +
+	" \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06leases\x18\v \x01(\rR\x06leases\x12-\n" +
 	"\x04idle\x18\f \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12@\n" +
 	"\x0eretention_left\x18\r \x01(\v2\x19.google.protobuf.DurationR\rretentionLeft\"\xda\x01\n" +

@@ -189,6 +189,59 @@ func (WriteOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{1}
 }
 
+// RetainMode says how Retain treats the retention that a block already has.
+type RetainMode int32
+
+const (
+	// Replace it.
+	RetainMode_RETAIN_MODE_UNSPECIFIED RetainMode = 0
+	// Keep it if it is a higher priority, or the same one for longer.
+	RetainMode_RETAIN_MODE_RAISE RetainMode = 1
+	// End it if it is the given priority and has a TTL. Keep any other.
+	RetainMode_RETAIN_MODE_RELEASE RetainMode = 2
+)
+
+// Enum value maps for RetainMode.
+var (
+	RetainMode_name = map[int32]string{
+		0: "RETAIN_MODE_UNSPECIFIED",
+		1: "RETAIN_MODE_RAISE",
+		2: "RETAIN_MODE_RELEASE",
+	}
+	RetainMode_value = map[string]int32{
+		"RETAIN_MODE_UNSPECIFIED": 0,
+		"RETAIN_MODE_RAISE":       1,
+		"RETAIN_MODE_RELEASE":     2,
+	}
+)
+
+func (x RetainMode) Enum() *RetainMode {
+	p := new(RetainMode)
+	*p = x
+	return p
+}
+
+func (x RetainMode) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (RetainMode) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvtier_v1_pages_proto_enumTypes[2].Descriptor()
+}
+
+func (RetainMode) Type() protoreflect.EnumType {
+	return &file_kvtier_v1_pages_proto_enumTypes[2]
+}
+
+func (x RetainMode) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use RetainMode.Descriptor instead.
+func (RetainMode) EnumDescriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
+}
+
 // ItemOutcome is the result of Retain, Demote, Drop or Pin for one block.
 type ItemOutcome int32
 
@@ -238,11 +291,11 @@ func (x ItemOutcome) String() string {
 }
 
 func (ItemOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[2].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[3].Descriptor()
 }
 
 func (ItemOutcome) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[2]
+	return &file_kvtier_v1_pages_proto_enumTypes[3]
 }
 
 func (x ItemOutcome) Number() protoreflect.EnumNumber {
@@ -251,7 +304,7 @@ func (x ItemOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ItemOutcome.Descriptor instead.
 func (ItemOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
 }
 
 // AttachRequest is a client message on the attachment stream.
@@ -3242,7 +3295,10 @@ type Retention struct {
 	// Time until the priority reverts to 0. 0: never.
 	Ttl *durationpb.Duration `protobuf:"bytes,2,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// Restart the TTL on every hit.
-	RefreshOnHit  bool `protobuf:"varint,3,opt,name=refresh_on_hit,json=refreshOnHit,proto3" json:"refresh_on_hit,omitempty"`
+	RefreshOnHit bool `protobuf:"varint,3,opt,name=refresh_on_hit,json=refreshOnHit,proto3" json:"refresh_on_hit,omitempty"`
+	// Instead of the other fields: rank below priority 0 until the first hit, and stay off the disks.
+	// It has no effect on a block that has had a hit or has a priority. Not for sessions.
+	LowValue      bool `protobuf:"varint,4,opt,name=low_value,json=lowValue,proto3" json:"low_value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3298,6 +3354,13 @@ func (x *Retention) GetRefreshOnHit() bool {
 	return false
 }
 
+func (x *Retention) GetLowValue() bool {
+	if x != nil {
+		return x.LowValue
+	}
+	return false
+}
+
 // RetainRequest is the request for Retain.
 type RetainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3306,7 +3369,9 @@ type RetainRequest struct {
 	// Block hashes, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// The new retention.
-	Retention     *Retention `protobuf:"bytes,3,opt,name=retention,proto3" json:"retention,omitempty"`
+	Retention *Retention `protobuf:"bytes,3,opt,name=retention,proto3" json:"retention,omitempty"`
+	// How to apply it.
+	Mode          RetainMode `protobuf:"varint,4,opt,name=mode,proto3,enum=kvtier.v1.RetainMode" json:"mode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3360,6 +3425,13 @@ func (x *RetainRequest) GetRetention() *Retention {
 		return x.Retention
 	}
 	return nil
+}
+
+func (x *RetainRequest) GetMode() RetainMode {
+	if x != nil {
+		return x.Mode
+	}
+	return RetainMode_RETAIN_MODE_UNSPECIFIED
 }
 
 // RetainResponse is the response of Retain.
@@ -4752,15 +4824,17 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12\x16\n" +
 	"\x06ticket\x18\x02 \x01(\x04R\x06ticket\"\x10\n" +
-	"\x0eCancelResponse\"z\n" +
+	"\x0eCancelResponse\"\x97\x01\n" +
 	"\tRetention\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\rR\bpriority\x12+\n" +
 	"\x03ttl\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12$\n" +
-	"\x0erefresh_on_hit\x18\x03 \x01(\bR\frefreshOnHit\"\x89\x01\n" +
+	"\x0erefresh_on_hit\x18\x03 \x01(\bR\frefreshOnHit\x12\x1b\n" +
+	"\tlow_value\x18\x04 \x01(\bR\blowValue\"\xb4\x01\n" +
 	"\rRetainRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x122\n" +
-	"\tretention\x18\x03 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\",\n" +
+	"\tretention\x18\x03 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12)\n" +
+	"\x04mode\x18\x04 \x01(\x0e2\x15.kvtier.v1.RetainModeR\x04mode\",\n" +
 	"\x0eRetainResponse\x12\x1a\n" +
 	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"z\n" +
 	"\rDemoteRequest\x12!\n" +
@@ -4860,7 +4934,12 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19WRITE_OUTCOME_NOT_DURABLE\x10\v\x12\x19\n" +
 	"\x15WRITE_OUTCOME_CORRUPT\x10\f\x12\x1a\n" +
 	"\x16WRITE_OUTCOME_REPEATED\x10\r\x12\x18\n" +
-	"\x14WRITE_OUTCOME_PURGED\x10\x0e*\xb0\x01\n" +
+	"\x14WRITE_OUTCOME_PURGED\x10\x0e*Y\n" +
+	"\n" +
+	"RetainMode\x12\x1b\n" +
+	"\x17RETAIN_MODE_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11RETAIN_MODE_RAISE\x10\x01\x12\x17\n" +
+	"\x13RETAIN_MODE_RELEASE\x10\x02*\xb0\x01\n" +
 	"\vItemOutcome\x12\x1c\n" +
 	"\x18ITEM_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15ITEM_OUTCOME_ACCEPTED\x10\x01\x12\x18\n" +
@@ -4900,170 +4979,172 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_pages_proto_rawDescData
 }
 
-var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
 var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(FetchMode)(0),                    // 0: kvtier.v1.FetchMode
 	(WriteOutcome)(0),                 // 1: kvtier.v1.WriteOutcome
-	(ItemOutcome)(0),                  // 2: kvtier.v1.ItemOutcome
-	(*AttachRequest)(nil),             // 3: kvtier.v1.AttachRequest
-	(*Hello)(nil),                     // 4: kvtier.v1.Hello
-	(*Fence)(nil),                     // 5: kvtier.v1.Fence
-	(*AttachResponse)(nil),            // 6: kvtier.v1.AttachResponse
-	(*Welcome)(nil),                   // 7: kvtier.v1.Welcome
-	(*Purged)(nil),                    // 8: kvtier.v1.Purged
-	(*Arena)(nil),                     // 9: kvtier.v1.Arena
-	(*Revocation)(nil),                // 10: kvtier.v1.Revocation
-	(*Revoked)(nil),                   // 11: kvtier.v1.Revoked
-	(*Stopping)(nil),                  // 12: kvtier.v1.Stopping
-	(*PingRequest)(nil),               // 13: kvtier.v1.PingRequest
-	(*PingResponse)(nil),              // 14: kvtier.v1.PingResponse
-	(*RegisterNamespaceRequest)(nil),  // 15: kvtier.v1.RegisterNamespaceRequest
-	(*RegisterNamespaceResponse)(nil), // 16: kvtier.v1.RegisterNamespaceResponse
-	(*LookupRequest)(nil),             // 17: kvtier.v1.LookupRequest
-	(*LookupResponse)(nil),            // 18: kvtier.v1.LookupResponse
-	(*LookupReports)(nil),             // 19: kvtier.v1.LookupReports
-	(*LookupReport)(nil),              // 20: kvtier.v1.LookupReport
-	(*FetchRequest)(nil),              // 21: kvtier.v1.FetchRequest
-	(*FetchResponse)(nil),             // 22: kvtier.v1.FetchResponse
-	(*MissRange)(nil),                 // 23: kvtier.v1.MissRange
-	(*ListSlotsRequest)(nil),          // 24: kvtier.v1.ListSlotsRequest
-	(*ListSlotsResponse)(nil),         // 25: kvtier.v1.ListSlotsResponse
-	(*ReleaseRequest)(nil),            // 26: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 27: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 28: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 29: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 30: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 31: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 32: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 33: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 34: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 35: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 36: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 37: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 38: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 39: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 40: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 41: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 42: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 43: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 44: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 45: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 46: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 47: kvtier.v1.DropResponse
-	(*PinRequest)(nil),                // 48: kvtier.v1.PinRequest
-	(*PinResponse)(nil),               // 49: kvtier.v1.PinResponse
-	(*ReadPagesRequest)(nil),          // 50: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 51: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 52: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 53: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 54: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 55: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 56: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 57: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 58: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 59: kvtier.v1.RegisterRegionResponse
-	(*EngineInstance)(nil),            // 60: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 61: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 62: google.protobuf.Duration
-	(Tier)(0),                         // 63: kvtier.v1.Tier
-	(*Layout)(nil),                    // 64: kvtier.v1.Layout
-	(Reason)(0),                       // 65: kvtier.v1.Reason
+	(RetainMode)(0),                   // 2: kvtier.v1.RetainMode
+	(ItemOutcome)(0),                  // 3: kvtier.v1.ItemOutcome
+	(*AttachRequest)(nil),             // 4: kvtier.v1.AttachRequest
+	(*Hello)(nil),                     // 5: kvtier.v1.Hello
+	(*Fence)(nil),                     // 6: kvtier.v1.Fence
+	(*AttachResponse)(nil),            // 7: kvtier.v1.AttachResponse
+	(*Welcome)(nil),                   // 8: kvtier.v1.Welcome
+	(*Purged)(nil),                    // 9: kvtier.v1.Purged
+	(*Arena)(nil),                     // 10: kvtier.v1.Arena
+	(*Revocation)(nil),                // 11: kvtier.v1.Revocation
+	(*Revoked)(nil),                   // 12: kvtier.v1.Revoked
+	(*Stopping)(nil),                  // 13: kvtier.v1.Stopping
+	(*PingRequest)(nil),               // 14: kvtier.v1.PingRequest
+	(*PingResponse)(nil),              // 15: kvtier.v1.PingResponse
+	(*RegisterNamespaceRequest)(nil),  // 16: kvtier.v1.RegisterNamespaceRequest
+	(*RegisterNamespaceResponse)(nil), // 17: kvtier.v1.RegisterNamespaceResponse
+	(*LookupRequest)(nil),             // 18: kvtier.v1.LookupRequest
+	(*LookupResponse)(nil),            // 19: kvtier.v1.LookupResponse
+	(*LookupReports)(nil),             // 20: kvtier.v1.LookupReports
+	(*LookupReport)(nil),              // 21: kvtier.v1.LookupReport
+	(*FetchRequest)(nil),              // 22: kvtier.v1.FetchRequest
+	(*FetchResponse)(nil),             // 23: kvtier.v1.FetchResponse
+	(*MissRange)(nil),                 // 24: kvtier.v1.MissRange
+	(*ListSlotsRequest)(nil),          // 25: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 26: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 27: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 28: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 29: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 30: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 31: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 32: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 33: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 34: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 35: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 36: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 37: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 38: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 39: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 40: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 41: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 42: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 43: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 44: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 45: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 46: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 47: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 48: kvtier.v1.DropResponse
+	(*PinRequest)(nil),                // 49: kvtier.v1.PinRequest
+	(*PinResponse)(nil),               // 50: kvtier.v1.PinResponse
+	(*ReadPagesRequest)(nil),          // 51: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 52: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 53: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 54: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 55: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 56: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 57: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 58: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 59: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 60: kvtier.v1.RegisterRegionResponse
+	(*EngineInstance)(nil),            // 61: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 62: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 63: google.protobuf.Duration
+	(Tier)(0),                         // 64: kvtier.v1.Tier
+	(*Layout)(nil),                    // 65: kvtier.v1.Layout
+	(Reason)(0),                       // 66: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
-	4,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
-	21, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
-	26, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	28, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
-	11, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	34, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	19, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
-	60, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	7,  // 8: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	22, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	27, // 10: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	29, // 11: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	61, // 12: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	10, // 13: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	38, // 14: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	12, // 15: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	35, // 16: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	8,  // 17: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
-	9,  // 18: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	62, // 19: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	63, // 20: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	62, // 21: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	64, // 22: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	5,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
+	22, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
+	27, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	29, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	12, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
+	35, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	20, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
+	61, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	8,  // 8: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	23, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	28, // 10: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	30, // 11: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	62, // 12: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	11, // 13: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	39, // 14: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	13, // 15: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	36, // 16: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	9,  // 17: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
+	10, // 18: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	63, // 19: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	64, // 20: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	63, // 21: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	65, // 22: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
 	0,  // 23: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	20, // 24: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
-	17, // 25: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
+	21, // 24: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
+	18, // 25: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
 	0,  // 26: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	63, // 27: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	62, // 28: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	62, // 29: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	23, // 30: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	62, // 31: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	65, // 32: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	62, // 33: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	62, // 34: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	62, // 35: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	62, // 36: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	41, // 37: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	5,  // 38: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	63, // 39: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	62, // 40: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	65, // 41: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	62, // 42: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	41, // 43: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	63, // 44: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	62, // 45: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 46: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	52, // 47: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	53, // 48: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	23, // 49: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	55, // 50: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	53, // 51: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	41, // 52: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	58, // 53: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	3,  // 54: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	13, // 55: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	15, // 56: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	17, // 57: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	24, // 58: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	30, // 59: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	32, // 60: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	34, // 61: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	36, // 62: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	39, // 63: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	42, // 64: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	44, // 65: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	46, // 66: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	48, // 67: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	50, // 68: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	54, // 69: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	57, // 70: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	6,  // 71: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	14, // 72: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	16, // 73: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	18, // 74: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	25, // 75: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	31, // 76: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	33, // 77: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	35, // 78: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	37, // 79: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	40, // 80: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	43, // 81: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	45, // 82: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	47, // 83: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	49, // 84: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	51, // 85: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	56, // 86: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	59, // 87: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	71, // [71:88] is the sub-list for method output_type
-	54, // [54:71] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	64, // 27: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	63, // 28: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	63, // 29: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	24, // 30: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	63, // 31: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	66, // 32: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	63, // 33: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	63, // 34: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	63, // 35: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	63, // 36: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	42, // 37: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	6,  // 38: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	64, // 39: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	63, // 40: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	66, // 41: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	63, // 42: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	42, // 43: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	2,  // 44: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
+	64, // 45: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	63, // 46: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	0,  // 47: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	53, // 48: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	54, // 49: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	24, // 50: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	56, // 51: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	54, // 52: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	42, // 53: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	59, // 54: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	4,  // 55: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	14, // 56: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	16, // 57: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	18, // 58: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	25, // 59: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	31, // 60: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	33, // 61: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	35, // 62: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	37, // 63: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	40, // 64: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	43, // 65: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	45, // 66: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	47, // 67: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	49, // 68: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	51, // 69: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	55, // 70: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	58, // 71: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	7,  // 72: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	15, // 73: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	17, // 74: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	19, // 75: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	26, // 76: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	32, // 77: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	34, // 78: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	36, // 79: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	38, // 80: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	41, // 81: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	44, // 82: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	46, // 83: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	48, // 84: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	50, // 85: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	52, // 86: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	57, // 87: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	60, // 88: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	72, // [72:89] is the sub-list for method output_type
+	55, // [55:72] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -5108,7 +5189,7 @@ func file_kvtier_v1_pages_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
-			NumEnums:      3,
+			NumEnums:      4,
 			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   1,

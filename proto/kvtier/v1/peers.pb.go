@@ -12,6 +12,7 @@ package kvtierv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	durationpb "google.golang.org/protobuf/types/known/durationpb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -2444,11 +2445,148 @@ func (x *GetLocalPurgesResponse) GetStatus() *NodePurgeStatus {
 	return nil
 }
 
+// HintSessionRequest is the request of PeerService.HintSession.
+type HintSessionRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name.
+	Session string `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
+	// Tenant.
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Close the session and lower the value of its blocks. Otherwise, prefetch them into RAM.
+	Ended bool `protobuf:"varint,3,opt,name=ended,proto3" json:"ended,omitempty"`
+	// How long prefetched blocks wait for their first use.
+	Ttl *durationpb.Duration `protobuf:"bytes,4,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	// The operator who acts for the tenant, for the audit log.
+	Requester     string `protobuf:"bytes,5,opt,name=requester,proto3" json:"requester,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HintSessionRequest) Reset() {
+	*x = HintSessionRequest{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HintSessionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HintSessionRequest) ProtoMessage() {}
+
+func (x *HintSessionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HintSessionRequest.ProtoReflect.Descriptor instead.
+func (*HintSessionRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *HintSessionRequest) GetSession() string {
+	if x != nil {
+		return x.Session
+	}
+	return ""
+}
+
+func (x *HintSessionRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *HintSessionRequest) GetEnded() bool {
+	if x != nil {
+		return x.Ended
+	}
+	return false
+}
+
+func (x *HintSessionRequest) GetTtl() *durationpb.Duration {
+	if x != nil {
+		return x.Ttl
+	}
+	return nil
+}
+
+func (x *HintSessionRequest) GetRequester() string {
+	if x != nil {
+		return x.Requester
+	}
+	return ""
+}
+
+// HintSessionResponse is the response of PeerService.HintSession.
+type HintSessionResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Length of the session.
+	Blocks uint64 `protobuf:"varint,1,opt,name=blocks,proto3" json:"blocks,omitempty"`
+	// Blocks that were lowered, or that are in RAM or on their way there.
+	AffectedBlocks uint64 `protobuf:"varint,2,opt,name=affected_blocks,json=affectedBlocks,proto3" json:"affected_blocks,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *HintSessionResponse) Reset() {
+	*x = HintSessionResponse{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HintSessionResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HintSessionResponse) ProtoMessage() {}
+
+func (x *HintSessionResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HintSessionResponse.ProtoReflect.Descriptor instead.
+func (*HintSessionResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *HintSessionResponse) GetBlocks() uint64 {
+	if x != nil {
+		return x.Blocks
+	}
+	return 0
+}
+
+func (x *HintSessionResponse) GetAffectedBlocks() uint64 {
+	if x != nil {
+		return x.AffectedBlocks
+	}
+	return 0
+}
+
 var File_kvtier_v1_peers_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\n" +
-	"\x15kvtier/v1/peers.proto\x12\tkvtier.v1\x1a\x15kvtier/v1/admin.proto\x1a\x17kvtier/v1/cluster.proto\x1a\x19kvtier/v1/directory.proto\x1a\x18kvtier/v1/sessions.proto\x1a\x15kvtier/v1/types.proto\"*\n" +
+	"\x15kvtier/v1/peers.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/admin.proto\x1a\x17kvtier/v1/cluster.proto\x1a\x19kvtier/v1/directory.proto\x1a\x18kvtier/v1/sessions.proto\x1a\x15kvtier/v1/types.proto\"*\n" +
 	"\x0eProposeRequest\x12\x18\n" +
 	"\acommand\x18\x01 \x01(\fR\acommand\")\n" +
 	"\x0fProposeResponse\x12\x16\n" +
@@ -2598,7 +2736,16 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x15GetLocalPurgesRequest\"|\n" +
 	"\x16GetLocalPurgesResponse\x12.\n" +
 	"\x06purges\x18\x01 \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\x122\n" +
-	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status2\x87\x13\n" +
+	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status\"\xa7\x01\n" +
+	"\x12HintSessionRequest\x12\x18\n" +
+	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x14\n" +
+	"\x05ended\x18\x03 \x01(\bR\x05ended\x12+\n" +
+	"\x03ttl\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x1c\n" +
+	"\trequester\x18\x05 \x01(\tR\trequester\"V\n" +
+	"\x13HintSessionResponse\x12\x16\n" +
+	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12'\n" +
+	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks2\xd5\x13\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -2615,6 +2762,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\n" +
 	"GetSession\x12\x1c.kvtier.v1.GetSessionRequest\x1a\x1d.kvtier.v1.GetSessionResponse\x12R\n" +
 	"\rRetainSession\x12\x1f.kvtier.v1.RetainSessionRequest\x1a .kvtier.v1.RetainSessionResponse\x12L\n" +
+	"\vHintSession\x12\x1d.kvtier.v1.HintSessionRequest\x1a\x1e.kvtier.v1.HintSessionResponse\x12L\n" +
 	"\x0eStartMigration\x12 .kvtier.v1.MigrateSessionRequest\x1a\x18.kvtier.v1.MigrationPlan\x12X\n" +
 	"\x0fCancelMigration\x12!.kvtier.v1.CancelMigrationRequest\x1a\".kvtier.v1.CancelMigrationResponse\x12L\n" +
 	"\fGetMigration\x12\x1e.kvtier.v1.GetMigrationRequest\x1a\x1c.kvtier.v1.MigrationProgress\x12O\n" +
@@ -2645,7 +2793,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_peers_proto_rawDescData
 }
 
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*ProposeRequest)(nil),             // 0: kvtier.v1.ProposeRequest
 	(*ProposeResponse)(nil),            // 1: kvtier.v1.ProposeResponse
@@ -2688,119 +2836,125 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*EvacuateTarget)(nil),             // 38: kvtier.v1.EvacuateTarget
 	(*GetLocalPurgesRequest)(nil),      // 39: kvtier.v1.GetLocalPurgesRequest
 	(*GetLocalPurgesResponse)(nil),     // 40: kvtier.v1.GetLocalPurgesResponse
-	(Tier)(0),                          // 41: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 42: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 43: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 44: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 45: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 46: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 47: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 48: kvtier.v1.NodePurgeStatus
-	(*GetSessionRequest)(nil),          // 49: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 50: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 51: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 52: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 53: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 54: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 55: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 56: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 57: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 58: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 59: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 60: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 61: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 62: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 63: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 64: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 65: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 66: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 67: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 68: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 69: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 70: kvtier.v1.ScrubPagesResponse
+	(*HintSessionRequest)(nil),         // 41: kvtier.v1.HintSessionRequest
+	(*HintSessionResponse)(nil),        // 42: kvtier.v1.HintSessionResponse
+	(Tier)(0),                          // 43: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 44: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 45: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 46: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 47: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 48: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 49: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 50: kvtier.v1.NodePurgeStatus
+	(*durationpb.Duration)(nil),        // 51: google.protobuf.Duration
+	(*GetSessionRequest)(nil),          // 52: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 53: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 54: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 55: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 56: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 57: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 58: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 59: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 60: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 61: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 62: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 63: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 64: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 65: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 66: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 67: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 68: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 69: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 70: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 71: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 72: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 73: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	4,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	41, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	41, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	41, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	43, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	43, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	43, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	11, // 4: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	42, // 5: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	43, // 6: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	44, // 5: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	45, // 6: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
 	35, // 7: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
 	37, // 8: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
 	36, // 9: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
 	38, // 10: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
 	38, // 11: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	44, // 12: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	45, // 13: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	46, // 14: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	41, // 15: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	47, // 16: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	48, // 17: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	0,  // 18: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	2,  // 19: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	5,  // 20: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	7,  // 21: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	9,  // 22: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	12, // 23: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	14, // 24: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	16, // 25: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	18, // 26: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	20, // 27: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	22, // 28: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	49, // 29: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	50, // 30: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	51, // 31: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	52, // 32: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	24, // 33: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	25, // 34: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	27, // 35: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	29, // 36: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	53, // 37: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	30, // 38: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	54, // 39: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	55, // 40: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	56, // 41: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	39, // 42: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	57, // 43: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	58, // 44: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	31, // 45: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	33, // 46: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 47: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 48: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	6,  // 49: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	8,  // 50: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	10, // 51: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	13, // 52: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	15, // 53: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	17, // 54: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	19, // 55: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	21, // 56: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	23, // 57: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	59, // 58: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	60, // 59: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	61, // 60: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	62, // 61: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	46, // 62: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	26, // 63: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	28, // 64: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	63, // 65: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	64, // 66: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	65, // 67: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	66, // 68: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	67, // 69: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	68, // 70: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	40, // 71: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	69, // 72: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	70, // 73: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	32, // 74: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	34, // 75: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	47, // [47:76] is the sub-list for method output_type
-	18, // [18:47] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	46, // 12: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	47, // 13: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	48, // 14: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	43, // 15: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	49, // 16: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	50, // 17: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	51, // 18: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	0,  // 19: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	2,  // 20: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	5,  // 21: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	7,  // 22: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	9,  // 23: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	12, // 24: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	14, // 25: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	16, // 26: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	18, // 27: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	20, // 28: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	22, // 29: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	52, // 30: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	53, // 31: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	41, // 32: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	54, // 33: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	55, // 34: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	24, // 35: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	25, // 36: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	27, // 37: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	29, // 38: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	56, // 39: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	30, // 40: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	57, // 41: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	58, // 42: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	59, // 43: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	39, // 44: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	60, // 45: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	61, // 46: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	31, // 47: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	33, // 48: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 49: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 50: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	6,  // 51: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	8,  // 52: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	10, // 53: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	13, // 54: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	15, // 55: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	17, // 56: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	19, // 57: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	21, // 58: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	23, // 59: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	62, // 60: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	63, // 61: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	42, // 62: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	64, // 63: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	65, // 64: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	48, // 65: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	26, // 66: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	28, // 67: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	66, // 68: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	67, // 69: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	68, // 70: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	69, // 71: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	70, // 72: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	71, // 73: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	40, // 74: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	72, // 75: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	73, // 76: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	32, // 77: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	34, // 78: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	49, // [49:79] is the sub-list for method output_type
+	19, // [19:49] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -2819,7 +2973,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   41,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -35,6 +35,7 @@ const (
 	PeerService_GetSessionUsage_FullMethodName     = "/kvtier.v1.PeerService/GetSessionUsage"
 	PeerService_GetSession_FullMethodName          = "/kvtier.v1.PeerService/GetSession"
 	PeerService_RetainSession_FullMethodName       = "/kvtier.v1.PeerService/RetainSession"
+	PeerService_HintSession_FullMethodName         = "/kvtier.v1.PeerService/HintSession"
 	PeerService_StartMigration_FullMethodName      = "/kvtier.v1.PeerService/StartMigration"
 	PeerService_CancelMigration_FullMethodName     = "/kvtier.v1.PeerService/CancelMigration"
 	PeerService_GetMigration_FullMethodName        = "/kvtier.v1.PeerService/GetMigration"
@@ -87,6 +88,8 @@ type PeerServiceClient interface {
 	GetSession(ctx context.Context, in *GetSessionRequest, opts ...grpc.CallOption) (*GetSessionResponse, error)
 	// RetainSession is forwarded to the session's owner.
 	RetainSession(ctx context.Context, in *RetainSessionRequest, opts ...grpc.CallOption) (*RetainSessionResponse, error)
+	// HintSession passes a hint from the router API to the session's owner.
+	HintSession(ctx context.Context, in *HintSessionRequest, opts ...grpc.CallOption) (*HintSessionResponse, error)
 	// StartMigration makes the owner start a migration, or only plan it in a dry run. The target is a
 	// node ID in hex.
 	StartMigration(ctx context.Context, in *MigrateSessionRequest, opts ...grpc.CallOption) (*MigrationPlan, error)
@@ -255,6 +258,16 @@ func (c *peerServiceClient) RetainSession(ctx context.Context, in *RetainSession
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RetainSessionResponse)
 	err := c.cc.Invoke(ctx, PeerService_RetainSession_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peerServiceClient) HintSession(ctx context.Context, in *HintSessionRequest, opts ...grpc.CallOption) (*HintSessionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(HintSessionResponse)
+	err := c.cc.Invoke(ctx, PeerService_HintSession_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -455,6 +468,8 @@ type PeerServiceServer interface {
 	GetSession(context.Context, *GetSessionRequest) (*GetSessionResponse, error)
 	// RetainSession is forwarded to the session's owner.
 	RetainSession(context.Context, *RetainSessionRequest) (*RetainSessionResponse, error)
+	// HintSession passes a hint from the router API to the session's owner.
+	HintSession(context.Context, *HintSessionRequest) (*HintSessionResponse, error)
 	// StartMigration makes the owner start a migration, or only plan it in a dry run. The target is a
 	// node ID in hex.
 	StartMigration(context.Context, *MigrateSessionRequest) (*MigrationPlan, error)
@@ -537,6 +552,9 @@ func (UnimplementedPeerServiceServer) GetSession(context.Context, *GetSessionReq
 }
 func (UnimplementedPeerServiceServer) RetainSession(context.Context, *RetainSessionRequest) (*RetainSessionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RetainSession not implemented")
+}
+func (UnimplementedPeerServiceServer) HintSession(context.Context, *HintSessionRequest) (*HintSessionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method HintSession not implemented")
 }
 func (UnimplementedPeerServiceServer) StartMigration(context.Context, *MigrateSessionRequest) (*MigrationPlan, error) {
 	return nil, status.Error(codes.Unimplemented, "method StartMigration not implemented")
@@ -837,6 +855,24 @@ func _PeerService_RetainSession_Handler(srv interface{}, ctx context.Context, de
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServiceServer).RetainSession(ctx, req.(*RetainSessionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PeerService_HintSession_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(HintSessionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).HintSession(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_HintSession_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).HintSession(ctx, req.(*HintSessionRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1187,6 +1223,10 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RetainSession",
 			Handler:    _PeerService_RetainSession_Handler,
+		},
+		{
+			MethodName: "HintSession",
+			Handler:    _PeerService_HintSession_Handler,
 		},
 		{
 			MethodName: "StartMigration",

@@ -160,7 +160,7 @@ func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {
 		Bytes:       uint64(b.Bytes),
 		Position:    uint32(b.Position),
 		Hits:        uint32(b.Hits),
-		Priority:    uint32(b.Priority),
+		Priority:    int32(b.Priority),
 		Leases:      uint32(b.Leases),
 		Idle:        durationpb.New(b.Idle),
 	}

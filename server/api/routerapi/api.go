@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/node/changefeed"
+	"github.com/kvtier/kvtier/server/sessions"
 )
 
 // API serves the HTTP endpoints for request routers; the package comment describes them. Each
@@ -22,6 +23,7 @@ type API struct {
 	accounts    *auth.Accounts
 	attachments *attach.Manager
 	locator     *locate.Locator
+	sessions    *sessions.Service // nil on a standalone node
 	calls       *auth.FairLimiter // concurrent POST requests
 	bodyBytes   *auth.FairLimiter // bytes of their bodies
 	lookups     *auth.FairLimiter // concurrent /route requests
@@ -36,6 +38,7 @@ func New(
 	bodyBytes *auth.FairLimiter,
 	locator *locate.Locator,
 	attachments *attach.Manager,
+	sessionService *sessions.Service,
 	feed *changefeed.Feed,
 	log *slog.Logger,
 ) *API {
@@ -43,6 +46,7 @@ func New(
 		accounts:    accounts,
 		locator:     locator,
 		attachments: attachments,
+		sessions:    sessionService,
 		calls:       accounts.NewLimiter(maxRouterCalls, ""),
 		bodyBytes:   bodyBytes,
 		lookups:     accounts.NewLimiter(maxLookups),
@@ -81,6 +85,7 @@ func (api *API) Routes() []auth.Route {
 	return []auth.Route{
 		{Pattern: "POST /register", Permission: auth.WriteTenant, Handler: jsonHandler(api, api.registerInstance)},
 		{Pattern: "POST /unregister", Permission: auth.WriteTenant, Handler: jsonHandler(api, api.unregisterInstance)},
+		{Pattern: "POST /hint", Permission: auth.WriteTenant, Handler: jsonHandler(api, api.hintSession)},
 		{Pattern: "GET /route", Permission: auth.ReadTenant, Handler: http.HandlerFunc(api.serveRoute)},
 		{Pattern: "POST /query", Permission: auth.ReadTenant, Handler: jsonHandler(api, api.queryTokens)},
 		{Pattern: "POST /query_by_hash", Permission: auth.ReadTenant, Handler: jsonHandler(api, api.queryHashes)},

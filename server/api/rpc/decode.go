@@ -182,7 +182,12 @@ func decodeRetention(r *kvtierv1.Retention) (*paging.Retention, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &paging.Retention{Priority: uint8(r.GetPriority()), TTL: ttl, RefreshOnHit: r.GetRefreshOnHit()}, nil
+	return &paging.Retention{
+		Priority:     uint8(r.GetPriority()),
+		TTL:          ttl,
+		RefreshOnHit: r.GetRefreshOnHit(),
+		LowValue:     r.GetLowValue(),
+	}, nil
 }
 
 // decodeLayout converts a layout without validating it.

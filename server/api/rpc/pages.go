@@ -351,11 +351,14 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 	if retention == nil {
 		return nil, invalid("retention is missing")
 	}
+	if _, known := kvtierv1.RetainMode_name[int32(m.GetMode())]; !known {
+		return nil, invalid("unknown mode %d", m.GetMode())
+	}
 	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-	outcomes, err := p.Hierarchy.Retain(c.namespace, c.hashes, *retention)
+	outcomes, err := p.Hierarchy.Retain(c.namespace, c.hashes, *retention, tier.RetainMode(m.GetMode()))
 	return &kvtierv1.RetainResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/tier"
 )
 
 const (
@@ -718,7 +719,7 @@ func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 		// Chain 1 belongs to a session, 3 exists only here, and the target already has 4.
 		retention := paging.Retention{Priority: 90, TTL: time.Hour, RefreshOnHit: true}
 		for _, c := range []int{1, 3, 4} {
-			drained.Tiers.Retain(tc.NamespaceID, chain(c, 2), retention)
+			drained.Tiers.Retain(tc.NamespaceID, chain(c, 2), retention, tier.RetainReplace)
 			drained.Tiers.Pin(tc.NamespaceID, chain(c, 1), time.Hour)
 		}
 		hasSettings := func(c int) bool {
@@ -749,7 +750,7 @@ func TestDrainReportsLostBlockSettings(t *testing.T) {
 		drained := tc.Follower()
 		target := tc.Running(drained)[0]
 		drained.put(3, 10)
-		drained.Tiers.Retain(tc.NamespaceID, chain(3, 2), paging.Retention{Priority: 90})
+		drained.Tiers.Retain(tc.NamespaceID, chain(3, 2), paging.Retention{Priority: 90}, tier.RetainReplace)
 		time.Sleep(2 * defaultHotWindow)
 
 		p := target.waitForPlanState(target.startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}), planDone)

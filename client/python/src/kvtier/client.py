@@ -49,6 +49,7 @@ from kvtier.types import (
     Namespace,
     Prefix,
     Reason,
+    RetainMode,
     Retention,
     Tier,
     WriteOutcome,
@@ -905,19 +906,22 @@ class Client:
         finally:
             conn.end_prefetch_call()
 
-    def retain(self, ns: Namespace, hashes: Sequence[bytes], retention: Retention) -> list[ItemOutcome]:
+    def retain(
+        self, ns: Namespace, hashes: Sequence[bytes], retention: Retention, *, mode: RetainMode = RetainMode.REPLACE
+    ) -> list[ItemOutcome]:
         """Set the eviction hint of stored blocks.
 
         Args:
             ns: A registered namespace.
             hashes: Block hashes.
             retention: The new hint.
+            mode: How to treat the hint that a block already has.
 
         Returns:
             One outcome per block.
         """
         conn = self._connection()
-        request = pb.RetainRequest(namespace_id=ns.id, retention=retention.to_proto())
+        request = pb.RetainRequest(namespace_id=ns.id, retention=retention.to_proto(), mode=enum_value(mode))
         return self._call_per_block(conn, conn.pages.Retain, request, "retain", hashes)
 
     def demote(self, ns: Namespace, hashes: Sequence[bytes], from_tier: Tier = Tier.NONE) -> list[ItemOutcome]:

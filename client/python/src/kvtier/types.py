@@ -272,17 +272,34 @@ class Prefix:
     tiers: tuple[Tier, ...]  # one per block; NONE means not stored
 
 
+class RetainMode(enum.IntEnum):
+    """How `Client.retain` treats the retention that a block already has."""
+
+    REPLACE = 0
+    RAISE = 1  # keep a higher priority, or the same one for longer
+    RELEASE = 2  # end the given priority if it has a TTL, and keep any other
+
+
+LOW_VALUE = -1  # the priority below the default
+
+
 @dataclass(frozen=True)
 class Retention:
-    """An eviction hint for blocks."""
+    """An eviction hint for blocks.
 
-    priority: int  # 0 (evict first) to 100
+    Priority -1 marks blocks as low-value until their first hit: they are evicted before all others, and
+    not written to disk. It ignores the TTL, and blocks that have had a hit or have a priority.
+    """
+
+    priority: int  # -1 (evict first) to 100; 0 is the default
     ttl: float = 0.0  # seconds until the priority expires; 0 means never
     refresh_on_hit: bool = False
 
     def to_proto(self) -> pages_pb2.Retention:
-        if not 0 <= self.priority <= 100:
-            raise InvalidError(f"retention priority {self.priority}, want 0 to 100")
+        if not LOW_VALUE <= self.priority <= 100:
+            raise InvalidError(f"retention priority {self.priority}, want -1 to 100")
+        if self.priority == LOW_VALUE:
+            return pages_pb2.Retention(low_value=True)
         return pages_pb2.Retention(
             priority=self.priority, ttl=to_duration(self.ttl), refresh_on_hit=self.refresh_on_hit
         )

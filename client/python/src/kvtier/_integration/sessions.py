@@ -33,7 +33,7 @@ from kvtier.errors import (
     UnavailableError,
 )
 from kvtier.session import Session, append_session, close_session, session_info
-from kvtier.types import MAX_CALL_BLOCKS, Namespace, Retention
+from kvtier.types import LOW_VALUE, MAX_CALL_BLOCKS, Namespace, Retention
 
 log = logging.getLogger("kvtier")
 
@@ -70,9 +70,9 @@ class SessionParams:
         """
         if value is None:
             return None
-        if not isinstance(value, dict) or not set(value) <= {"session", "priority", "ttl", "migrate_here"}:
+        if not isinstance(value, dict) or not set(value) <= {"session", "priority", "ttl", "migrate_here", "store"}:
             raise InvalidError(
-                f"request field kvtier is {value!r}, want an object with session, priority, ttl or migrate_here"
+                f"request field kvtier is {value!r}, want an object with session, priority, ttl, migrate_here or store"
             )
 
         session = value.get("session", "")
@@ -83,12 +83,26 @@ class SessionParams:
             raise InvalidError(
                 f"request field kvtier is {value!r}, want a string for session and a boolean for migrate_here"
             )
-        if type(priority) is not int or not 0 <= priority <= 100:
-            raise InvalidError(f"request field kvtier.priority is {priority!r}, want 0 to 100")
+        if type(priority) is not int or not LOW_VALUE <= priority <= 100:
+            raise InvalidError(f"request field kvtier.priority is {priority!r}, want -1 to 100")
+        if not isinstance(value.get("store", True), bool):
+            raise InvalidError(f"request field kvtier.store is {value['store']!r}, want a boolean")
         if type(ttl) not in (int, float) or not 0 <= ttl < 1e9:
             raise InvalidError(f"request field kvtier.ttl is {ttl!r}, want seconds, at least 0 and less than 1e9")
+
+        priority = max(priority, 0)  # a low value is only for the blocks that the request writes
         retention = Retention(priority, float(ttl), refresh_on_hit=ttl > 0) if priority or ttl else None
         return cls(session, retention, migrate_here) if session or retention else None
+
+
+def may_store(value: Any) -> bool:
+    """Return whether a request's "kvtier" field lets it store blocks. A refusal counts even if the rest is invalid."""
+    return not (isinstance(value, dict) and value.get("store") is False)
+
+
+def low_value_retention(value: Any) -> Retention | None:
+    """Return the retention for a request's new blocks if its "kvtier" field marks them as low-value."""
+    return Retention(LOW_VALUE) if isinstance(value, dict) and value.get("priority") == LOW_VALUE else None
 
 
 @dataclass(eq=False)

@@ -24,6 +24,12 @@ class Chain:
     session: str = ""  # the request's session_id
     request: Any = None  # SGLang's Req, if known
 
+    @property
+    def fields(self) -> Any:
+        """The "kvtier" field of the request's custom_params, if it has one."""
+        params = getattr(getattr(self.request, "sampling_params", None), "custom_params", None)
+        return params.get("kvtier") if isinstance(params, dict) else None
+
 
 def lookup_chain(keys: list[str]) -> Chain:
     """Return the chain of the lookup that SGLang is making."""

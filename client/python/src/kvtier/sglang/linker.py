@@ -28,7 +28,7 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCache
 from kvtier._integration.compat import SGLANG_LINKER
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
-from kvtier._integration.sessions import SessionParams, SessionTracker
+from kvtier._integration.sessions import SessionParams, SessionTracker, low_value_retention, may_store
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier.sglang import callers, keys, weights
 from kvtier.sglang.device_pools import DevicePools
@@ -190,9 +190,13 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         job_id = next(self._offload_ids)
         try:
             chain = callers.offload_chain(_keys_of(transfers), session_id)
+            if not may_store(chain.fields):
+                return False
             hashes = keys.hash_keys(chain.keys)
             began_after = self._purges.began_after(chain.request)
-            save = self._transfers.save(job_id, self._pages(chain, hashes, transfers), began_after)
+            save = self._transfers.save(
+                job_id, self._pages(chain, hashes, transfers), began_after, low_value_retention(chain.fields)
+            )
             self._offloads.append((save, chain.session, hashes if chain.session else b""))
         except Exception as e:
             log_failure("save", e)

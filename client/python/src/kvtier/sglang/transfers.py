@@ -21,7 +21,7 @@ from kvtier._integration.saver import Saver
 from kvtier._util.threads import start_pool
 from kvtier.errors import InvalidError
 from kvtier.sglang.device_pools import GROUPS, DevicePools
-from kvtier.types import BLOCK_HASH_BYTES, Prefix, Tier, unpack_hashes
+from kvtier.types import BLOCK_HASH_BYTES, Prefix, Retention, Tier, unpack_hashes
 
 _LOOKUP_THREADS = 4
 _LOAD_THREADS = 2  # concurrent copies
@@ -114,12 +114,12 @@ class Transfers:
 
         return self._start("load", pages, start)
 
-    def save(self, job_id: int, pages: Pages, began_after: int | None) -> Future[bool]:
+    def save(self, job_id: int, pages: Pages, began_after: int | None, retention: Retention | None) -> Future[bool]:
         """Start a save. All ranks must give it the same ID, which selects the writer of replicated pages."""
 
         def start(hashes: list[bytes], ids: BlockIDs, result: Future[bool]) -> None:
             self._saves[job_id] = result
-            self._saver.submit(SaveJob(job_id, pages.first, hashes, ids, began_after=began_after), pages.ready)
+            self._saver.submit(SaveJob(job_id, pages.first, hashes, ids, retention, began_after), pages.ready)
 
         return self._start("save", pages, start)
 

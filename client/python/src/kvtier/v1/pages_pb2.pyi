@@ -35,6 +35,12 @@ class WriteOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     WRITE_OUTCOME_REPEATED: _ClassVar[WriteOutcome]
     WRITE_OUTCOME_PURGED: _ClassVar[WriteOutcome]
 
+class RetainMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    RETAIN_MODE_UNSPECIFIED: _ClassVar[RetainMode]
+    RETAIN_MODE_RAISE: _ClassVar[RetainMode]
+    RETAIN_MODE_RELEASE: _ClassVar[RetainMode]
+
 class ItemOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     ITEM_OUTCOME_UNSPECIFIED: _ClassVar[ItemOutcome]
@@ -61,6 +67,9 @@ WRITE_OUTCOME_NOT_DURABLE: WriteOutcome
 WRITE_OUTCOME_CORRUPT: WriteOutcome
 WRITE_OUTCOME_REPEATED: WriteOutcome
 WRITE_OUTCOME_PURGED: WriteOutcome
+RETAIN_MODE_UNSPECIFIED: RetainMode
+RETAIN_MODE_RAISE: RetainMode
+RETAIN_MODE_RELEASE: RetainMode
 ITEM_OUTCOME_UNSPECIFIED: ItemOutcome
 ITEM_OUTCOME_ACCEPTED: ItemOutcome
 ITEM_OUTCOME_CLIPPED: ItemOutcome
@@ -527,24 +536,28 @@ class CancelResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class Retention(_message.Message):
-    __slots__ = ("priority", "ttl", "refresh_on_hit")
+    __slots__ = ("priority", "ttl", "refresh_on_hit", "low_value")
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
     REFRESH_ON_HIT_FIELD_NUMBER: _ClassVar[int]
+    LOW_VALUE_FIELD_NUMBER: _ClassVar[int]
     priority: int
     ttl: _duration_pb2.Duration
     refresh_on_hit: bool
-    def __init__(self, priority: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., refresh_on_hit: bool = ...) -> None: ...
+    low_value: bool
+    def __init__(self, priority: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., refresh_on_hit: bool = ..., low_value: bool = ...) -> None: ...
 
 class RetainRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "retention")
+    __slots__ = ("namespace_id", "block_hashes", "retention", "mode")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     retention: Retention
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ...) -> None: ...
+    mode: RetainMode
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., mode: _Optional[_Union[RetainMode, str]] = ...) -> None: ...
 
 class RetainResponse(_message.Message):
     __slots__ = ("outcomes",)

@@ -43,6 +43,8 @@ class RequestSaveState:
     purged: bool = False  # a purge has overtaken the request, so it saves and publishes nothing more
     retention: Retention | None = None
     session: SessionRequest | None = None
+    store: bool = True  # False if the request has asked not to be stored
+    on_saved: Callable[[], None] | None = None  # called once it has finished and no save is pending
     next_block_to_save: int = 0  # all earlier blocks were loaded, are in the backlog or were sent to the workers
     backlog: _Save | None = None
     failed_mask: int = 0  # bit i is set if the save of block i failed and must be retried
@@ -254,6 +256,8 @@ class SavePlanner:
         state.finished = True
         if not state.pending_saves and state.session is not None:
             state.session.end()
+        if not state.pending_saves and state.on_saved is not None:
+            state.on_saved()
 
     def set_idle(self, idle: bool) -> None:
         """Drop the saves' references while the engine has no request, and reacquire them when one arrives.

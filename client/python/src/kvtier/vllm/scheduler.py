@@ -10,13 +10,15 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+import msgspec
+
 from kvtier._integration.compat import run_without_cache
 from kvtier._integration.jobs import LoadJob
 from kvtier._integration.logs import log_failure
-from kvtier._integration.sessions import SessionParams, SessionTracker
+from kvtier._integration.sessions import SessionParams, SessionTracker, low_value_retention, may_store
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.types import EngineInstance, Tier
-from kvtier.vllm import compat, handover, identity
+from kvtier.vllm import compat, handover, hints, identity
 from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.inplace.virtual_blocks import VirtualBlockPool
 from kvtier.vllm.layout import layout_builder, stored_groups
@@ -128,6 +130,7 @@ class Scheduler:
                 self.link.client, self.link.namespace, attention_groups, self._block_tokens
             )
         self._sessions = SessionTracker(self.link.client, self.link.namespace)
+        self._leases = hints.Leases(self.link.client, self.link.namespace)
         self._matcher = Matcher(self.link, settings, self.metrics)
         self._saves = SavePlanner(
             manager,
@@ -186,7 +189,7 @@ class Scheduler:
         return self._salts.for_request(request)
 
     def _apply_params(self, tracked: _Request) -> None:
-        """Open the request's session and accept its handover. Invalid parameters are logged and ignored."""
+        """Apply the request's session, hints and handover. Invalid parameters are logged and ignored."""
         state = tracked.save_state
         params = state.request.kv_transfer_params
         if not isinstance(params, dict):
@@ -197,9 +200,12 @@ class Scheduler:
         if self._is_routed and state.request.session_id and isinstance(fields, dict | None):
             fields = {"session": state.request.session_id, "ttl": self._session_ttl} | (fields or {})
 
+        state.store = may_store(fields)
+        state.retention = low_value_retention(fields)
+        self._apply_hints(state, params.get(hints.KEY))
         try:
             if (session := SessionParams.parse(fields)) is not None:
-                state.retention = session.retention
+                state.retention = state.retention or session.retention
                 state.session = self._sessions.begin(
                     session, state.hashes(0, state.request.num_tokens // self._block_tokens)
                 )
@@ -218,6 +224,20 @@ class Scheduler:
         except InvalidError as e:
             self.metrics.add("failed_handovers")
             log_failure("handover", e)
+
+    def _apply_hints(self, state: RequestSaveState, envelope: Any) -> None:
+        """Release leases now, and retain the request's blocks once they are saved. envelope is from its parameters."""
+        if (own := getattr(state.request, "kv_hints", None)) is not None:
+            envelope = msgspec.to_builtins(own)
+        parsed = hints.Hints.parse(envelope)
+        self._leases.begin(parsed)
+
+        def retain() -> None:
+            is_cached = state.salt is not None and not state.purged
+            self._leases.end(parsed, state.hashes(0, len(state.request.block_hashes)) if is_cached else [])
+
+        if parsed.retains:
+            state.on_saved = retain
 
     def _max_loadable_blocks(self, tokens: int) -> int:
         """Return the longest prefix that can be loaded, in blocks. vLLM must compute the last token."""
@@ -414,7 +434,7 @@ class Scheduler:
 
         # vLLM learns that a synchronous load has failed only after computing on its blocks, and then
         # discards the step's output. So the next token proves that the blocks are valid.
-        if tracked.sync_load_at == state.request.num_output_tokens or state.purged:
+        if tracked.sync_load_at == state.request.num_output_tokens or state.purged or not state.store:
             return False
         return self._role != "kv_consumer" and state.salt is not None and not tracked.has_stale_blocks
 
@@ -577,5 +597,6 @@ class Scheduler:
         if self.event_publisher is not None:
             self.event_publisher.close()
         self._sessions.close()
+        self._leases.close()
         self.link.client.close()
         self._matcher.close()

@@ -1,0 +1,98 @@
+package tier
+
+import (
+	"github.com/kvtier/kvtier/paging"
+)
+
+// This file implements the rank below priority 0. A low-value block is evicted before any other block
+// of its tenant, and is not written to disk. So a flood of them replaces only itself, once it has the
+// space of its running writes. The first hit makes it an ordinary block.
+//
+// The policies do not know about this rank. Each level lists its low-value copies by tenant, and evicts
+// the latest first, which removes a chain from its tail.
+
+// lower makes b a low-value block.
+func (c *catalog) lower(b *block) {
+	b.lowValue = true
+	if cp := c.ram.copyOf(b); cp != nil && cp.dirty < flushNow && !cp.has(flushing) {
+		c.markClean(b)
+	}
+	for _, l := range c.levels {
+		l.updateLowValue(b)
+	}
+}
+
+// restore undoes lower.
+func (c *catalog) restore(b *block) {
+	if !b.lowValue {
+		return
+	}
+
+	b.lowValue = false
+	c.markDirty(b, flushEventually)
+	for _, l := range c.levels {
+		l.updateLowValue(b)
+	}
+}
+
+// displayPriority returns b's current priority, or -1 if it is a low-value block.
+func (c *catalog) displayPriority(b *block, now uint32) int {
+	if b.lowValue {
+		return -1
+	}
+	return int(c.index.priorityOf(b, now))
+}
+
+// updateLowValue keeps the tenant's list of low-value copies up to date for b.
+func (l *level) updateLowValue(b *block) {
+	list := &l.shareOf(b).lowValue
+	if c := l.copyOf(b); b.lowValue && c != nil && c.units > 0 {
+		list.pushBack(b.id, c.bytes())
+	} else {
+		list.remove(b.id)
+	}
+}
+
+// lowValueVictim returns the tenant's next low-value block to evict, or nil. exclude is as for
+// chooseVictim.
+func (l *level) lowValueVictim(s *tenantShare, exclude func(*block) bool) *block {
+	id := s.lowValue.back
+	for tries := 0; id != 0 && tries < maxHoldCost; tries++ {
+		b := l.index.at(id)
+		id = s.lowValue.entries[id].prev
+		if !l.evictable(b) {
+			s.lowValue.remove(b.id) // makeEvictable lists it again
+		} else if exclude == nil || !exclude(b) {
+			return b
+		}
+	}
+	return nil
+}
+
+// LowerChain makes the end of a chain low-value, and returns how many stored blocks that affects. It
+// spares the prefix up to the last block that has had a hit, or that has a priority above maxPriority.
+// It returns the errors of Lookup.
+func (h *Hierarchy) LowerChain(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	maxPriority uint8,
+) (lowered int, err error) {
+	c, now, first := h.catalog, nowSeconds(), 0
+	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
+		if b.hits > 0 || c.index.priorityOf(b, now) > maxPriority {
+			first = i + 1
+		}
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	err = h.forEachBlock(ns, hashes[first:], func(_ int, b *block) {
+		if !c.storedParts(b).IsEmpty() {
+			h.retention.retain(b, paging.Retention{}, now)
+			c.lower(b)
+			lowered++
+		}
+	})
+	return lowered, err
+}
