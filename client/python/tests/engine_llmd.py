@@ -160,6 +160,7 @@ def test_traffic_follows_drain_and_migration(engines: list[Engine], weights: str
             assert chat.take_turn() == (new, 0)
 
         # Both nodes are in service again, so only the session's owner decides.
+        wait_for_route(engines, weights, "", engines)
         kvtier_command(new, "migrate", chat.session, "--to", old.node.name)
         wait_for_route(engines, weights, chat.session, [old])
         assert chat.take_turn() == (old, 0)
