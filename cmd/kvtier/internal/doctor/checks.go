@@ -164,6 +164,9 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 			total, totalText = group.total, fmt.Sprintf("%s allows %s", group.file, units.FormatBytes(group.total))
 		}
 	}
+	if h.nodeRunning {
+		available, availableText = total, "the node is running; "+totalText
+	}
 	if usesReservedPages(h, c) {
 		neededBytes -= int64(c.RAMBytes) // the RAM tier uses the reserved huge pages instead
 	}
@@ -211,12 +214,20 @@ func maxIndexBytes(c *config.Config) int64 {
 // usesReservedPages reports whether the whole RAM tier fits in the reserved huge pages that the node
 // may use.
 func usesReservedPages(h *Host, c *config.Config) bool {
-	_, free, pageBytes, _ := h.hugePages()
-	usable := free * pageBytes
+	total, free, pageBytes, _ := h.hugePages()
+	usable := h.usable(total, free) * pageBytes
 	for _, group := range h.hugetlbLimits(pageBytes) {
-		usable = min(usable, group.free)
+		usable = min(usable, h.usable(group.total, group.free))
 	}
 	return c.HugePages && usable >= int64(c.RAMBytes)
+}
+
+// usable returns how much of a resource the node can have. What is not free may be a running node's.
+func (h *Host) usable(total, free int64) int64 {
+	if h.nodeRunning {
+		return total
+	}
+	return free
 }
 
 // checkHugePages checks whether the RAM tier can get reserved or transparent huge pages.
@@ -243,7 +254,7 @@ func checkHugePages(_ context.Context, h *Host, c *config.Config) finding {
 
 	// A kubelet sets a limit of 0 for a pod that requests no huge pages.
 	for _, group := range h.hugetlbLimits(pageBytes) {
-		if group.free < min(free*pageBytes, int64(c.RAMBytes)) {
+		if h.usable(group.total, group.free) < min(h.usable(total, free)*pageBytes, int64(c.RAMBytes)) {
 			return warn("raise the limit (in a pod, request huge pages), or set huge-pages: false",
 				"%s, but %s leaves %s; the rest of the RAM tier gets %s",
 				pool, group.file, units.FormatBytes(group.free), fallback)

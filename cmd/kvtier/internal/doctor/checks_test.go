@@ -97,6 +97,26 @@ func TestGoodHostPasses(t *testing.T) {
 	}
 }
 
+// A running node has taken the memory and the huge pages that it needs. That is not a shortage.
+func TestRunningNodePasses(t *testing.T) {
+	for _, hugePages := range []bool{false, true} {
+		h, c := goodHost(t), goodConfig()
+		h.nodeRunning, c.HugePages = true, hugePages
+		setFile(h, "proc/meminfo", "MemTotal: 67108864 kB\nMemAvailable: 1024 kB\n"+
+			"HugePages_Total: 512\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
+		setFile(h, "sys/fs/cgroup/app/memory.current", "17179869184\n")
+		if hugePages {
+			setFile(h, "sys/fs/cgroup/app/memory.max", "1073741824\n")
+		}
+
+		for _, f := range runChecks(t.Context(), h, c, false) {
+			if f.Verdict != verdictOK {
+				t.Errorf("huge-pages %t, check %s: got %s, %s; want ok", hugePages, f.Check, f.Verdict, f.Found)
+			}
+		}
+	}
+}
+
 // setFile creates or replaces a file of a fake host.
 func setFile(h *Host, name, text string) {
 	h.files.(fstest.MapFS)[name] = &fstest.MapFile{Data: []byte(text)}

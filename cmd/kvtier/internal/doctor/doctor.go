@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 
 	"github.com/spf13/cobra"
 
@@ -34,9 +35,20 @@ Each check reports ok, warn or fail, with a suggested fix. The exit code is 1 if
 			return err
 		}
 		effective := c.WithDefaults()
-		return printFindings(out, runChecks(cmd.Context(), LocalHost(), &effective, false /* startupOnly */))
+		host := LocalHost()
+		host.nodeRunning = isListening(effective.Socket)
+		return printFindings(out, runChecks(cmd.Context(), host, &effective, false /* startupOnly */))
 	}
 	return cmd
+}
+
+// isListening reports whether a Unix socket accepts connections.
+func isListening(socket string) bool {
+	conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: socket, Net: "unix"})
+	if err == nil {
+		_ = conn.Close()
+	}
+	return err == nil
 }
 
 // printFindings prints the findings, and returns an error if any check failed.

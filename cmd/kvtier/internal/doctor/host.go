@@ -36,6 +36,10 @@ type Host struct {
 	pageBytes     int64       // size of an ordinary page
 	canCollapse   func() bool // whether MADV_COLLAPSE works
 	probeCUDA     func() (cuda.Report, error)
+
+	// nodeRunning means that the node under inspection has already taken its memory. The checks then
+	// compare its needs with the limits, not with what is left.
+	nodeRunning bool
 }
 
 // dirInfo describes a directory, or its nearest existing ancestor.
