@@ -14,8 +14,11 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -48,6 +51,24 @@ func TestSocketsInAContainer(t *testing.T) {
 	c := must(client.Open(t.Context(), withLongTimeouts(client.Config{Socket: mountedSocket})))
 	defer c.Close()
 	write(t, c, must(c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))), blockHashes(0, 4))
+}
+
+// With an admin socket, a lock that an engine holds in the socket directory does not stop the node.
+// A second node still cannot take the socket.
+func TestEngineCannotLockOutTheNode(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	cfg.AdminSocket = filepath.Join(filepath.Dir(cfg.Socket), "admin.sock")
+	defer must(datadir.Lock(cfg.Socket + datadir.SocketLockSuffix)).Close()
+	startNode(t, cfg)
+
+	second := servertest.Config(t)
+	second.FDSocket, second.AdminSocket = second.Socket+".fd", second.Socket
+	second.Socket = cfg.Socket
+	_, err := server.Open(t.Context(), second, server.Options{Drivers: servertest.Drivers()})
+	if !errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("second node on the same socket: got %v, want ErrUnavailable", err)
+	}
 }
 
 // The kubelet keeps a Secret's files behind a symbolic link, which it swaps to rotate them. The

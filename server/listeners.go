@@ -56,7 +56,11 @@ func (l *listeners) open(
 	if err != nil {
 		return err
 	}
-	if l.unix, err = listenUnix(cfg.Socket, gid); err != nil {
+
+	// With an admin socket, engines may have the node's UID. They could then take a lock file, even
+	// through a read-only mount, and keep the node from restarting.
+	withLock := cfg.AdminSocket == ""
+	if l.unix, err = listenUnix(cfg.Socket, gid, withLock); err != nil {
 		return err
 	}
 	if l.fd, err = shm.ListenFD(cfg.FDSocket, socketMode, gid); err != nil { //nolint:contextcheck // does not block
@@ -64,7 +68,7 @@ func (l *listeners) open(
 	}
 
 	if cfg.AdminSocket != "" {
-		if l.admin, err = listenUnix(cfg.AdminSocket, -1 /* gid */); err != nil {
+		if l.admin, err = listenUnix(cfg.AdminSocket, -1 /* gid */, true /* withLock */); err != nil {
 			return fmt.Errorf("admin-socket: %w", err)
 		}
 	}

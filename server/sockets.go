@@ -17,31 +17,31 @@ import (
 // socketMode lets the owner and the group use a socket.
 const socketMode = 0o660
 
-// unixSocket is the gRPC listener for local clients. It holds a lock file next to the socket, which
+// unixSocket is the gRPC listener for local clients. It can hold a lock file next to the socket, which
 // distinguishes a socket that is in use from one left behind by a crash.
 type unixSocket struct {
 	net.Listener
-	path      string // the public path
-	boundPath string // a temporary path until publish is called
-	lock      *os.File
+	path      string   // the public path
+	boundPath string   // a temporary path until publish is called
+	lock      *os.File // optional
 }
 
 // listenUnix binds the socket under a temporary name, so that clients never see it with the wrong
 // permissions or before the node is ready.
-func listenUnix(path string, gid int) (*unixSocket, error) {
+func listenUnix(path string, gid int, withLock bool) (_ *unixSocket, err error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("create socket directory: %w", err)
 	}
 
-	lock, err := datadir.Lock(path + datadir.SocketLockSuffix)
-	if err != nil {
-		return nil, err
+	s := &unixSocket{path: path, boundPath: path + "~"}
+	if withLock {
+		if s.lock, err = datadir.Lock(path + datadir.SocketLockSuffix); err != nil {
+			return nil, err
+		}
 	}
 
-	s := &unixSocket{path: path, boundPath: path + "~", lock: lock}
 	if err := s.bind(gid); err != nil {
-		lock.Close()
-		return nil, fmt.Errorf("listen on %s: %w", path, err)
+		return nil, errors.Join(fmt.Errorf("listen on %s: %w", path, err), s.unlock())
 	}
 	return s, nil
 }
@@ -53,7 +53,15 @@ func (s *unixSocket) bind(gid int) error {
 		return fmt.Errorf("path exists and is not a socket: %w", paging.ErrInvalid)
 	}
 
-	// The caller has the lock file, so anything at the temporary path was left by a crash.
+	// A node without a lock file can be detected only by connecting to it.
+	for _, path := range []string{s.boundPath, s.path} {
+		if conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: path, Net: "unix"}); err == nil {
+			_ = conn.Close()
+			return fmt.Errorf("another node listens there; stop it or use another path: %w", paging.ErrUnavailable)
+		}
+	}
+
+	// Anything at the temporary path was left by a crash.
 	if err := os.Remove(s.boundPath); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
@@ -97,7 +105,14 @@ func (s *unixSocket) Close() error {
 		return nil
 	}
 	os.Remove(s.boundPath)
-	return errors.Join(err, s.lock.Close())
+	return errors.Join(err, s.unlock())
+}
+
+func (s *unixSocket) unlock() error {
+	if s.lock == nil {
+		return nil
+	}
+	return s.lock.Close()
 }
 
 // listenTCP opens a TCP listener that uses CUBIC congestion control if the kernel allows it.
