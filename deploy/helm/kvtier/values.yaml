@@ -6,7 +6,8 @@ image:
   pullSecrets: []
 
 init:
-  # Create the cluster with a Job, on install only.
+  # Create the cluster with a Job. It does nothing if a member is running. Disable it before you
+  # restore a snapshot.
   enabled: true
   # The number of nodes to wait for. It must not exceed the number of servers that the pods run on.
   expect: 3
@@ -16,6 +17,26 @@ ram: 16Gi
 resources:
   requests: {cpu: "2", memory: 20Gi}
   limits: {memory: 20Gi}
+# Memory limit of the whole pod; by default, twice the limit above. After the node restarts, its old
+# RAM tier counts against the pod until the last engine has unmapped it. This reserves no memory.
+podMemoryLimit: ""
+
+# Resources of the init Job and of the init containers.
+helperResources:
+  requests: {cpu: 10m, memory: 64Mi}
+  limits: {cpu: 500m, memory: 128Mi}
+
+# Spread the RAM tier over the server's NUMA nodes. This adds the capability SYS_NICE, without which
+# container runtimes forbid the system call.
+numaPlacement: false
+# Further capabilities, such as IPC_LOCK. They unlock system calls in the runtime's seccomp profile,
+# but the kernel honours them only with runAsRoot.
+capabilities: []
+# Run the node as root, with only those capabilities and DAC_OVERRIDE. Before you turn this off again,
+# give the files in statePath and on the disks back to user 65532.
+runAsRoot: false
+# Devices to request from device plugins, such as {rdma/hca: 1}.
+devices: {}
 
 # Host directory for the node's identity and Raft state. If empty, that state is lost whenever a pod
 # is replaced.
@@ -41,6 +62,10 @@ socket:
   # Host directory for the node's Unix sockets. Engine pods must mount it and be in this group.
   path: /run/kvtier
   group: 65532
+
+# Existing namespaces in which engines run. Each gets a claim for the socket directory, named
+# kvtier-sockets for a release named kvtier. This needs Kubernetes 1.30.
+engineNamespaces: []
 
 tls:
   # Secrets with tls.crt, tls.key and ca.crt, for the nodes and for the init Job.
@@ -94,12 +119,15 @@ tolerations:
 priorityClassName: ""
 podAnnotations: {}
 
-# An example vLLM server that uses the node on its own machine.
+# An example vLLM server, in the first of engineNamespaces. It uses the node on its own machine.
 vllmExample:
   enabled: false
   # A vLLM image with the kvtier Python package installed.
   image: ""
   model: HuggingFaceTB/SmolLM2-135M-Instruct
   gpus: 1
+  resources:
+    requests: {cpu: "1", memory: 8Gi}
+    limits: {memory: 16Gi}
   # vLLM's share of each GPU if the node has an HBM tier. By default vLLM would take all memory.
   gpuMemoryUtilization: 0.8

@@ -11,6 +11,11 @@
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
+{{/* The claim for the socket directory in each engine namespace. */}}
+{{- define "kvtier.claim" -}}
+{{ include "kvtier.name" . }}-sockets
+{{- end }}
+
 {{- define "kvtier.labels" -}}
 app.kubernetes.io/name: kvtier
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -35,6 +40,32 @@ readOnlyRootFilesystem: true
 capabilities: {drop: [ALL]}
 {{- end }}
 
+{{/* The node's security context, which values can widen. */}}
+{{- define "kvtier.nodeSecurity" -}}
+{{- $context := include "kvtier.containerSecurity" . | fromYaml }}
+{{- $add := .Values.capabilities }}
+{{- if .Values.numaPlacement }}
+{{- $add = append $add "SYS_NICE" }}
+{{- end }}
+{{- if .Values.runAsRoot }}
+{{- $add = append $add "DAC_OVERRIDE" }}
+{{- $_ := set (set $context "runAsNonRoot" false) "runAsUser" 0 }}
+{{- end }}
+{{- with $add }}
+{{- $_ := set $context.capabilities "add" (uniq .) }}
+{{- end }}
+{{- toJson $context }}
+{{- end }}
+
+{{/* podMemoryLimit, or else twice the node's memory limit. Empty if the node has no limit. */}}
+{{- define "kvtier.podMemoryLimit" -}}
+{{- with dig "limits" "memory" "" (.Values.resources | default dict) }}
+{{- $unit := regexFind "[A-Za-z]+$" (toString .) }}
+{{- $number := trimSuffix $unit (toString .) }}
+{{- $.Values.podMemoryLimit | default (printf "%d%s" (mulf $number 2 | ceil | int64) $unit) }}
+{{- end }}
+{{- end }}
+
 {{/* The configuration file, without the tenants, because changing them must not restart the pods. */}}
 {{- define "kvtier.settings" -}}
 join: {{ include "kvtier.host" . }}:7441
@@ -50,6 +81,8 @@ nvme-dir:
 {{- if .Values.gpus.enabled }}
 device: all
 hbm: {{ .Values.gpus.hbm | quote }}
+{{- else if ne (toString .Values.gpus.hbm) "0" }}
+{{- fail "gpus.hbm needs gpus.enabled" }}
 {{- end }}
 peer-connections: {{ .Values.peerConnections | int64 }}
 http-listen: "off"

@@ -17,6 +17,7 @@ spec:
     metadata:
       labels: {{- include "kvtier.nodeLabels" . | nindent 8 }}
       annotations:
+        kubectl.kubernetes.io/default-container: kvtier
         checksum/settings: {{ toJson $restartTriggers | sha256sum }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
@@ -36,8 +37,8 @@ spec:
       runtimeClassName: {{ .Values.gpus.runtimeClassName }}
       {{- end }}
 
-      {{- if .Values.volumePermissions.enabled }}
       initContainers:
+        {{- if .Values.volumePermissions.enabled }}
         - name: volume-permissions
           image: {{ .Values.volumePermissions.image }}
           command: [chown, "65532:{{ .Values.socket.group | int64 }}"]
@@ -45,6 +46,7 @@ spec:
             {{- range include "kvtier.writableMounts" . | fromYamlArray }}
             - {{ .mountPath }}
             {{- end }}
+          resources: {{ toJson .Values.helperResources }}
           securityContext:
             runAsNonRoot: false
             runAsUser: 0
@@ -52,23 +54,32 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL], add: [CHOWN]}
           volumeMounts: {{- include "kvtier.writableMounts" . | nindent 12 }}
-      {{- end }}
+        {{- end }}
+        {{- with include "kvtier.podMemoryLimit" . }}
+        # A pod's memory limit is the largest of its containers' limits, and this container exists only
+        # to raise it. A restarted node cannot see that its old RAM tier still counts against the pod.
+        - name: pod-memory-limit
+          image: {{ include "kvtier.image" $ }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          args: [version]
+          resources: {{ merge (dict "limits" (dict "memory" .)) $.Values.helperResources | toJson }}
+          securityContext: {{- include "kvtier.containerSecurity" $ | nindent 12 }}
+        {{- end }}
 
       containers:
         - name: kvtier
           image: {{ include "kvtier.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args:
-            - serve
-            - --config=/etc/kvtier/config/kvtier.yaml
-            - --name=$(NODE_NAME)
-            - "--listen={{ $ip }}:7440"
-            - "--peer-listen={{ $ip }}:7441"
-            - "--gossip-listen={{ $ip }}:7442"
-            - "--metrics-listen={{ $ip }}:7446"
+          args: [serve]
+          # The settings are variables rather than arguments, so that "kvtier doctor" sees them too.
           env:
-            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: KVTIER_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: KVTIER_CONFIG, value: /etc/kvtier/config/kvtier.yaml}
+            - {name: KVTIER_LISTEN, value: "{{ $ip }}:7440"}
+            - {name: KVTIER_PEER_LISTEN, value: "{{ $ip }}:7441"}
+            - {name: KVTIER_GOSSIP_LISTEN, value: "{{ $ip }}:7442"}
+            - {name: KVTIER_METRICS_LISTEN, value: "{{ $ip }}:7446"}
             # A pod chooses its own UID, so a UID grants rights only on this socket, which no other
             # pod can mount. "kubectl exec" uses it too.
             - {name: KVTIER_ADMIN_SOCKET, value: /run/kvtier-admin/admin.sock}
@@ -95,8 +106,8 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 5
-          resources: {{ toJson .Values.resources }}
-          securityContext: {{- include "kvtier.containerSecurity" . | nindent 12 }}
+          resources: {{ merge (dict "limits" (deepCopy .Values.devices)) (.Values.resources | default dict) | toJson }}
+          securityContext: {{ include "kvtier.nodeSecurity" . }}
           volumeMounts:
             {{- include "kvtier.writableMounts" . | nindent 12 }}
             - {name: admin, mountPath: /run/kvtier-admin}

@@ -1,12 +1,17 @@
 {{- /*
 This Job creates the cluster. It cannot be a post-install hook: "helm install --wait" runs hooks only
 once the nodes are ready, and the nodes are not ready until the cluster exists.
+
+For the same reason, a ready pod proves that the Job is not needed. Tools that only render the chart
+cannot look that up, and always get the Job. It then finds the cluster and does nothing.
 */}}
-{{- if and .Values.init.enabled .Release.IsInstall }}
+{{- $nodes := lookup "apps/v1" "DaemonSet" .Release.Namespace (include "kvtier.name" .) }}
+{{- if and .Values.init.enabled (not (dig "status" "numberReady" 0 $nodes)) }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "kvtier.name" . }}-init
+  # A Job can be neither changed nor restarted, so each attempt gets a new name.
+  name: {{ include "kvtier.name" . }}-init-{{ list .Release.Revision .Chart .Values | toJson | sha256sum | trunc 7 }}
   labels: {{- include "kvtier.labels" . | nindent 4 }}
 spec:
   backoffLimit: 10
@@ -36,8 +41,7 @@ spec:
             - --tls-ca=/etc/kvtier/tls/ca.crt
             - --tls-cert=/etc/kvtier/tls/tls.crt
             - --tls-key=/etc/kvtier/tls/tls.key
-          resources:
-            requests: {cpu: 10m, memory: 64Mi}
+          resources: {{ toJson .Values.helperResources }}
           securityContext: {{- include "kvtier.containerSecurity" . | nindent 12 }}
           volumeMounts:
             - {name: tls, mountPath: /etc/kvtier/tls, readOnly: true}
