@@ -27,6 +27,7 @@ K8S       := $(TOOLS)/kubernetes
 CUDA_STUB := bin/libcuda-stub.so
 GPU_CHECK := bin/gpu-check
 GUESTS    := bin/guests
+K8S_ROOTS := bin/kubernetes
 
 PIP_INSTALL := bin/pip install -q --disable-pip-version-check
 LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
@@ -35,7 +36,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
 	test-engines test-vllm-releases test-budgets test-console test-deploy test-monitoring test-platforms \
-	test-all test-llmd-picker soak torture fuzz engines \
+	test-kubernetes test-all test-llmd-picker soak torture fuzz engines \
 	lint lint-go lint-python lint-cuda fmt docs docs-reference proto proto-python proto-check ptx ptx-check
 
 # --- Build and run
@@ -219,10 +220,14 @@ test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM conn
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_sglang_budgets.py
 
-# Needs root for crun, and micromamba for the Kubernetes programs. It builds for amd64 and arm64.
-test-deploy: build dist $(K8S)/ready ## Test the image, the Helm chart and the packages
-	{ command -v buildah && command -v crun; } >/dev/null || { apt-get update -qq && apt-get install -y -qq buildah crun; }
+# Needs micromamba, to install Helm and GoReleaser. It builds for amd64 and arm64.
+test-deploy: build dist $(K8S)/ready ## Test the Helm chart's templates and the packages
 	PATH="$$PATH:$(CURDIR)/$(K8S)/bin" $(WITH_DAEMON) $(GO_TEST) -tags deploy -count=1 -timeout 30m $(TESTFLAGS) ./deploy
+
+# Needs root, micromamba and cgroup v1.
+test-kubernetes: build $(K8S)/ready $(K8S_ROOTS)/ready ## Test the images and the Helm chart under three kubelets
+	PATH="$(CURDIR)/bin:$(CURDIR)/$(K8S)/bin:$$PATH:/usr/sbin" $(WITH_DAEMON) \
+		$(GO_TEST) -tags kubernetes -count=1 -timeout 0 -v $(TESTFLAGS) ./deploy
 
 test-console: build ## Test the web console in Chromium, and save screenshots in bin/screenshots
 	command -v chromium >/dev/null || \
@@ -251,7 +256,7 @@ test-platforms: $(GUEST_KERNELS:%=$(GUESTS)/%/ready) ## Test on other kernels, o
 	PATH="$$PATH:/usr/sbin" KVTIER_GUESTS=$(CURDIR)/$(GUESTS) \
 		$(GO_TEST) -tags platforms -count=1 -timeout 45m $(TESTFLAGS) ./bench/platforms
 
-test-all: test test-race test-engines test-budgets test-e2e test-console test-deploy test-monitoring test-platforms ptx-check ## Run every test level
+test-all: test test-race test-engines test-budgets test-e2e test-console test-deploy test-monitoring test-platforms test-kubernetes ptx-check ## Run every test level
 
 SOAK ?= 20m
 
@@ -366,10 +371,17 @@ $(PTXAS)/ready: PACKAGES := --no-deps nvidia-cuda-nvcc==13.5.37
 $(MKDOCS)/ready: PACKAGES := -r docs/requirements.txt
 $(PLOTS)/ready: PACKAGES := matplotlib==3.11.2
 
-$(K8S)/ready:
+$(K8S)/ready: deploy/testdata/conda-packages.txt
 	@command -v micromamba >/dev/null || { echo "install micromamba and try again"; exit 1; }
-	micromamba create -y -q -p $(CURDIR)/$(K8S) -c conda-forge \
-		kubernetes-helm kubernetes-server kubernetes-client etcd goreleaser
+	micromamba create -y -q -p $(CURDIR)/$(K8S) -c conda-forge --file $<
+	touch $@
+
+K8S_DEBS := buildah mmdebstrap iproute2 openssl debian-archive-keyring
+
+$(K8S_ROOTS)/ready: deploy/testdata/fetch-roots.sh client/python/pyproject.toml
+	dpkg -s $(K8S_DEBS) >/dev/null 2>&1 || \
+		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends $(K8S_DEBS); }
+	PYTHON=$(PYTHON) $< $(@D) client/python
 	touch $@
 
 GUEST_DEBS := qemu-system-x86 qemu-system-arm cpio kmod xz-utils e2fsprogs xfsprogs debian-archive-keyring

@@ -1,3 +1,3 @@
 // Package deploy holds the deployment files. Its only Go code is their tests; run them with
-// "make test-deploy".
+// "make test-deploy" and "make test-kubernetes".
 package deploy

@@ -1,8 +1,12 @@
-ram: 64Mi
+# Two RAM tiers exceed the memory limit of the guide's values.
+ram: 700Mi
 socket: {group: 21000}
 disks:
-  size: 64Mi
+  size: 256Mi
   paths: [/mnt/nvme0, /mnt/nvme1]
+gpus: {enabled: true, runtimeClassName: ""}
+engineNamespaces: [engines, legacy]
+vllmExample: {enabled: false}
 tokenSecret: tokens
 tenants:
   - name: chat
