@@ -22,6 +22,7 @@ type stagedPages struct {
 	namespace paging.NamespaceID
 	hashes    []paging.BlockHash // all hashes of the request
 	first     int                // chain position of hashes[0]
+	parent    paging.BlockHash   // of hashes[0]
 	pages     [][]byte           // rows × parts; nil where the part has no page
 	parts     []int              // part numbers in ascending order
 	bytes     int64
@@ -65,7 +66,12 @@ func (t *streamTransport) reserve(ctx context.Context, res *Reservation, r *Rese
 		return err
 	}
 
-	staged := &stagedPages{namespace: r.Namespace, hashes: slices.Clone(r.Hashes), first: r.FirstBlock}
+	staged := &stagedPages{
+		namespace: r.Namespace,
+		hashes:    slices.Clone(r.Hashes),
+		first:     r.FirstBlock,
+		parent:    r.Parent,
+	}
 	for _, part := range parts.All() {
 		staged.parts = append(staged.parts, part)
 	}
@@ -205,9 +211,11 @@ func (t *streamTransport) writeRun(
 	}
 
 	// Send the header and then the pages. io.EOF means that the node has ended the call early.
+	parent := paging.ParentOf(staged.parent, staged.hashes, first)
 	header := &kvtierv1.WritePagesHeader{
 		NamespaceId: staged.namespace[:], BlockHashes: packed, FirstBlock: uint32(staged.first + first),
 		Parts: res.Parts.Words(), Durable: durable, Retention: retention, BeganAfter: &res.BeganAfter,
+		ParentHash: parent[:],
 	}
 
 	err = stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})

@@ -18,6 +18,7 @@ type ReserveRequest struct {
 	Namespace  paging.NamespaceID
 	Hashes     []paging.BlockHash // in chain order
 	FirstBlock int                // chain position of Hashes[0]
+	Parent     paging.BlockHash   // the block before Hashes[0], if any, so that a prompt is evicted from its end
 	Parts      paging.PartSet     // parts to write; empty means those of Config.Ranks
 	TTL        time.Duration      // time allowed until the commit; default 60 s, maximum 10 min
 	Timeout    time.Duration      // time that the node may spend freeing space; default 1 s

@@ -53,6 +53,7 @@ func (c *Client) WriteBlocks(
 		end := min(w.next+w.batchSize, len(r.Hashes))
 		batch.Hashes = r.Hashes[w.next:end]
 		batch.FirstBlock = r.FirstBlock + w.next
+		batch.Parent = paging.ParentOf(r.Parent, r.Hashes, w.next)
 		if r.Region != nil {
 			batch.Blocks = r.Blocks[w.next:end]
 		}

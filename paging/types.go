@@ -145,3 +145,11 @@ type BlockParts struct {
 	Hash  BlockHash
 	Parts PartSet
 }
+
+// ParentOf returns the hash of the block before hashes[i], in a chain that continues parent.
+func ParentOf(parent BlockHash, hashes []BlockHash, i int) BlockHash {
+	if i == 0 {
+		return parent
+	}
+	return hashes[i-1]
+}

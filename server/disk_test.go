@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
@@ -421,5 +422,36 @@ func TestStartWithACorruptIndex(t *testing.T) {
 					stats.NVMe.Resets, stats.Hierarchy.DiskBlocks, len(hashes))
 			}
 		})
+	}
+}
+
+// The eviction policy's statistics survive a restart, and a damaged file does not prevent one.
+func TestEvictionStatisticsSurviveARestart(t *testing.T) {
+	t.Parallel()
+	cfg := ramAndDiskConfig(t)
+	path := filepath.Join(cfg.Dir, "eviction.json")
+	run := func(blocks int) []byte {
+		node := startNode(t, cfg)
+		engine := node.client(t, client.Config{})
+		if blocks > 0 {
+			writeAndFlush(t, node, engine, blocks)
+		}
+		err := errors.Join(engine.Close(), node.Stop())
+		saved, readErr := os.ReadFile(path)
+		if err != nil || readErr != nil {
+			t.Fatal(err, readErr)
+		}
+		return saved
+	}
+
+	learned := run(100)
+	if !bytes.Equal(run(0), learned) {
+		t.Error("a restart without traffic has changed the statistics")
+	}
+	if err := os.WriteFile(path, learned[:100], 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if bytes.Equal(run(0), learned) {
+		t.Error("the statistics have survived the loss of their file")
 	}
 }

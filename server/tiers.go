@@ -6,15 +6,18 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"path/filepath"
 	"slices"
 	"syscall"
 
+	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/changefeed"
 	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/server/presence"
 	"github.com/kvtier/kvtier/server/sessions/placement"
@@ -81,6 +84,7 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged fun
 		TrackChanges:  true,
 		RAMPolicy:     t.cfg.Policy,
 		DiskPolicy:    t.cfg.Policy,
+		Learned:       t.readLearned(),
 		Quotas:        t.cfg.Quotas(),
 		MaxPageBytes:  t.ram.MaxPageBytes(),
 		MaxIndexBytes: int64(t.cfg.IndexBytes),
@@ -125,6 +129,37 @@ func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant st
 	return opened, nil
 }
 
+// savedLearned is the content of datadir.EvictionFile.
+type savedLearned struct{ Tenants map[string]tier.Learned }
+
+// readLearned returns what saveLearned has written. Without it, the policies learn again.
+func (t *tierSet) readLearned() map[string]tier.Learned {
+	if t.cfg.Dir == "" {
+		return nil
+	}
+
+	var saved savedLearned
+	err := atomicfile.ReadJSON(filepath.Join(t.cfg.Dir, datadir.EvictionFile), &saved)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		t.opts.Logger.Warn("ignoring the saved statistics of the eviction policy", "error", err)
+		return nil
+	}
+	return saved.Tenants
+}
+
+// saveLearned writes the statistics of the eviction policies.
+func (t *tierSet) saveLearned() {
+	if t.cfg.Dir == "" {
+		return
+	}
+	if err := atomicfile.WriteJSON(
+		filepath.Join(t.cfg.Dir, datadir.EvictionFile),
+		savedLearned{t.hier.Learned()},
+	); err != nil {
+		t.opts.Logger.Warn("failed to save the statistics of the eviction policy", "error", err)
+	}
+}
+
 // usage returns the budget and the used bytes of each tier, for drain and rebalance plans.
 func (t *tierSet) usage() (budget, used placement.TierBytes) {
 	u := t.ram.Usage()
@@ -155,6 +190,7 @@ func (t *tierSet) close(ctx context.Context) error {
 	var errs []error
 	if t.hier != nil {
 		errs = append(errs, t.hier.Close(ctx))
+		t.saveLearned()
 	}
 	if t.disks != nil {
 		errs = append(errs, t.disks.Close())

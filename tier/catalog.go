@@ -65,12 +65,12 @@ func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 }
 
 // addTenant adds a tenant to every level. Tenants are numbered in the order of these calls.
-func (c *catalog) addTenant(q Quota) {
+func (c *catalog) addTenant(q Quota, learned Learned) {
 	for _, l := range c.devices {
-		l.addTenant(q.DeviceBytes)
+		l.addTenant(q.DeviceBytes, nil)
 	}
-	c.ram.addTenant(q.RAMBytes)
-	c.disk.addTenant(q.DiskBytes)
+	c.ram.addTenant(q.RAMBytes, learned.RAM)
+	c.disk.addTenant(q.DiskBytes, learned.Disk)
 	c.index.chargedByTenant = append(c.index.chargedByTenant, 0)
 	c.dirty.byTenant = append(c.dirty.byTenant, new(tenantQueues))
 }
@@ -416,6 +416,9 @@ func (c *catalog) recordHit(h hit) {
 		h.level.copyOf(b).flags &^= evictPending
 		h.level.recordHit(h)
 	}
+	if !isNewUse(h) {
+		return
+	}
 	c.ram.recordHit(h)
 	c.disk.recordHit(h)
 
@@ -437,6 +440,26 @@ func (c *catalog) recordHit(h hit) {
 	if !h.remote && !c.index.namespaceOf(b).spareParts(b).Contains(c.partsMissingBelow(c.ram, b)) {
 		c.markDirty(b, flushSoon)
 	}
+}
+
+// sameRequestSeconds is how far apart the ranks of an engine read the blocks of one request, at most.
+const sameRequestSeconds = 2
+
+// isNewUse reports whether a hit is the first of its request, and updates the block's flag. Each rank of
+// an engine reads the same blocks. Rank 0 always counts, unless another rank has just been counted for it.
+func isNewUse(h hit) bool {
+	b := h.block
+	isRecent := h.now <= b.lastUsed+sameRequestSeconds
+	if h.otherRank {
+		if !isRecent {
+			b.flags |= hitEarly
+		}
+		return !isRecent
+	}
+
+	wasCounted := isRecent && b.has(hitEarly)
+	b.flags &^= hitEarly
+	return !wasCounted
 }
 
 // persistMeta updates the priority and last use that the disks have recorded for b.

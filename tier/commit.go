@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // This file implements the second phase of a write. Reserve has allocated slots for each block of
@@ -274,28 +275,25 @@ func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
 	h, catalog := res.h, res.h.catalog
 
 	// Engines write a prompt in several steps. If these rows belong to a known prompt, give the
-	// policies its full length, and have them evict these rows before those of the previous step.
+	// policies its full length.
 	length := int32(res.first + len(res.rows))
-	var previousStep blockRef
 	for _, row := range rows[:min(len(rows), promptProbes)] {
 		blk := catalog.index.at(row.block.id)
 		if prompt := h.prompts.find(catalog.index.hash(blk.ns, &blk.hash)); prompt != nil {
 			length = max(length, prompt.length)
-			previousStep, prompt.written = prompt.written, rows[len(rows)-1].block
 			break
 		}
 	}
 
-	// Most policies want the tail first, so that the head of a chain is evicted last.
+	// Some policies want the tail first, so that the head of a chain is evicted last.
 	if !h.headFirst {
 		slices.Reverse(rows)
 	}
 	for _, row := range rows {
-		blk, ancestor := catalog.index.at(row.block.id), catalog.index.resolve(previousStep)
+		blk := catalog.index.at(row.block.id)
+		access := policy.Access{Length: length, Orphan: catalog.index.hasLostParent(blk)}
 		for _, lvl := range catalog.levels {
-			if lvl.addToPolicy(blk, length) && ancestor != nil && ancestor.position < blk.position {
-				lvl.evictBefore(blk, ancestor)
-			}
+			lvl.addToPolicy(blk, access)
 		}
 		res.releaseSlotsLocked(row)
 		h.mu.maybeYield(4 * lookupCost)

@@ -23,6 +23,9 @@ type Config struct {
 	RAMPolicy  string // eviction policy for RAM and HBM (default: DefaultPolicy)
 	DiskPolicy string // eviction policy for the disk (default: DefaultPolicy)
 
+	// Learned is optional. It holds the result of Hierarchy.Learned before a restart, by tenant.
+	Learned map[string]Learned
+
 	// Quotas lists the tenants and their shares; see Hierarchy.SetQuotas. The arenas must have been
 	// opened with the same ones.
 	Quotas map[string]Quota

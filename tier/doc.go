@@ -29,6 +29,7 @@
 // Each component uses only those above it.
 //
 //	index          block records and page checksums, by namespace and hash
+//	               and the links from blocks to their parents (parents.go)
 //	level          the copies in RAM, on one device, or on the disks; pins, usage and policy
 //	catalog        changes that span levels: publish, evict, drop, mark dirty
 //	retention      priorities, timed pins and incomplete blocks

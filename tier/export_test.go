@@ -213,3 +213,9 @@ func (h *Hierarchy) CorruptInRAM(id paging.BlockID) {
 		h.cfg.Arena.Bytes(h.catalog.ram.ref(b, 0), 1)[0] ^= 1
 	})
 }
+
+// Hits returns the number of requests that have reused a block.
+func (h *Hierarchy) Hits(ns paging.NamespaceID, hash paging.BlockHash) (hits int) {
+	_ = h.forEachBlock(ns, []paging.BlockHash{hash}, func(_ int, b *block) { hits = int(b.hits) })
+	return hits
+}

@@ -244,6 +244,8 @@ func (f *fetch) validateLocked() (err error) {
 	case req.Positions != nil && (len(req.Positions) != len(req.Hashes) || req.Mode != ModeSet):
 		return fmt.Errorf("%d positions for %d blocks; positions need set mode and one entry per block: %w",
 			len(req.Positions), len(req.Hashes), paging.ErrInvalid)
+	case req.Parents != nil && len(req.Parents) != len(req.Hashes):
+		return fmt.Errorf("%d parents for %d blocks: %w", len(req.Parents), len(req.Hashes), paging.ErrInvalid)
 	case req.Positions != nil:
 		if err := f.ns.checkRequest(1, int(slices.Max(req.Positions)), f.parts); err != nil {
 			return err
@@ -481,8 +483,8 @@ func (f *fetch) keepResidentLocked(reason paging.Reason) {
 	f.setReasons(f.plannedRows, planned, reason)
 }
 
-// recordPromptLocked registers the missed blocks of a prefix request with the prompt table and the
-// eviction policies, because the engine is about to compute and write them.
+// recordPromptLocked registers the missed blocks of a prefix request with the prompt table,
+// because the engine is about to compute and write them.
 func (f *fetch) recordPromptLocked() {
 	if f.req.Mode != ModePrefix || f.req.Migration {
 		return
@@ -495,16 +497,9 @@ func (f *fetch) recordPromptLocked() {
 		}
 		number := f.h.prompts.add(prompt{length: int32(f.req.FirstBlock + len(f.rows)), started: f.now, parent: parent})
 
-		// Report the misses from tail to head. Each policy returns a use count for a block, and
-		// takes it as an argument for the block before it.
-		c, tenant := f.h.catalog, f.ns.tenant.num
-		var ramUses, diskUses uint8
-		for i := min(len(f.rows), f.plannedRows+promptEntries) - 1; i >= f.plannedRows; i-- {
-			f.h.mu.maybeYield(2 * lookupCost)
-			hash := &f.req.Hashes[i]
-			f.h.prompts.assign(c.index.hash(f.ns.num, hash), number)
-			ramUses = c.ram.shares[tenant].policy.Miss(policyKey(f.ns, hash), ramUses)
-			diskUses = c.disk.shares[tenant].policy.Miss(policyKey(f.ns, hash), diskUses)
+		for i := f.plannedRows; i < min(len(f.rows), f.plannedRows+promptEntries); i++ {
+			f.h.mu.maybeYield(lookupCost)
+			f.h.prompts.assign(f.h.catalog.index.hash(f.ns.num, &f.req.Hashes[i]), number)
 		}
 	}
 	f.trackWindowsLocked()
@@ -646,6 +641,8 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 		}
 	}
 
+	f.linkLocked(i, b)
+
 	// The hit is buffered and applied to the policies later, which keeps the lock hold short.
 	if !f.req.Migration {
 		h.mu.bufferHit(hit{
@@ -654,9 +651,21 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 			now:    f.now,
 			length: int32(f.req.FirstBlock + len(f.rows)),
 			remote: f.rows[i].from == paging.TierRemote,
+
+			otherRank: !countsTokens(&f.req, f.ns),
 		})
 	}
 	pinned.ids[i] = b.id
+}
+
+// linkLocked links b, the block of row i, to its parent.
+func (f *fetch) linkLocked(i int, b *block) {
+	switch c := f.h.catalog; {
+	case f.req.Parents != nil:
+		c.linkByHash(b, &f.req.Parents[i])
+	case i > 0 && c.index.resolve(b.parent) == nil:
+		c.index.link(b, f.blockLocked(i-1))
+	}
 }
 
 // missesLocked groups the missed rows, from index first on, into ranges by reason. A row has missed

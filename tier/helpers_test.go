@@ -271,3 +271,10 @@ func allOutcomesAre(out []paging.Outcome, want paging.Outcome) bool {
 	}
 	return true
 }
+
+// lookupPrefixLen is fetchPrefixLen without the effects of a hit.
+func (cache *testCache) lookupPrefixLen(hashes []paging.BlockHash) int {
+	cache.t.Helper()
+	usable, _ := cache.usableAndKept(hashes)
+	return usable
+}

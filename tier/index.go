@@ -16,15 +16,16 @@ type blockID = uint32
 // scans it. A *block stays valid across an unlock only while one of its copies is pinned.
 type block struct {
 	hash     paging.BlockHash
-	id       blockID // 0 in a free record
-	version  uint32  // incremented on removal, to detect stale references
-	ns       uint32  // namespace number
-	sums     uint32  // row in index.sums that holds its page checksums
-	position uint32  // position in its chain
-	lastUsed uint32  // Unix seconds
-	ramCopy  uint32  // row in the RAM level, or 0
-	diskCopy uint32  // row in the disk level, or 0
-	devices  uint32  // bit i is set if device i has a copy
+	id       blockID  // 0 in a free record
+	version  uint32   // incremented on removal, to detect stale references
+	ns       uint32   // namespace number
+	sums     uint32   // row in index.sums that holds its page checksums
+	position uint32   // position in its chain
+	lastUsed uint32   // Unix seconds
+	ramCopy  uint32   // row in the RAM level, or 0
+	diskCopy uint32   // row in the disk level, or 0
+	devices  uint32   // bit i is set if device i has a copy
+	parent   blockRef // see parents.go
 	flags    blockFlags
 	hits     uint8 // saturates at 255
 	priority uint8
@@ -39,6 +40,7 @@ const (
 	incomplete                        // waiting for other ranks to write their parts
 	hasTTL                            // its priority expires
 	staleMeta                         // the disks have not recorded its last use
+	hitEarly                          // see isNewUse
 
 	// The windowTracker maintains these for models with sliding-window attention.
 	interior     // far from the end of its chain, so its window pages are spare
@@ -92,6 +94,8 @@ type index struct {
 	// Attributes that few blocks have.
 	ttls     map[blockID]priorityTTL
 	reserved map[blockID]reservedParts
+
+	awaitedParents map[uint64]blockRef // by policyKey, the child that arrived first
 }
 
 // shard is an open-addressing table with linear probing. An entry packs the upper 32 bits of the
@@ -106,13 +110,15 @@ func newIndex() *index {
 		seed:     maphash.MakeSeed(),
 		ttls:     make(map[blockID]priorityTTL),
 		reserved: make(map[blockID]reservedParts),
+
+		awaitedParents: make(map[uint64]blockRef),
 	}
 }
 
 // IndexBytesPerBlock returns the memory that a block with the given number of parts counts against
 // Config.MaxIndexBytes. It covers the index, policy and allocator entries of a block that is in RAM
 // and on disk.
-func IndexBytesPerBlock(parts int) int64 { return 216 + 40*int64(parts) }
+func IndexBytesPerBlock(parts int) int64 { return 224 + 40*int64(parts) }
 
 // hasRoom reports whether another block of n fits in limit bytes. 0 means unlimited.
 func (idx *index) hasRoom(n *namespace, limit int64) bool {
@@ -267,11 +273,17 @@ func (idx *index) sumsOf(b *block) []uint64 {
 // which is too slow to compute under the lock; see setStorageKeys.
 func (idx *index) describePage(b *block, part int) Page {
 	n := idx.namespaceOf(b)
+	var parent uint64
+	if p := idx.resolve(b.parent); p != nil {
+		parent = fingerprint(&p.hash)
+	}
+
 	return Page{
 		ID:       paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: part},
 		Bytes:    n.pageBytes[part],
 		Checksum: idx.sumsOf(b)[part],
 		Meta:     packMeta(b),
+		Parent:   parent,
 
 		Generation: n.generation,
 	}

@@ -2,6 +2,7 @@ package tier
 
 import (
 	"encoding/binary"
+	"math"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/check"
@@ -103,12 +104,14 @@ func (s *tenantShare) counter(c *blockCopy) *int64 {
 	return &s.clean
 }
 
-// addTenant creates the share of the next tenant number.
-func (l *level) addTenant(quota int64) {
+// addTenant creates the share of the next tenant number. learned may be nil.
+func (l *level) addTenant(quota int64, learned *policy.Model) {
+	l.policyNodes.Parent = l.parentInPolicy
 	s := new(tenantShare)
 	var err error
-	s.policy, err = policy.New(l.policyName, max(1, l.limitFor(quota)), &l.policyNodes)
+	s.policy, err = policy.New(l.policyName, max(1, l.limitFor(quota)/paging.UnitBytes), &l.policyNodes)
 	check.That(err == nil, "Open did not validate the policy name")
+	s.policy.SetModel(learned)
 	l.setQuota(s, quota)
 	l.shares = append(l.shares, s)
 }
@@ -125,7 +128,7 @@ func (l *level) limitFor(quota int64) int64 {
 func (l *level) setQuota(s *tenantShare, quota int64) {
 	if limit := l.limitFor(quota); limit != s.limit {
 		s.limit, s.capacity = limit, 0
-		s.policy.Resize(max(1, limit))
+		s.policy.Resize(limit / paging.UnitBytes)
 	}
 	s.quota = quota
 }
@@ -354,8 +357,8 @@ func (l *level) freePages(b *block, parts paging.PartSet) (bytes int64) {
 }
 
 // addToPolicy inserts b's copy, if it has one, into the eviction policy. It returns false if there
-// is no copy or the policy already has it. length is the request's chain length, or 0 if unknown.
-func (l *level) addToPolicy(b *block, length int32) bool {
+// is no copy or the policy already has it. a describes the access; the block's own fields are filled in.
+func (l *level) addToPolicy(b *block, a policy.Access) bool {
 	c := l.copyOf(b)
 	if c == nil || c.has(inPolicy) {
 		return false
@@ -363,14 +366,13 @@ func (l *level) addToPolicy(b *block, length int32) bool {
 
 	c.flags |= inPolicy
 	n := l.index.namespaceOf(b)
-	l.shareOf(b).policy.Insert(policy.ID(l.copyID(b)), policy.Access{
-		Key:      policyKey(n, &b.hash),
-		Weight:   n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)),
-		Position: int32(b.position),
-		Length:   length,
-		Priority: b.priority,
-		Expires:  int64(l.index.ttlOf(b).until),
-	})
+	a.Key = policyKey(n, &b.hash)
+	a.Weight = n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)) / paging.UnitBytes
+	a.Position = int32(b.position)
+	a.Priority, a.Expires = b.priority, int64(l.index.ttlOf(b).until)
+	a.Uses = max(a.Uses, b.hits)
+	l.shareOf(b).policy.Insert(policy.ID(l.copyID(b)), a)
+	l.adoptChild(b, a.Key)
 	return true
 }
 
@@ -379,18 +381,13 @@ func policyKey(n *namespace, hash *paging.BlockHash) uint64 {
 	return binary.LittleEndian.Uint64(hash[:]) + uint64(n.num)*goldenRatio
 }
 
-// evictBefore asks the policy to evict b, which must be in the policy, before ancestor, an earlier
-// block of its chain.
-func (l *level) evictBefore(b, ancestor *block) {
-	if c := l.copyOf(ancestor); c != nil && c.has(inPolicy) && ancestor.ns == b.ns {
-		l.shareOf(b).policy.EvictBefore(policy.ID(l.copyID(b)), policy.ID(l.copyID(ancestor)))
-	}
-}
-
 // recordHit reports a hit to the eviction policy, if the block has a copy.
 func (l *level) recordHit(h hit) {
 	b := h.block
-	if id := l.copyID(b); id != 0 && !l.addToPolicy(b, h.length) {
+	if id := l.copyID(
+		b,
+	); id != 0 &&
+		!l.addToPolicy(b, policy.Access{Length: h.length, Uses: min(b.hits, math.MaxUint8-1) + 1}) {
 		access := policy.Access{Position: int32(b.position), Length: h.length, Now: int64(h.now)}
 		l.shareOf(b).policy.Hit(policy.ID(id), access)
 	}
@@ -407,7 +404,7 @@ func (l *level) updatePriority(b *block) {
 // is unpinned last is evicted first, so callers unpin a chain from head to tail.
 func (l *level) makeEvictable(b *block, c *blockCopy) {
 	if !c.has(inPolicy) {
-		l.addToPolicy(b, 0)
+		l.addToPolicy(b, policy.Access{})
 	}
 	if c.has(skipped) {
 		c.flags &^= skipped
@@ -442,6 +439,9 @@ const (
 	// written.
 	spareDivisor = 8
 
+	// Dirty blocks are not victims while they are less than 1/freshDirtyDivisor of the clean ones.
+	freshDirtyDivisor = 8
+
 	// maxVictimCalls bounds the search for a victim. Each Victim call examines at most 97 copies
 	// and resumes where the last one stopped.
 	maxVictimCalls = 64
@@ -470,13 +470,15 @@ func (l *level) chooseVictim(s *tenantShare, exclude func(*block) bool) (*block,
 		return b, l.index.namespaceOf(b).allParts
 	}
 
-	// Otherwise ask the policy. It sets aside the copies that cannot be evicted now.
+	// Otherwise ask the policy. It sets aside the copies that cannot be evicted now. It may prefer a
+	// block that has only just been written, but that is not worth a wait for the disk.
+	disksKeepUp := s.dirty < s.clean/freshDirtyDivisor
 	isBlocked := func(id policy.ID) bool {
 		c := l.copies.at(uint32(id))
 		if c.pins > 0 {
 			c.flags |= skipped
 		}
-		return c.pins > 0 || (exclude != nil && exclude(l.index.at(c.block)))
+		return c.pins > 0 || (c.dirty != notDirty && disksKeepUp) || (exclude != nil && exclude(l.index.at(c.block)))
 	}
 	now := time.Now().Unix()
 	for range min(maxVictimCalls, 2+s.policy.Len()/16) {

@@ -304,6 +304,7 @@ func (l *loader) ensureBlockLocked(i int) *block {
 			return nil
 		}
 		l.rows[i].ref = b.ref()
+		l.linkLocked(i, b)
 	}
 	l.setPinsLocked(i, l.rows[i].pins|pinTarget)
 	return b

@@ -42,6 +42,8 @@ type hit struct {
 	now    uint32 // Unix seconds
 	length int32  // chain length of the request, or 0 if unknown
 	remote bool   // the block has just arrived from a peer
+
+	otherRank bool // another call stands for the request; see countsTokens
 }
 
 // Lock acquires the mutex and applies the buffered hits.

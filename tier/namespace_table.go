@@ -28,6 +28,7 @@ type tenant struct {
 type namespaceTable struct {
 	catalog      *catalog
 	quotas       map[string]Quota
+	learned      map[string]Learned
 	maxPageBytes int64
 	maxCount     int
 
@@ -44,6 +45,7 @@ func newNamespaceTable(cfg *Config, c *catalog) *namespaceTable {
 	return &namespaceTable{
 		catalog:      c,
 		quotas:       cfg.Quotas,
+		learned:      cfg.Learned,
 		maxPageBytes: cfg.MaxPageBytes,
 		maxCount:     cfg.MaxNamespaces,
 		byID:         make(map[paging.NamespaceID]*namespace),
@@ -164,7 +166,7 @@ func (t *namespaceTable) ensureTenant(name string) *tenant {
 	added := &tenant{name: name, num: len(t.tenants), quota: t.quotas[name], newest: map[string]*namespace{}}
 	added.traffic = map[string]*Traffic{}
 	t.tenants = append(t.tenants, added)
-	t.catalog.addTenant(added.quota)
+	t.catalog.addTenant(added.quota, t.learned[name])
 	return added
 }
 

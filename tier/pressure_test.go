@@ -2,7 +2,6 @@ package tier_test
 
 import (
 	"context"
-	"fmt"
 	"math/rand/v2"
 	"sync"
 	"testing"
@@ -235,33 +234,43 @@ func hashesOf(r sim.Request) (hashes []paging.BlockHash) {
 	return hashes
 }
 
-// On chat traffic, the real cache gets nearly as many hits as a simulation of its eviction
-// policy. In the case with disks, the disks provide the capacity and RAM is a quarter of their size.
+// The real cache gets nearly as many hits as a simulation of its eviction policy. In the cases with
+// disks, the disks provide the capacity and RAM is a quarter of their size.
 func TestHitRateMatchesTheSimulator(t *testing.T) {
 	if testing.Short() {
-		t.Skip("replays 70,000 blocks per case")
+		t.Skip("replays 70,000 blocks or more per case")
 	}
 
-	const capacity = 8000 // blocks
-	trace := chatTrace()
-	want, err := sim.Replay(policy.Default, capacity, trace)
-	if err != nil {
-		t.Fatal(err)
-	}
+	agents := sim.Agent().Generate(1 /* seed */, sim.PublicBlockTokens)
+	agents.Requests = agents.Requests[:1500]
+	for _, c := range []struct {
+		name        string
+		trace       sim.Trace
+		capacity    int64 // blocks
+		disks, step int
+	}{
+		{"chat in RAM", chatTrace(), 8000, 0, 4},
+		{"chat on disks", chatTrace(), 8000, 4, 8},
+		{"agents in RAM", agents, 2000, 0, 16},
+		{"agents on disks", agents, 4000, 4, 16},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			want, err := sim.Replay(policy.Default, c.capacity, c.trace)
+			if err != nil {
+				t.Fatal(err)
+			}
 
-	for _, c := range []struct{ disks, step int }{{disks: 0, step: 4}, {disks: 4, step: 8}} {
-		t.Run(fmt.Sprintf("%d disks, steps of %d", c.disks, c.step), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				ramBytes := int64(capacity+16) * 4 * kib
+				ramBytes := (c.capacity + 16) * 4 * kib
 				var disks []tier.Durable
 				for range c.disks {
-					disks = append(disks, limitWrites(newFakeDisk(capacity*4*kib/int64(c.disks)), 256*mib))
-					ramBytes = capacity * kib
+					disks = append(disks, limitWrites(newFakeDisk(c.capacity*4*kib/int64(c.disks)), 256*mib))
+					ramBytes = c.capacity * kib
 				}
 
 				cache := openCache(t, singlePartNamespace(4*kib), ramBytes, tier.Config{}, disks...)
 				var hits int64
-				for _, r := range trace.Requests {
+				for _, r := range c.trace.Requests {
 					hits += int64(cache.servePrompt(hashesOf(r), c.step))
 				}
 				t.Logf("%.3f of the simulator's hits", float64(hits)/float64(want.Hits))

@@ -1,9 +1,11 @@
 package tier
 
+import "github.com/kvtier/kvtier/paging"
+
 // promptTable remembers which prompt each recently missed block belongs to.
 //
 // The eviction policy needs to see a prompt as a whole: it classifies new blocks by the prompt's
-// length, and evicts its tail before its head. An engine, however, writes a prompt over many steps,
+// length. An engine, however, writes a prompt over many steps,
 // and each write only shows its own blocks. The preceding lookup or fetch names all the blocks, so
 // the table records them then, and each write looks up its prompt.
 //
@@ -25,10 +27,10 @@ type promptEntry struct {
 // prompt is a chain that an engine is expected to write.
 type prompt struct {
 	number  uint32
-	length  int32    // in blocks
-	started uint32   // Unix seconds
-	parent  blockRef // the last block that was already stored
-	written blockRef // the last block committed so far
+	length  int32            // in blocks
+	started uint32           // Unix seconds
+	parent  blockRef         // the last block that was already stored
+	written paging.BlockHash // the last block reserved so far
 }
 
 const (

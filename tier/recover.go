@@ -11,6 +11,7 @@ import (
 	"strconv"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/speed"
 )
 
@@ -148,7 +149,8 @@ type recovery struct {
 	namespaces    *namespaceTable
 	maxIndexBytes int64
 
-	hasUnorderedBlocks bool // some recovered blocks are not in the disk policy yet
+	hasUnorderedBlocks bool            // some recovered blocks are not in the disk policy yet
+	unlinked           []fingerprinted // those that have a parent, with its fingerprint
 }
 
 // maxRememberedDrops limits the entries of disk.droppedBlocks that name single blocks.
@@ -235,6 +237,9 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 	case blk == nil:
 		blk = catalog.index.insert(ns, &rec.ID.Hash)
 		blk.unpackMeta(rec.Meta)
+		if rec.Parent != 0 {
+			r.unlinked = append(r.unlinked, fingerprinted{blk.ref(), blk.ns, rec.Parent})
+		}
 	case catalog.disk.ref(blk, part) != 0:
 		return 0, false // a duplicate
 	case catalog.partsInMemory(blk).Has(part) && catalog.index.sumsOf(blk)[part] != rec.Checksum:
@@ -266,8 +271,8 @@ func (r *recovery) endLoadingLocked(d *disk, state State) {
 	}
 }
 
-// restoreOrderLocked inserts the recovered blocks into the disk policies from least to most recently
-// used, tails before heads. It releases the lock periodically.
+// restoreOrderLocked links the recovered blocks, and inserts them into the disk policies from least to
+// most recently used, tails before heads. It releases the lock periodically.
 func (r *recovery) restoreOrderLocked() {
 	if !r.hasUnorderedBlocks {
 		return
@@ -281,12 +286,15 @@ func (r *recovery) restoreOrderLocked() {
 
 	// Collect the blocks in short holds of the lock, and sort them without it.
 	c := r.catalog
-	count := c.disk.copies.len()
+	count, children := c.disk.copies.len(), r.unlinked
+	r.unlinked = nil
 	r.mu.Unlock()
 	recovered := make([]recoveredBlock, 0, count)
+	all := make([]fingerprinted, 0, count)
 	for from := blockID(1); from != 0; {
 		r.mu.Lock()
 		from = c.index.walk(from, func(b *block) {
+			all = append(all, fingerprinted{b.ref(), b.ns, fingerprint(&b.hash)})
 			if cp := c.disk.copyOf(b); cp != nil && cp.units > 0 && !cp.has(inPolicy) {
 				// The key sorts by last use, then by descending chain position.
 				sortKey := uint64(b.lastUsed)<<32 | uint64(math.MaxUint32-b.position)
@@ -296,12 +304,20 @@ func (r *recovery) restoreOrderLocked() {
 		r.mu.Unlock()
 	}
 	slices.SortFunc(recovered, func(a, b recoveredBlock) int { return cmp.Compare(a.sortKey, b.sortKey) })
+	parents := findParents(children, all)
 	r.mu.Lock()
 
 	// Skip the blocks that were removed while the lock was released.
 	for _, entry := range recovered {
 		if b := c.index.resolve(entry.block); b != nil {
-			c.disk.addToPolicy(b, 0)
+			c.disk.addToPolicy(b, policy.Access{Restored: true, Now: int64(b.lastUsed)})
+		}
+		r.mu.maybeYield(2 * lookupCost)
+	}
+	for i, child := range children {
+		if b := c.index.resolve(child.block); b != nil {
+			c.index.link(b, c.index.resolve(parents[i]))
+			c.disk.linkInPolicy(b)
 		}
 		r.mu.maybeYield(2 * lookupCost)
 	}

@@ -36,6 +36,8 @@ type FetchRequest struct {
 	// Positions gives each block's chain position in ModeSet. If nil, blocks are consecutive from
 	// FirstBlock.
 	Positions []uint32
+	// Parents gives each block's parent, or a zero hash. If nil, it is the block of the previous row.
+	Parents []paging.BlockHash
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
 	// It has a lower priority than engines' loads, and is never shortened for being slow.
 	Migration bool
@@ -65,7 +67,8 @@ type Prefix struct {
 type ReserveRequest struct {
 	Namespace     paging.NamespaceID
 	Hashes        []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
-	FirstBlock    int                // chain position of Hashes[0]
+	FirstBlock    int                // chain position of Hashes[0]; a stored Parent may override it
+	Parent        paging.BlockHash   // the block before Hashes[0], or zero if unknown
 	Parts         paging.PartSet     // parts that this writer supplies; empty means all
 	ExpectedParts paging.PartSet     // parts that must arrive within IncompleteTimeout; empty means Parts
 	NUMANodes     []int              // as in FetchRequest

@@ -95,6 +95,8 @@ func (h *Hierarchy) Reserve(
 		out[i], delay = res.checkRowLocked(i, &req.Hashes[i], now)
 		retryAfter = max(retryAfter, delay)
 		switch {
+		case out[i] == paging.OutcomeExists:
+			res.recordReuseLocked(i, len(req.Hashes), now)
 		case out[i] != paging.OutcomeGranted:
 		case req.MaxRows > 0 && granted == req.MaxRows:
 			out[i] = paging.OutcomeStagingFull
@@ -112,6 +114,7 @@ func (h *Hierarchy) Reserve(
 			break
 		}
 		if out[i] == paging.OutcomeGranted {
+			res.linkLocked(i, &req)
 			granted++
 		}
 		i++
@@ -159,8 +162,51 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 		return nil, fmt.Errorf("reservation deadline: %w", paging.ErrExpired)
 	}
 
+	// Some engines know a block's parent, but not its position. In a simple layout, positions only affect
+	// eviction.
+	if n.simpleLayout && req.Parent != (paging.BlockHash{}) {
+		if parent := h.catalog.index.find(n, &req.Parent); parent != nil {
+			res.first = int(min(parent.position, maxDerivedPosition)) + 1
+		}
+	}
+
 	n.lastUsed = uint32(now.Unix())
 	return res, nil
+}
+
+// maxDerivedPosition keeps a chain that grows without end from overflowing its positions.
+const maxDerivedPosition = 1 << 30
+
+// linkLocked links the block of row i to its parent. If the writer does not name that, it may follow from
+// the lookup that came before the write.
+func (res *Reservation) linkLocked(i int, req *ReserveRequest) {
+	c := res.h.catalog
+	blk := c.index.at(res.rows[i].block.id)
+	switch {
+	case i > 0 && res.rows[i-1].state == rowOpen:
+		c.index.link(blk, c.index.at(res.rows[i-1].block.id))
+	case i > 0:
+		c.linkByHash(blk, &req.Hashes[i-1])
+	case req.Parent != paging.BlockHash{}:
+		c.linkByHash(blk, &req.Parent)
+	default:
+		if p := res.h.prompts.find(c.index.hash(blk.ns, &blk.hash)); p != nil && p.written != (paging.BlockHash{}) {
+			c.linkByHash(blk, &p.written)
+		} else if p != nil {
+			c.index.link(blk, c.index.resolve(p.parent))
+		}
+	}
+}
+
+// recordReuseLocked counts an offer of the stored block of row i as a hit. The engine has either computed
+// it again, or found it in its own cache.
+func (res *Reservation) recordReuseLocked(i, rows int, now time.Time) {
+	if blk := res.h.catalog.index.resolve(res.rows[i].block); blk != nil {
+		res.h.mu.applyHit(hit{
+			block: blk, level: res.h.catalog.ram, now: uint32(now.Unix()),
+			length: int32(res.first + rows), otherRank: !res.parts.Has(0),
+		})
+	}
 }
 
 // loadRetryDelay is the suggested retry delay for a page that is being loaded.
@@ -291,6 +337,13 @@ func (res *Reservation) recordStepLocked(hashes []paging.BlockHash) {
 	var p *prompt
 	for i := 0; p == nil && i < min(len(hashes), promptProbes); i++ {
 		p = h.prompts.find(h.catalog.index.hash(res.ns.num, &hashes[i]))
+	}
+
+	for i, row := range slices.Backward(res.rows) {
+		if p != nil && row.block.id != 0 {
+			p.written = hashes[i]
+			break
+		}
 	}
 
 	res.chainStart = h.prompts.chainStart(res.ns, res.first, res.first+len(hashes), p, nowSeconds())

@@ -149,7 +149,7 @@ func TestRetainOrdersEviction(t *testing.T) {
 		}
 
 		// Both prompts have survived writes of twice the size of RAM.
-		retainedLeft, expiringLeft := cache.fetchPrefixLen(retained), cache.fetchPrefixLen(expiring)
+		retainedLeft, expiringLeft := cache.lookupPrefixLen(retained), cache.lookupPrefixLen(expiring)
 		if retainedLeft != 10 || expiringLeft != 10 {
 			t.Errorf("got %d and %d usable retained blocks, want 10 of each", retainedLeft, expiringLeft)
 		}

@@ -21,6 +21,7 @@ type Page struct {
 	Bytes    uint32     // length, 1 to paging.MaxPageBytes
 	Checksum uint64     // paging.Checksum of the stored bytes
 	Meta     uint64     // a Durable persists it and returns it from Recover; see MetaRank
+	Parent   uint64     // identifies the previous block of its chain, or 0; persisted like Meta
 
 	Generation uint64 // of its namespace; see paging.PurgeList
 }
@@ -171,7 +172,7 @@ type Durable interface {
 	// until ctx ends. It returns zeros if it cannot measure. Calls must not overlap.
 	Probe(ctx context.Context) (bytes int64, took time.Duration)
 
-	// UpdateMeta replaces the Meta of the stored page at r without blocking. p.ID, p.Bytes and
+	// UpdateMeta replaces the Meta and Parent of the stored page at r without blocking. p.ID, p.Bytes and
 	// p.Checksum must be those of the stored page; p.Key is ignored. The update is persisted by the
 	// next group commit or by Close, but is dropped if too many are pending.
 	UpdateMeta(p Page, r Ref)

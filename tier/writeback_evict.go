@@ -9,6 +9,9 @@ import (
 // This file evicts blocks from the disks to make space for write-back. All disks share one eviction
 // policy per tenant, so the flusher first picks a tenant and then asks its policy for victims.
 
+// A disk loses blocks for the sake of another until 1/roomyDiskDivisor of it is free beyond its reserve.
+const roomyDiskDivisor = 16
+
 // makeSpace evicts in policy order until about the given bytes are freed on the batch's disk, and
 // reports whether it freed any. Victims that are on other full disks are evicted too, which makes
 // space for those disks' next batches.
@@ -35,8 +38,8 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 		return true
 	}
 
-	// shortage holds the bytes that each disk still needs to free. Blocks that have no page on a
-	// disk with a shortage are skipped, since evicting them would not help.
+	// shortage holds the bytes that each disk still needs to free. Blocks whose disks have plenty of
+	// space are skipped. The margin is wide, because skipping a block also spares its whole prefix.
 	shortage := make([]int64, len(c.disks))
 	for _, d := range c.disks {
 		if d.state == Ready {
@@ -45,8 +48,9 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 	}
 	shortage[batch.disk.num] = bytes
 	freesNothingNeeded := func(b *block) bool {
-		isOnFullDisk := func(ref Ref) bool { return ref != 0 && shortage[c.disks.diskOf(ref).num] > 0 }
-		return !slices.ContainsFunc(c.disk.refsOf(b), isOnFullDisk)
+		return !slices.ContainsFunc(c.disk.refsOf(b), func(ref Ref) bool {
+			return ref != 0 && shortage[c.disks.diskOf(ref).num] > -c.disks.diskOf(ref).BudgetBytes/roomyDiskDivisor
+		})
 	}
 
 	for shortage[batch.disk.num] > 0 {

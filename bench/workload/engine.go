@@ -239,7 +239,9 @@ func (e *Engine) Store(ctx context.Context, c *Chain, from int) error {
 func (e *Engine) storeBatch(ctx context.Context, c *Chain, next int) (handled int, err error) {
 	hashes := c.Hashes[next:]
 	reservation, err := e.Client.Reserve(ctx,
-		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, FirstBlock: next, Timeout: ReserveTimeout})
+		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, FirstBlock: next, Timeout: ReserveTimeout,
+			Parent: paging.ParentOf(paging.BlockHash{}, c.Hashes, next),
+		})
 	if err != nil {
 		return 0, err
 	}

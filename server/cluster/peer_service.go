@@ -152,6 +152,14 @@ func (s peerService) pullBlocks(
 			len(req.GetPositions()), len(hashes), paging.ErrInvalid)
 	}
 
+	parents, err := decodeHashes(req.GetParentHashes())
+	if err != nil {
+		return nil, err
+	}
+	if len(parents) != 0 && len(parents) != len(hashes) {
+		return nil, fmt.Errorf("got %d parents for %d blocks: %w", len(parents), len(hashes), paging.ErrInvalid)
+	}
+
 	hierarchy, ns, err := s.registerNamespace(req.GetNamespace())
 	if err != nil {
 		return nil, err
@@ -174,6 +182,7 @@ func (s peerService) pullBlocks(
 		namespace: ns.ID(),
 		hashes:    hashes,
 		positions: req.GetPositions(),
+		parents:   parents,
 		parts:     parts,
 		target:    paging.Tier(req.GetTier()),
 		reasons:   make([]byte, len(hashes)),

@@ -25,7 +25,8 @@ type pull struct {
 	hier      *tier.Hierarchy
 	namespace paging.NamespaceID
 	hashes    []paging.BlockHash
-	positions []uint32 // each block's index in its chain
+	positions []uint32           // each block's index in its chain
+	parents   []paging.BlockHash // empty if the blocks are consecutive
 	parts     paging.PartSet
 	target    paging.Tier
 	placement tier.Placement
@@ -102,7 +103,11 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (unfetched []int, noS
 	// Clear the reasons that an earlier attempt left for these blocks.
 	hashes := make([]paging.BlockHash, len(blocks))
 	positions := make([]uint32, len(blocks))
+	var parents []paging.BlockHash
 	for k, i := range blocks {
+		if len(p.parents) > 0 {
+			parents = append(parents, p.parents[i])
+		}
 		hashes[k], positions[k] = p.hashes[i], p.positions[i]
 		p.reasons[i] = byte(paging.ReasonNone)
 	}
@@ -113,6 +118,7 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (unfetched []int, noS
 		Hashes:    hashes,
 		Mode:      tier.ModeSet,
 		Positions: positions,
+		Parents:   parents,
 		Migration: true,
 		NUMANodes: p.placement.NUMANodes,
 	}

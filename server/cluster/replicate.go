@@ -109,9 +109,15 @@ func (n *Node) ReplicateTo(
 		Tier:      kvtierv1.Tier(target),
 	}
 
+	hashes := make([]paging.BlockHash, len(blocks))
 	for i := range blocks {
-		req.BlockHashes = append(req.BlockHashes, blocks[i].Hash[:]...)
+		hashes[i] = blocks[i].Hash
 		req.Positions = append(req.Positions, blocks[i].Position)
+	}
+	req.BlockHashes = paging.PackHashes(hashes)
+	if h := n.tier.Load(); h != nil {
+		parents, _ := h.Parents(ns.ID(), hashes) // only hints; all are zero after an error
+		req.ParentHashes = paging.PackHashes(parents)
 	}
 
 	resp, err := n.Peer(node).PullBlocks(ctx, req)

@@ -18,7 +18,7 @@ const (
 	counterKey      = "cn" // the next namespace number, uint32
 
 	pageKeyBytes = 1 + 4 + 4
-	recordBytes  = 108
+	recordBytes  = 112
 	recordV1     = 1
 )
 
@@ -34,12 +34,13 @@ type record struct {
 	sum       uint64     // checksum of the page's bytes
 	key       paging.Key // derived from the namespace, hash and part; verified by Recover
 	meta      uint64     // tier.Page.Meta: the block's retention, position and last use
+	parent    uint64     // tier.Page.Parent
 }
 
 func newRecord(p *tier.Page, namespace uint32, ref tier.Ref) record {
 	return record{
 		ref: ref, namespace: namespace, hash: p.ID.Hash, part: uint16(p.ID.Part),
-		bytes: p.Bytes, sum: p.Checksum, key: p.Key, meta: p.Meta,
+		bytes: p.Bytes, sum: p.Checksum, key: p.Key, meta: p.Meta, parent: p.Parent,
 	}
 }
 
@@ -94,7 +95,7 @@ func appendRecord(b []byte, r *record) []byte {
 	b = binary.LittleEndian.AppendUint32(b, r.namespace)
 	b = append(b, r.hash[:]...)
 	b = append(b, r.key[:]...)
-	b = binary.LittleEndian.AppendUint32(b, 0) // reserved
+	b = binary.LittleEndian.AppendUint64(b, r.parent)
 	return binary.LittleEndian.AppendUint32(b, crc32.Checksum(b[start:], castagnoli))
 }
 
@@ -129,13 +130,13 @@ func decodeRecord(key, value []byte) (record, error) {
 	r.namespace = le.Uint32(value[32:])
 	copy(r.hash[:], value[36:])
 	copy(r.key[:], value[68:])
+	r.parent = le.Uint64(value[100:])
 	if r.ref != keyRef {
 		return r, fmt.Errorf("record belongs to another slot: %w", paging.ErrCorrupt)
 	}
 
 	validSize := r.bytes >= paging.MinPageBytes && r.bytes <= paging.MaxPageBytes
-	reserved := le.Uint32(value[100:])
-	if !validSize || r.part >= paging.MaxParts || reserved != 0 {
+	if !validSize || r.part >= paging.MaxParts {
 		return r, fmt.Errorf("invalid record: size %d, part %d: %w", r.bytes, r.part, paging.ErrCorrupt)
 	}
 	return r, nil

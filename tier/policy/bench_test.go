@@ -56,7 +56,7 @@ func BenchmarkDensity(b *testing.B) {
 	var stats [numClasses]classStats
 	for c := range stats {
 		for a := range numAges {
-			stats[c].hits[a], stats[c].survived[a] = float64((c*a)%17), float64((c*a)%1009)
+			stats[c].Hits[a], stats[c].Survived[a] = float32((c*a)%17), float32((c*a)%1009)
 		}
 	}
 	var d density

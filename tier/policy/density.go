@@ -1,164 +1,128 @@
 package policy
 
 // This file turns the sampler's statistics into hit densities, which rank blocks for eviction.
-// Blocks are grouped into classes (see hitDensity): single-use classes by request length, and
-// reused classes by use count. An age is a bucket of the time since a block's last use, and time is
-// measured in ticks of 16 accesses.
+// hitDensity describes the classes. An age is a bucket of the ticks since a block's last use.
+//
+// The explicit conversions of products prevent fused multiply-adds, so that all machines get the same
+// result.
 
-// Sample sizes and priors are counted in requests rather than blocks, because a continued
-// conversation reuses all its blocks in one event.
+// The priors are reuse probabilities per age bucket. They decide at the ages that no sample has reached,
+// so a block with a history of reuse outlasts a flood of blocks that are used once.
 const (
-	// minReuseRequests is the number of reusing requests needed before densities are computed.
-	minReuseRequests = 100
-
-	// pooledPriorWeight is the weight, in requests, of the prior that nothing is reused. It applies
-	// to the pooled statistics of all single-use classes.
-	pooledPriorWeight = 100
-
-	// classPriorWeight is the weight of the prior for one class. A single-use class is assumed to
-	// behave like the pool, and a reused class like the previous reused class.
-	classPriorWeight = 3
+	singleUsePrior = 0.02
+	reusedPrior    = 0.05
 )
 
-// classStats holds the sampled reuse statistics of one class.
+// The weights of priors are counted in requests rather than blocks, because a continued conversation
+// reuses all its blocks in one event.
+const (
+	poolPriorWeight  = 100 // of the priors above, for a pool of classes
+	classPriorWeight = 10  // of a pool, for one of its members
+)
+
+// classStats holds the sampled reuse statistics of one class. Its fields are exported for encoding/json.
 type classStats struct {
-	hits     [numAges]float64 // samples that were reused at this age
-	survived [numAges]float64 // samples that passed this age without reuse
-	blocks   float64          // sampled accesses
-	requests float64          // sampled accesses, each weighted by 1/request length
+	Hits     [numAges]float32 // samples that were reused at this age
+	Survived [numAges]float32 // samples that passed this age without reuse
+	Blocks   float32          // sampled accesses
+	Requests float32          // sampled accesses, each weighted by 1/request length
 }
 
-func (s *classStats) add(other *classStats) {
-	for a := range numAges {
-		s.hits[a] += other.hits[a]
-		s.survived[a] += other.survived[a]
+// pool returns the sum of classes.
+func pool(classes []classStats) *classStats {
+	sum := new(classStats)
+	for c := range classes {
+		s := &classes[c]
+		for a := range numAges {
+			sum.Hits[a] += s.Hits[a]
+			sum.Survived[a] += s.Survived[a]
+		}
+		sum.Blocks += s.Blocks
+		sum.Requests += s.Requests
 	}
-	s.blocks += other.blocks
-	s.requests += other.requests
+	return sum
 }
 
 // halve decays the statistics, so that they follow changes in the workload.
 func (s *classStats) halve() {
 	for a := range numAges {
-		s.hits[a] /= 2
-		s.survived[a] /= 2
+		s.Hits[a] /= 2
+		s.Survived[a] /= 2
 	}
-	s.blocks /= 2
-	s.requests /= 2
+	s.Blocks /= 2
+	s.Requests /= 2
 }
 
-// samplesPerRequest returns the mean samples per request at a sampling rate of 1 in 1<<shift.
-func (s *classStats) samplesPerRequest(shift uint) float64 {
-	if s.requests == 0 {
-		return 1
+// hazard is the probability of reuse at each age, given that there was none before.
+type hazard [numAges]float32
+
+func constantHazard(p float32) (h hazard) {
+	for a := range h {
+		h[a] = p
 	}
-	return max(1, s.blocks/(s.requests*float64(uint64(1)<<shift)))
+	return h
 }
 
-// updateHazard replaces model with the class's hazard rate: the probability of reuse at each age,
-// given that there was none before. The incoming model is the prior, and counts as much as
+// hazard estimates the class's hazard from samples of one key in 1<<shift. The prior counts as much as
 // priorRequests requests.
-func (s *classStats) updateHazard(model *[numAges]float64, priorRequests float64, shift uint) {
-	weight := priorRequests * s.samplesPerRequest(shift)
-	for a := range numAges {
-		model[a] = (s.hits[a] + float64(weight*model[a])) / (s.hits[a] + s.survived[a] + weight)
+func (s *classStats) hazard(prior hazard, priorRequests float32, shift uint) hazard {
+	weight := priorRequests
+	if s.Requests > 0 {
+		weight *= max(1, s.Blocks/float32(s.Requests*float32(uint64(1)<<shift))) // samples per request
 	}
+	for a := range numAges {
+		prior[a] = (s.Hits[a] + float32(weight*prior[a])) / (s.Hits[a] + s.Survived[a] + weight)
+	}
+	return prior
 }
 
 // density holds the hit density by class and age: expected hits per tick of cache residency.
-type density [numClasses][numAges]float64
+type density [numClasses][numAges]float32
 
-// compute derives the hit densities from the sampled statistics.
-//
-// Keeping a block until age a yields P(a) expected hits and costs T(a) expected ticks. The points
-// (T, P) form a curve, and a block's density is the steepest line from its current point to a later
-// one. That slope can rise with age, since few conversations continue within seconds. Using the
-// curve's upper concave envelope makes density non-increasing, so only the oldest block of each
-// class needs comparing.
-//
-// A block is useless without its prefix. So a class is given at least the density of classes with
-// fewer uses, and a request's last block at most that of the blocks before it.
+// compute derives the hit densities from the sampled statistics. A class with few samples is assumed
+// to behave like the pool of similar classes.
 func (d *density) compute(stats *[numClasses]classStats, shift uint) {
-	var pooled classStats
+	singleUse := pool(stats[:firstReusedClass]).hazard(constantHazard(singleUsePrior), poolPriorWeight, shift)
 	for c := range firstReusedClass {
-		pooled.add(&stats[c])
+		d[c] = bestSlopes(stats[c].hazard(singleUse, classPriorWeight, shift))
+
+		// A request's last block has few samples, and must not protect the blocks before it.
+		for a := 0; c%2 == lastOfRequest && a < numAges; a++ {
+			d[c][a] = min(d[c][a], d[c-1][a])
+		}
 	}
 
-	// Each single-use class starts from the pooled hazard, and each reused class from the
-	// previous one.
-	var pooledHazard, reusedHazard [numAges]float64
-	pooled.updateHazard(&pooledHazard, pooledPriorWeight, shift)
-	reusedHazard = pooledHazard
-	var highest [numAges]float64
-	for c := range numClasses {
-		model := &reusedHazard
-		if c < firstReusedClass {
-			classHazard := pooledHazard
-			model = &classHazard
-		}
-
-		stats[c].updateHazard(model, classPriorWeight, shift)
-		envelopeSlopes(model, &d[c])
-
-		// Enforce the order between classes that is described above.
-		for a := range numAges {
-			switch {
-			case c >= firstReusedClass:
-				highest[a] = max(highest[a], d[c][a])
-				d[c][a] = highest[a]
-			case c%2 == lastOfRequest:
-				d[c][a] = min(d[c][a], d[c-1][a])
-			default:
-				highest[a] = max(highest[a], d[c][a])
-			}
+	reused := pool(stats[firstReusedClass:]).hazard(constantHazard(reusedPrior), poolPriorWeight, shift)
+	for first := firstReusedClass; first < numClasses; first += numPauseBuckets {
+		sameUses := pool(stats[first:][:numPauseBuckets]).hazard(reused, classPriorWeight, shift)
+		for c := first; c < first+numPauseBuckets; c++ {
+			d[c] = bestSlopes(stats[c].hazard(sameUses, classPriorWeight, shift))
 		}
 	}
 }
 
-// point is the expected cost (ticks in the cache) and benefit (hits) of keeping a block until some
-// age.
-type point struct{ ticks, hits float64 }
-
-// slope returns the additional hits per additional tick between two points.
-func slope(p, q point) float64 {
-	if q.ticks <= p.ticks {
-		return 0
-	}
-	return (q.hits - p.hits) / (q.ticks - p.ticks)
-}
-
-// envelopeSlopes computes, for each age, the slope of the upper concave envelope of a hazard's
-// curve. The explicit conversions prevent fused multiply-adds, so that all machines get the same
-// result.
-func envelopeSlopes(hazard, slopes *[numAges]float64) {
-	// Build the curve. survival is the probability that the block has not been reused yet. A block
-	// that is reused within an age bucket stays for half of it on average.
-	var curve [numAges]point
-	survival := 1.0
-	for a := range numAges - 1 {
-		ticks := float64(ageStart(a+1) - ageStart(a))
-		curve[a+1].hits = curve[a].hits + float64(survival*hazard[a])
-		curve[a+1].ticks = curve[a].ticks + float64(float64(survival*ticks)*(1-float64(hazard[a]/2)))
-		survival *= 1 - hazard[a]
-	}
-
-	// Andrew's monotone chain, upper hull only.
-	var hull [numAges]int
+// bestSlopes returns, for each age, the most hits per tick that keeping a block until some later age
+// yields. This is its Gittins index. It can rise with age, since few conversations continue at once.
+//
+// It works backwards. If the next stretch of ages yields more per tick than the current one, keeping a
+// block through both is better, so the two are merged (pool adjacent violators).
+func bestSlopes(h hazard) (slopes [numAges]float32) {
+	// A stretch's values are per block that is unused at its start.
+	type stretch struct{ hits, ticks float32 }
+	var later [numAges]stretch
 	n := 0
-	for a := range curve {
-		for n > 1 && slope(curve[hull[n-2]], curve[hull[n-1]]) <= slope(curve[hull[n-1]], curve[a]) {
-			n--
-		}
-		hull[n] = a
-		n++
-	}
 
-	// Each age gets the slope of the hull edge that covers it.
-	for i := range n - 1 {
-		d := slope(curve[hull[i]], curve[hull[i+1]])
-		for a := hull[i]; a < hull[i+1]; a++ {
-			slopes[a] = d
+	for a := numAges - 2; a >= 0; a-- {
+		// A block that is reused within an age bucket stays for half of it on average.
+		s := stretch{hits: h[a], ticks: float32(ageStart(a+1)-ageStart(a)) * (1 - h[a]/2)}
+		for n > 0 && later[n-1].hits/later[n-1].ticks > s.hits/s.ticks {
+			n--
+			unused := 1 - s.hits
+			s = stretch{s.hits + float32(unused*later[n].hits), s.ticks + float32(unused*later[n].ticks)}
 		}
+		later[n] = s
+		n++
+		slopes[a] = s.hits / s.ticks
 	}
-	slopes[numAges-1] = 0
+	return slopes
 }

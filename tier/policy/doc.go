@@ -8,8 +8,8 @@
 //
 // Report each block of a request once, with Hit if it is resident and Insert if it is new, in the
 // order that HeadFirst specifies. A request's blocks form a chain from its head (the start of the
-// prompt) to its tail. Tail-first order makes the head the most recently used block, so that a
-// block is evicted before the prefix that it depends on. Lookups, extra leases and transfers are
+// prompt) to its tail. A block should be evicted before the prefix that it depends on. The default
+// policy follows Blocks.Parent for that, and the others can take the tail first. Lookups, extra leases and transfers are
 // not accesses.
 //
 // To free space, call Victim, and call Evict once the block is gone. Victim does not remove
@@ -19,7 +19,7 @@
 // # Retention
 //
 // Priorities are strict: a block is only evicted when no block of lower priority can be. When its
-// TTL expires, a block re-enters priority 0 as if it had just been used. Retention never prevents
+// TTL expires, a block returns to priority 0. Retention never prevents
 // eviction: if only priority 100 remains, one of those blocks is the victim.
 //
 // # Policies
@@ -31,6 +31,6 @@
 // # Cost
 //
 // A block costs 32 bytes, plus 24 with a TTL. The default policy adds 8 bytes of history per
-// resident block and up to 750 KiB of fixed state. Hit does not allocate in steady state. Calls
+// resident block, 4 bytes per chain, and up to 800 KiB of fixed state. Hit does not allocate in steady state. Calls
 // take constant time, except for LFU and TTLs (logarithmic) and S3-FIFO and W-TinyLFU (amortized).
 package policy

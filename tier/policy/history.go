@@ -1,6 +1,6 @@
 package policy
 
-// history is a ghost cache of the use counts of evicted blocks. It lets the policy recognize a
+// history is a ghost cache of the use counts and last uses of evicted blocks. It lets the policy recognize a
 // conversation's later turn even after its blocks were evicted. It is an 8-way set-associative table
 // with 8 bytes per entry. Each set is ordered newest first, and drops its oldest entry when full.
 type history struct{ shards [historyShards]historyShard }
@@ -16,8 +16,8 @@ const (
 )
 
 // historyShard is one part of the table. Shards grow independently, which keeps rehashing short. An
-// entry packs the upper 56 bits of a hashed key (see hashKey) with an 8-bit use count. 0 marks an empty
-// entry.
+// entry packs the upper 32 bits of a hashed key (see hashKey), the low 24 bits of a tick and an 8-bit
+// use count. 0 marks an empty entry.
 type historyShard struct {
 	entries []uint64
 	used    int
@@ -39,17 +39,17 @@ func (h *history) shard(keyHash uint64) *historyShard { return &h.shards[keyHash
 func (s *historyShard) set(keyHash uint64) []uint64 {
 	sets := uint64(len(s.entries) / historyWays)
 
-	// Scale the 32 bits below the shard bits to the number of sets.
-	i := (keyHash >> 26 & 0xffffffff) * sets >> 32
+	// Scale the key's other 26 bits to the number of sets.
+	i := (keyHash << 6 >> 38) * sets >> 26
 	return s.entries[i*historyWays:][:historyWays]
 }
 
 // put records an evicted block. The capacity grows with the number of resident blocks.
-func (h *history) put(key uint64, uses uint8, resident int) {
+func (h *history) put(key uint64, uses uint8, tick uint32, resident int) {
 	keyHash := hashKey(key)
 	s := h.shard(keyHash)
 	s.grow((minHistoryEntries + resident) / historyShards)
-	s.add(keyHash&^0xff | uint64(max(uses, 1)))
+	s.add(keyHash>>32<<32 | uint64(tick<<8) | uint64(max(uses, 1)))
 }
 
 // add inserts an entry at the front of its set.
@@ -84,22 +84,34 @@ func (s *historyShard) grow(limit int) {
 	}
 }
 
-// pop removes a block and returns its use count, or 0 if it is unknown.
-func (h *history) pop(key uint64) uint8 {
+// find returns the shard that holds a block, and the entries of its set from the block's on, or nil.
+func (h *history) find(key uint64) (*historyShard, []uint64) {
 	keyHash := hashKey(key)
 	s := h.shard(keyHash)
 	if len(s.entries) == 0 {
-		return 0
+		return nil, nil
 	}
 
 	set := s.set(keyHash)
 	for i, e := range set {
-		if e != 0 && (e^keyHash)>>8 == 0 { // compare the keys, ignoring the count
-			copy(set[i:], set[i+1:])
-			set[historyWays-1] = 0
-			s.used--
-			return uint8(e)
+		if e != 0 && e>>32 == keyHash>>32 {
+			return s, set[i:]
 		}
 	}
-	return 0
+	return nil, nil
+}
+
+// pop removes a block and returns its use count and the ticks since its last use. For an unknown block,
+// they are 0 and unknownPause.
+func (h *history) pop(key uint64, now uint32) (uses uint8, pause uint32) {
+	s, entries := h.find(key)
+	if s == nil {
+		return 0, unknownPause
+	}
+
+	e := entries[0]
+	copy(entries, entries[1:])
+	entries[len(entries)-1] = 0
+	s.used--
+	return uint8(e), (now<<8 - uint32(e)&^0xff) >> 8
 }

@@ -8,55 +8,60 @@ import (
 // hitDensity is the default eviction order. Like LHD (Beckmann et al., NSDI 2018), it evicts the
 // block with the lowest hit density: the fewest expected hits per unit of time in the cache.
 //
-// Blocks are grouped into classes. Reused blocks, which belong to ongoing conversations or shared
-// prompts, are classified by the logarithm of their use count. The count survives eviction (see
-// history). Blocks used once are classified by request length. A request's last block gets its own
-// class, because in traces it is usually partial and never reused.
+// A block is useless without its prefix, so only the last block of a chain, a leaf, is a candidate.
+// A leaf of any age may be the victim. When more conversations take turns than fit, the one that has
+// just been served returns last, and evicting the oldest would miss every time.
 //
-// A sampler estimates each class's reuse probability by age. Each class is an LRU list, and the
-// victim is whichever list's oldest block has the lowest density. Until there are enough samples,
-// all densities are equal and the policy is plain LRU.
+// Blocks are grouped into classes, and a sampler estimates each class's reuse probability by age.
+// Reused blocks are classified by their use count and their previous pause, both of which survive
+// eviction (see history). Blocks used once are classified by request length. A request's last block
+// gets its own class, because in traces it is usually partial and never reused.
 //
 // Size is ignored, on the assumption that a larger block saves proportionally more work. Time is
-// measured in accesses rather than seconds, because only other accesses push a block out of the
-// cache.
+// measured in ticks, one per request, because only other requests push a block out of the cache.
 type hitDensity struct {
 	blocks     *Blocks
-	lists      []list // one list per class for each priority in use
-	byPriority [MaxPriority + 1]priorityLists
-	accesses   uint64 // total so far; the policy's clock
-	resident   int    // number of resident blocks, including hidden ones (see order)
+	byPriority [MaxPriority + 1]*candidates // nil until a priority is used
+	resident   int                          // number of resident blocks, including hidden ones (see order)
 	history    history
 	sampler    sampler
 
-	// The previous access and its block's use count. Requests are reported tail first, so that
-	// block is normally the child (the successor in the chain) of the next one.
-	child     Access
-	childUses uint8
+	tick     uint32
+	previous Access
+	victim   ID     // the leaf that next has chosen, until something changes; else noID
+	draws    uint64 // state of the sequence that samples leaves
 }
 
-// priorityLists locates the lists of one retention priority.
-type priorityLists struct {
-	lists   int // 1 + the index of its first list in hitDensity.lists; 0 if it has none yet
-	visible int // blocks that are not hidden
+// candidates holds the visible blocks of one retention priority, in the order of eviction.
+type candidates struct {
+	orphans  list // blocks whose prefix is gone
+	leaves   []ID // unordered; a leaf's prev is its index here
+	interior list // blocks with a child, the latest to get one last
 }
 
-// Class numbering: two single-use classes per length bucket, then the reuse classes.
+// Class numbering: two single-use classes per length bucket, then the reused classes by use count
+// and pause.
 const (
-	numLengthBuckets = 9 // length buckets: unknown, 1, 2–3, … 128 and more
-	lastOfRequest    = 1 // added to the class of a request's last block
-	numReusedClasses = 6 // 2–3 uses, 4–7, … 64 and more
+	numLengthBuckets = 9  // unknown, 1, 2–3, … 128 and more
+	lastOfRequest    = 1  // added to the class of a request's last block
+	numUseBuckets    = 6  // 2–3 uses, 4–7, … 64 and more
+	numPauseBuckets  = 10 // unknown, 0–3 ticks, 4–15, … 65,536 and more
 	firstReusedClass = 2 * numLengthBuckets
-	numClasses       = firstReusedClass + numReusedClasses
+	numClasses       = firstReusedClass + numUseBuckets*numPauseBuckets
+
+	unknownPause = math.MaxUint32
 )
 
-// classOf returns the class of a block with the given use count.
-func classOf(uses uint8, a Access) uint8 {
+// classOf returns the class of a block with the given use count, and ticks since its previous use.
+func classOf(uses uint8, pause uint32, a Access) uint8 {
 	if uses > 1 {
-		return uint8(firstReusedClass + min(bits.Len8(uses), numReusedClasses+1) - 2)
+		c := firstReusedClass + numPauseBuckets*min(bits.Len8(uses)-2, numUseBuckets-1)
+		if pause != unknownPause {
+			c += min((bits.Len32(pause|1)+1)/2, numPauseBuckets-1)
+		}
+		return uint8(c)
 	}
 
-	// Each length bucket has two classes: one for the last block of a request, one for the others.
 	c := 2 * min(bits.Len32(uint32(max(a.Length, 0))), numLengthBuckets-1)
 	if a.Length > 0 && a.Position == a.Length-1 {
 		c += lastOfRequest
@@ -64,114 +69,202 @@ func classOf(uses uint8, a Access) uint8 {
 	return uint8(c)
 }
 
-// tickShift makes one tick 16 accesses. The 32-bit tick wraps after about 70 days at 10,000
-// accesses per second; older blocks then look young.
-const tickShift = 4
-
-func newHitDensity(b *Blocks) *hitDensity { return &hitDensity{blocks: b, child: Access{Position: -1}} }
-
-func (o *hitDensity) tick() uint32 { return uint32(o.accesses >> tickShift) }
-
-// queue returns the list for a block's priority and class. It creates a priority's lists on first
-// use.
-func (o *hitDensity) queue(n *node) *list {
-	entry := &o.byPriority[n.priority]
-	if entry.lists == 0 {
-		entry.lists = len(o.lists) + 1
-		for range numClasses {
-			o.lists = append(o.lists, newList())
-		}
-	}
-	return &o.lists[entry.lists-1+int(n.queue)]
-}
+func newHitDensity(b *Blocks) *hitDensity { return &hitDensity{blocks: b, victim: noID} }
 
 func (o *hitDensity) insert(id ID, a Access) {
 	n := o.blocks.at(id)
-	n.uses = o.history.pop(n.key)
 	o.resident++
-	o.recordAccess(id, n, a)
-}
+	o.advanceClock(a)
 
-func (o *hitDensity) hit(id ID, a Access) {
-	o.hide(id)
-	o.recordAccess(id, o.blocks.at(id), a)
-}
+	uses, pause := o.history.pop(n.key, o.tick)
+	n.uses = max(uses, a.Uses)
+	o.recordAccess(n, pause, a)
 
-// recordAccess reclassifies a hidden block and makes it visible.
-func (o *hitDensity) recordAccess(id ID, n *node, a Access) {
-	o.accesses++
-	if n.uses < math.MaxUint8 {
-		n.uses++
+	n.orphan = a.Orphan
+	if parent, ok := o.blocks.parentOf(id); ok && o.blocks.at(parent).orphan {
+		n.orphan = true
 	}
-
-	// A block is used at least as often as its child. Enforcing that repairs gaps in the history,
-	// which could otherwise get the middle of a chain evicted.
-	if a.Position+1 == o.child.Position && a.Length == o.child.Length {
-		n.uses = max(n.uses, o.childUses)
-	}
-
-	o.child = a
-	o.childUses = n.uses
-	n.queue = classOf(n.uses, a)
-	requestBlocks := max(a.Length, a.Position+1, 1)
-	o.sampler.record(sample{key: hashKey(n.key), tick: o.tick(), class: n.queue}, float64(requestBlocks), o.resident)
+	o.link(id)
 	o.unhide(id, true /* newest */)
 }
 
-func (o *hitDensity) remove(id ID, evicted bool) {
-	o.hide(id)
-	o.resident--
-	if evicted {
-		n := o.blocks.at(id)
-		o.history.put(n.key, n.uses, o.resident)
+func (o *hitDensity) hit(id ID, a Access) {
+	n := o.blocks.at(id)
+	o.advanceClock(a)
+	o.recordAccess(n, o.tick-n.tick, a)
+
+	if n.orphan {
+		o.hide(id)
+		n.orphan = false
+		o.unhide(id, true /* newest */)
+	}
+	o.link(id)
+}
+
+// advanceClock starts a new tick unless an access continues the previous one's request. Restored blocks
+// get one tick per distinct time.
+func (o *hitDensity) advanceClock(a Access) {
+	continues := a.Position == o.previous.Position+1 && a.Length == o.previous.Length
+	if a.Restored {
+		continues = a.Now == o.previous.Now
+	}
+	if !continues {
+		o.tick++
+	}
+	o.previous = a
+}
+
+// recordAccess reclassifies a block and passes the access to the sampler.
+func (o *hitDensity) recordAccess(n *node, pause uint32, a Access) {
+	n.uses = min(n.uses, math.MaxUint8-1) + 1
+	n.queue = classOf(n.uses, pause, a)
+	n.tick = o.tick
+	o.victim = noID
+	if !a.Restored {
+		requestBlocks := max(a.Length, a.Position+1, 1)
+		if n.queue < firstReusedClass && n.queue%2 == lastOfRequest {
+			requestBlocks = 1 // in this class
+		}
+		o.sampler.record(sample{key: hashKey(n.key), tick: o.tick, class: n.queue}, float32(requestBlocks), o.resident)
 	}
 }
 
-// next returns the victim from the lowest non-empty priority.
+// link counts a block as its parent's child, if the parent is resident.
+//
+// A parent that leaves and returns has lost its count, so counts may be too low, but never too high.
+func (o *hitDensity) link(id ID) {
+	parent, ok := o.blocks.parentOf(id)
+	if !ok {
+		return
+	}
+	if n, children := o.blocks.at(id), o.blocks.at(parent).children; !n.linked || children == 0 {
+		n.linked = true
+		o.setChildren(parent, min(children, math.MaxUint16-1)+1)
+	}
+}
+
+// setChildren changes a block's count of children, and moves it into or out of the leaves.
+func (o *hitDensity) setChildren(id ID, children uint16) {
+	n := o.blocks.at(id)
+	moves := n.state == ordered && (n.children == 0) != (children == 0)
+	if moves {
+		o.hide(id)
+	}
+	n.children = children
+	if moves {
+		o.unhide(id, true /* newest */)
+	}
+}
+
+func (o *hitDensity) remove(id ID, evicted bool) {
+	n := o.blocks.at(id)
+	wasVictim := id == o.victim
+	o.hide(id)
+	o.resident--
+	if evicted {
+		o.history.put(n.key, n.uses, n.tick, o.resident)
+	}
+
+	parentID, ok := o.blocks.parentOf(id)
+	if !ok || !n.linked {
+		return
+	}
+	parent := o.blocks.at(parentID)
+	o.setChildren(parentID, max(parent.children, 1)-1)
+
+	// A parent of the same class and age is as good a victim, which saves the search.
+	isEqual := parent.queue == n.queue && parent.tick == n.tick && parent.priority == n.priority
+	if wasVictim && !n.orphan && isEqual && parent.children == 0 && parent.state == ordered {
+		o.victim = parentID
+	}
+}
+
+// next returns the victim from the lowest non-empty priority. It takes a block with a child only if
+// that priority has no leaf: they are all blocked, have a higher priority, or the links form a cycle.
 func (o *hitDensity) next() (ID, bool) {
-	for priority := range o.byPriority {
-		if o.byPriority[priority].visible > 0 {
-			return o.lowestDensity(o.lists[o.byPriority[priority].lists-1:][:numClasses]), true
+	for _, c := range &o.byPriority {
+		switch {
+		case c == nil:
+		case !c.orphans.empty():
+			return c.orphans.newest, true
+		case len(c.leaves) > 0:
+			if o.victim == noID || o.byPriority[o.blocks.at(o.victim).priority] != c {
+				o.victim = o.lowestDensity(c.leaves)
+			}
+			return o.victim, true
+		case !c.interior.empty():
+			return c.interior.newest, true
 		}
 	}
 	return noID, false
 }
 
-// lowestDensity compares the oldest block of each class. Ties go to the older block, then to the
-// lower class.
-func (o *hitDensity) lowestDensity(lists []list) ID {
-	best := noID
-	bestDensity := 0.0
-	bestAge := uint32(0)
-	for c := range lists {
-		id := lists[c].oldest
-		if id == noID {
-			continue
+// One search compares between minDraws and maxDraws leaves: more if chains are long, since it then
+// serves many evictions. It always includes the newest ones.
+const (
+	minDraws      = 64
+	maxDraws      = 256
+	drawsPerBlock = 16
+	newestDraws   = 4
+)
+
+// lowestDensity returns the best victim among a sample of the leaves. Ties go to the older block.
+func (o *hitDensity) lowestDensity(leaves []ID) ID {
+	draws := min(max(drawsPerBlock*o.resident/len(leaves), minDraws), maxDraws, len(leaves))
+	best, bestDensity, bestAge := noID, float32(0), uint32(0)
+	for i := range draws {
+		index := uint64(len(leaves) - 1 - i)
+		if draws < len(leaves) && i >= newestDraws {
+			o.draws += 0x9e3779b97f4a7c15 // steps of the golden ratio spread evenly
+			index, _ = bits.Mul64(o.draws, uint64(len(leaves)))
 		}
-		age := o.tick() - o.blocks.at(id).tick
-		d := o.sampler.density[c][ageBucket(age)]
+
+		n := o.blocks.at(leaves[index])
+		age := o.tick - n.tick
+		d := o.sampler.densityOf(n.queue, age)
 		if best == noID || d < bestDensity || (d == bestDensity && age > bestAge) {
-			best = id
-			bestDensity = d
-			bestAge = age
+			best, bestDensity, bestAge = leaves[index], d, age
 		}
 	}
 	return best
 }
 
 func (o *hitDensity) hide(id ID) {
+	if id == o.victim {
+		o.victim = noID
+	}
+
 	n := o.blocks.at(id)
-	o.byPriority[n.priority].visible--
-	o.blocks.unlink(o.queue(n), id)
+	switch c := o.byPriority[n.priority]; {
+	case n.orphan:
+		o.blocks.unlink(&c.orphans, id)
+	case n.children > 0:
+		o.blocks.unlink(&c.interior, id)
+	default:
+		last := c.leaves[len(c.leaves)-1]
+		c.leaves[n.prev] = last
+		o.blocks.at(last).prev = n.prev
+		c.leaves = c.leaves[:len(c.leaves)-1]
+	}
 }
 
-func (o *hitDensity) unhide(id ID, newest bool) {
+// unhide ignores the end that the caller asks for, because a block's rank follows from its last use.
+func (o *hitDensity) unhide(id ID, _ bool) {
 	n := o.blocks.at(id)
-	if newest {
-		n.tick = o.tick()
+	if o.byPriority[n.priority] == nil {
+		o.byPriority[n.priority] = &candidates{orphans: newList(), interior: newList()}
 	}
-	o.blocks.push(o.queue(n), id, newest)
-	o.byPriority[n.priority].visible++
+
+	switch c := o.byPriority[n.priority]; {
+	case n.orphan:
+		o.blocks.pushNewest(&c.orphans, id)
+	case n.children > 0:
+		o.blocks.pushNewest(&c.interior, id)
+	default:
+		n.prev = ID(len(c.leaves))
+		c.leaves = append(c.leaves, id)
+		o.victim = noID
+	}
 }
 
 func (o *hitDensity) resize(int64) {}

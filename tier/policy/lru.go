@@ -52,7 +52,7 @@ func (o *slru) hit(id ID, _ Access) {
 	o.blocks.unlink(&o.queues[n.queue], id)
 	if n.queue == probation {
 		n.queue = protected
-		o.protectedWeight += n.weight
+		o.protectedWeight += int64(n.weight)
 	}
 	o.blocks.pushNewest(&o.queues[protected], id)
 	o.shrinkProtected()
@@ -65,7 +65,7 @@ func (o *slru) shrinkProtected() {
 		n := o.blocks.at(id)
 		o.blocks.unlink(&o.queues[protected], id)
 		n.queue = probation
-		o.protectedWeight -= n.weight
+		o.protectedWeight -= int64(n.weight)
 		o.blocks.pushNewest(&o.queues[probation], id)
 	}
 }
@@ -74,7 +74,7 @@ func (o *slru) remove(id ID, _ bool) {
 	n := o.blocks.at(id)
 	o.blocks.unlink(&o.queues[n.queue], id)
 	if n.queue == protected {
-		o.protectedWeight -= n.weight
+		o.protectedWeight -= int64(n.weight)
 	}
 }
 

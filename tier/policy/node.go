@@ -16,9 +16,12 @@ const (
 // lists share its links.
 type node struct {
 	key        uint64 // Access.Key
-	weight     int64  // Access.Weight
+	weight     uint32 // Access.Weight
 	prev, next ID     // prev is towards the oldest end
 	tick       uint32 // hitDensity: time of last use
+	children   uint16 // hitDensity: resident blocks that continue it, saturating
+	linked     bool   // hitDensity: its parent counts it as a child
+	orphan     bool   // hitDensity: see Access.Orphan
 	queue      uint8  // list index, or class in hitDensity
 	uses       uint8  // s3fifo: counter; hitDensity: number of uses, saturating
 	priority   uint8  // retention priority
@@ -40,7 +43,23 @@ const (
 // Blocks stores per-block policy state, indexed by ID. The policies of one tier can share it, which
 // keeps the cost at 32 bytes per ID for any number of tenants. Policies that share it must not be
 // used concurrently. The zero value is ready to use.
-type Blocks struct{ chunks []*[chunkSize]node }
+type Blocks struct {
+	// Parent returns the block before a resident one in its chain, if that is resident in the same
+	// policy. Once it has named a parent, it may name another only after that one has been removed. It
+	// must not call the Policy. If it is nil, no block has a parent.
+	Parent func(ID) (ID, bool)
+
+	chunks []*[chunkSize]node
+}
+
+// parentOf calls Parent. A block is never its own parent.
+func (b *Blocks) parentOf(id ID) (ID, bool) {
+	if b.Parent == nil {
+		return noID, false
+	}
+	parent, ok := b.Parent(id)
+	return parent, ok && parent != id
+}
 
 // at returns the node for id, whose chunk must exist.
 func (b *Blocks) at(id ID) *node { return &b.chunks[id>>chunkBits][id%chunkSize] }

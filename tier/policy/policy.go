@@ -22,14 +22,18 @@ type Access struct {
 	Position int32 // index of the block in its chain
 	Length   int32 // chain length of the request, or 0 if unknown
 
-	// For Hit only.
-	Now int64 // the caller's clock, as in Victim
+	Now int64 // the caller's clock, as in Victim; for Hit and with Restored
 
 	// For Insert only.
 	Key      uint64 // identifies the content across evictions
-	Weight   int64  // size in capacity units, at least 1
+	Weight   int64  // size in capacity units, clamped to [1, math.MaxUint32]
 	Expires  int64  // TTL deadline on the caller's clock; 0 means never
 	Priority uint8  // retention priority, clamped to MaxPriority
+
+	// For Insert only, and only used by the default policy.
+	Uses     uint8 // earlier uses that the caller knows of
+	Orphan   bool  // its parent has been evicted, so it and its descendants go first unless they are hit
+	Restored bool  // it was last used at Now, before a restart; restore blocks from the oldest on
 }
 
 // Policy selects eviction victims among one tenant's blocks in one tier; see the package comment
@@ -74,7 +78,7 @@ func withPriorities(inner func(*Blocks, int64) order) func(*Blocks, int64) order
 // definitions lists all policies. The suffix "_rev" marks those that expect a request's blocks in
 // reverse order, tail first.
 var definitions = []definition{
-	{Default, false, func(b *Blocks, _ int64) order { return newHitDensity(b) }},
+	{Default, true, func(b *Blocks, _ int64) order { return newHitDensity(b) }},
 	{"lru", true, withPriorities(func(b *Blocks, _ int64) order { return newLRU(b) })},
 	{"lru_rev", false, withPriorities(func(b *Blocks, _ int64) order { return newLRU(b) })},
 	{"slru_rev", false, withPriorities(func(b *Blocks, c int64) order { return newSLRU(b, c) })},
@@ -158,9 +162,10 @@ func (p *Policy) Insert(id ID, a Access) {
 		panic(fmt.Sprintf("policy: Insert of block %d, which is resident", id))
 	}
 
-	*n = node{key: a.Key, weight: max(a.Weight, 1), priority: min(a.Priority, MaxPriority), state: ordered}
+	weight := uint32(min(max(a.Weight, 1), math.MaxUint32))
+	*n = node{key: a.Key, weight: weight, priority: min(a.Priority, MaxPriority), state: ordered}
 	p.count++
-	p.used += n.weight
+	p.used += int64(n.weight)
 	p.expiry.set(id, a.Expires)
 	p.order.insert(id, a)
 }
@@ -175,47 +180,37 @@ func (p *Policy) Hit(id ID, a Access) {
 	p.order.hit(id, a)
 }
 
-// Miss reports a requested block that is not resident and will be inserted later. Call it for each
-// such block from the tail of a request to its head. Pass 0 as childUses in the first call, and the
-// previous result in each later call. Only the default policy acts on it.
-//
-// A block is used at least as often as its child, the next block of the chain. Insert enforces that
-// when a chain is inserted tail first. Miss does the same for a chain that is inserted in several
-// steps, head first.
-func (p *Policy) Miss(key uint64, childUses uint8) (uses uint8) {
-	o, supported := p.order.(*hitDensity)
-	if !supported {
-		return 0
+// Link reports that a resident block's parent has become resident after the block. Insert and Hit look for
+// the parent themselves.
+func (p *Policy) Link(id ID) {
+	if o, ok := p.order.(*hitDensity); ok {
+		o.link(id)
 	}
-
-	if uses = max(o.history.pop(key), childUses); uses > 0 {
-		o.history.put(key, uses, o.resident)
-	}
-	return uses
 }
 
-// EvictBefore moves block id so that it is evicted just before block other, provided that both have
-// the same priority and class. It restores the tail-first order of a chain that was inserted in
-// several steps. Only the default policy acts on it.
-func (p *Policy) EvictBefore(id, other ID) {
-	o, supported := p.order.(*hitDensity)
-	n, next := p.blocks.at(id), p.blocks.at(other)
-	sameList := n.state == ordered && next.state == ordered && n.priority == next.priority && n.queue == next.queue
-	if !supported || !sameList {
-		return
+// WasEvicted reports whether the default policy remembers evicting the block with this key.
+func (p *Policy) WasEvicted(key uint64) bool {
+	o, ok := p.order.(*hitDensity)
+	if !ok {
+		return false
 	}
+	shard, _ := o.history.find(key)
+	return shard != nil
+}
 
-	// Link the block in just before other, and give it the same tick so that the list stays sorted
-	// by age.
-	l := o.queue(n)
-	p.blocks.unlink(l, id)
-	n.tick, n.prev, n.next = next.tick, next.prev, other
-	if next.prev == noID {
-		l.oldest = id
-	} else {
-		p.blocks.at(next.prev).next = id
+// Model returns a copy of what the policy has learned, or nil if it has none.
+func (p *Policy) Model() *Model {
+	if o, ok := p.order.(*hitDensity); ok && o.sampler.model != nil {
+		return new(*o.sampler.model)
 	}
-	next.prev = id
+	return nil
+}
+
+// SetModel gives a new policy a result of Model. m may be nil.
+func (p *Policy) SetModel(m *Model) {
+	if o, ok := p.order.(*hitDensity); ok && m != nil && m.Shift <= maxShift {
+		o.sampler.setModel(new(*m))
+	}
 }
 
 // Retain sets a resident block's priority and TTL deadline (0 for never). It does not count as an
@@ -248,7 +243,7 @@ func (p *Policy) remove(id ID, evicted bool) {
 	p.expiry.set(id, 0)
 	n.state = absent
 	p.count--
-	p.used -= n.weight
+	p.used -= int64(n.weight)
 }
 
 // Victim returns the next block to evict, without removing it. It skips blocks for which blocked

@@ -80,8 +80,21 @@ func TestRandom(t *testing.T) {
 func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 	const ids, maxBlocked = 60, 10
 	capacity := rng.Int64N(200) + 1
-	policy := newPolicy(t, name, capacity)
 	reference := model{map[ID]int64{}, map[ID]uint8{}, map[ID]int64{}, map[ID]bool{}}
+
+	// Parents are random, so there are branches and cycles.
+	parents := make([]ID, ids)
+	for id := range parents {
+		parents[id] = ID(rng.IntN(ids))
+	}
+	policy, err := New(name, capacity, &Blocks{Parent: func(id ID) (ID, bool) {
+		_, resident := reference.weight[parents[id]]
+		return parents[id], resident
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+
 	now := int64(1)
 	forget := func(id ID) {
 		delete(reference.weight, id)
@@ -113,6 +126,7 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 				Weight:   rng.Int64N(9) + 1,
 				Position: rng.Int32N(30),
 				Length:   rng.Int32N(31),
+				Orphan:   rng.IntN(10) == 0,
 			}
 			access.Priority, access.Expires = randomRetention(id)
 			reference.weight[id] = access.Weight
@@ -179,7 +193,7 @@ func checkQueueTotals(t *testing.T, p *Policy, ids int) {
 	resident := 0
 	for id := range ids {
 		if n := p.blocks.lookup(ID(id)); n != nil && n.state != absent {
-			sums[n.queue] += n.weight
+			sums[n.queue] += int64(n.weight)
 			resident++
 		}
 	}
@@ -468,4 +482,30 @@ func TestHitDoesNotAllocate(t *testing.T) {
 			t.Errorf("got %v allocations per Hit, want 0", allocs)
 		}
 	})
+}
+
+// A model gives a new policy the ranking of the one that learned it.
+func TestModelIsRestored(t *testing.T) {
+	learner := newPolicy(t, Default, 100)
+	for id := range ID(100) {
+		learner.Insert(id, Access{Key: uint64(id), Weight: 1})
+	}
+	for i := range ID(100 * minRecomputeInterval / 4) {
+		learner.Hit(i%100, Access{})
+	}
+
+	// All reuse came after 100 ticks, so the block that was used last has the longest wait.
+	for model, want := range map[*Model]ID{nil: 0, learner.Model(): 1} {
+		p := newPolicy(t, Default, 100)
+		p.SetModel(model)
+		p.Insert(0, Access{Key: 0, Uses: 9, Restored: true, Now: 1})
+		for now := range int64(50) {
+			p.Insert(1, Access{Key: 1, Uses: 9, Restored: true, Now: 2 + now})
+			p.Remove(1)
+		}
+		p.Insert(1, Access{Key: 1, Uses: 9, Restored: true, Now: 60})
+		if got, _ := p.Victim(0, nil); got != want {
+			t.Errorf("with a model = %v: victim %d, want %d", model != nil, got, want)
+		}
+	}
 }

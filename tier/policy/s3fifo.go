@@ -55,13 +55,13 @@ func (o *s3fifo) enqueue(id ID, q uint8) {
 	n := o.blocks.at(id)
 	n.queue = q
 	n.uses = 0
-	o.weight[q] += n.weight
+	o.weight[q] += int64(n.weight)
 	o.blocks.pushNewest(&o.queues[q], id)
 }
 
 func (o *s3fifo) dequeue(id ID) {
 	n := o.blocks.at(id)
-	o.weight[n.queue] -= n.weight
+	o.weight[n.queue] -= int64(n.weight)
 	o.blocks.unlink(&o.queues[n.queue], id)
 }
 
@@ -78,7 +78,7 @@ func (o *s3fifo) remove(id ID, evicted bool) {
 	n := o.blocks.at(id)
 	o.dequeue(id)
 	if evicted && n.queue == small {
-		o.ghost.put(n.key, n.weight)
+		o.ghost.put(n.key, int64(n.weight))
 	}
 }
 

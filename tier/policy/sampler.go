@@ -3,7 +3,7 @@ package policy
 import "math/bits"
 
 // sampler estimates, for each class of blocks (see hitDensity), the probability of reuse by age. Age
-// is the time since a block's last use, in ticks of 16 accesses.
+// is the time since a block's last use, in ticks.
 //
 // It tracks a hash-based sample of keys whether or not they are resident, so eviction decisions do
 // not bias it.
@@ -18,13 +18,33 @@ type sampler struct {
 	end     uint64          // sequence number of the next entry
 	cursors [numAges]uint64 // per age, the first entry that is not yet known to have outlived it
 	index   []uint32        // hash table from key to ring index + 1; 0 marks an empty slot
-	shift   uint            // one in 1<<shift keys is sampled
 
-	stats          [numClasses]classStats
-	samples        int     // entries opened since the statistics were last halved
-	reuseRequests  float64 // estimated total of requests that reused blocks
-	untilRecompute int     // accesses until densities are recomputed
-	density        density
+	model          *Model // nil, like density, until the first access
+	density        *density
+	samples        int    // entries opened since the statistics were last halved
+	untilRecompute int    // accesses until densities are recomputed
+	recomputedAt   uint32 // tick
+}
+
+// Model is what the default policy has learned about reuse. It holds statistics only, no keys. Its
+// fields are exported for encoding/json.
+type Model struct {
+	Classes [numClasses]classStats
+	Shift   uint // one in 1<<Shift keys is sampled
+}
+
+// setModel replaces the statistics.
+func (s *sampler) setModel(m *Model) {
+	s.model, s.density = m, new(density)
+	s.density.compute(&m.Classes, m.Shift)
+}
+
+// densityOf returns the hit density of a block of a class that was last used age ticks ago.
+func (s *sampler) densityOf(class uint8, age uint32) float32 {
+	if s.density == nil {
+		s.setModel(new(Model))
+	}
+	return s.density[class][ageBucket(age)]
 }
 
 // sample is one sampled access.
@@ -40,23 +60,27 @@ const (
 	initialRingSize = 1 << 10
 	maxRingSize     = 1 << 14 // 256 KiB, and half of that for the index
 
-	// The sampling rate is lowered until the ring covers at least minSpanTicks (65,536 accesses),
-	// and at least minSpanPerBlock accesses per resident block. Reuse after a longer time is not
-	// observed.
-	minSpanTicks    = 1 << 12
-	minSpanPerBlock = 4
+	// The sampling rate is lowered until the ring covers at least minSpanTicks, minSpanAccesses, and
+	// minSpanPerBlock accesses per resident block. Reuse after a longer time is not observed.
+	minSpanTicks    = 256
+	minSpanAccesses = 1 << 16
+	minSpanPerBlock = 16
+
+	maxShift = 20
 
 	halfLife = 2 * maxRingSize // samples between halvings of the statistics
 
-	// Densities are recomputed every max(minRecomputeInterval, resident/recomputeDivisor) accesses.
-	minRecomputeInterval = 1024
+	// Densities are recomputed every max(minRecomputeInterval, resident/recomputeDivisor) accesses,
+	// but at least minRecomputeTicks apart.
+	minRecomputeInterval = 512
+	minRecomputeTicks    = 16
 	recomputeDivisor     = 16
 )
 
 // Age buckets are spaced four per power of two: 0, 1, 2, 3, 4, 5, 6, 7, 8, 10, … ticks.
 const (
 	stepBits = 2
-	numAges  = 84 // the last starts at 7<<19 ticks, or 58 million accesses
+	numAges  = 84 // the last starts at 7<<19 ticks
 )
 
 // ageBucket returns the bucket for an age in ticks.
@@ -79,29 +103,30 @@ func ageStart(age int) uint32 {
 
 // record processes one access by a request of requestBlocks blocks. resident is the number of
 // blocks in the cache.
-func (s *sampler) record(access sample, requestBlocks float64, resident int) {
-	// Recompute the densities periodically, once enough reuse has been observed to estimate them.
+func (s *sampler) record(access sample, requestBlocks float32, resident int) {
+	if s.model == nil {
+		s.setModel(new(Model))
+	}
+
 	s.untilRecompute--
-	if s.untilRecompute < 0 {
+	if s.untilRecompute < 0 && access.tick-s.recomputedAt >= minRecomputeTicks {
+		s.recomputedAt = access.tick
 		s.untilRecompute = max(minRecomputeInterval, resident/recomputeDivisor)
 		s.advanceCursors(access.tick)
-		if s.reuseRequests >= minReuseRequests {
-			s.density.compute(&s.stats, s.shift)
-		}
+		s.density.compute(&s.model.Classes, s.model.Shift)
 	}
 
 	if !s.isSampled(access.key) {
 		return
 	}
 
-	s.stats[access.class].blocks++
-	s.stats[access.class].requests += 1 / requestBlocks
+	s.model.Classes[access.class].Blocks++
+	s.model.Classes[access.class].Requests += 1 / requestBlocks
 
 	// If the key is already in the ring, this access is that entry's reuse.
 	if seq, ok := s.lookup(access.key); ok {
 		s.recordReuse(seq, access.tick)
 		s.removeFromIndex(access.key)
-		s.reuseRequests += float64(uint64(1)<<s.shift) / requestBlocks
 	}
 	if int(s.end-s.first) == len(s.ring) {
 		s.makeRoom(access.tick, resident)
@@ -121,14 +146,14 @@ func (s *sampler) record(access sample, requestBlocks float64, resident int) {
 	s.samples++
 	if s.samples == halfLife {
 		s.samples = 0
-		for c := range s.stats {
-			s.stats[c].halve()
+		for c := range s.model.Classes {
+			s.model.Classes[c].halve()
 		}
 	}
 }
 
 // isSampled reports whether a hashed key belongs to the sample.
-func (s *sampler) isSampled(keyHash uint64) bool { return keyHash&(1<<s.shift-1) == 0 }
+func (s *sampler) isSampled(keyHash uint64) bool { return keyHash&(1<<s.model.Shift-1) == 0 }
 
 func (s *sampler) mask() uint64 { return uint64(len(s.ring) - 1) }
 
@@ -139,9 +164,9 @@ func (s *sampler) recordReuse(seq uint64, now uint32) {
 
 	// Credit the ages whose cursors have not reached the entry yet.
 	for a := age - 1; a >= 0 && s.cursors[a] <= seq; a-- {
-		s.stats[e.class].survived[a]++
+		s.model.Classes[e.class].Survived[a]++
 	}
-	s.stats[e.class].hits[age]++
+	s.model.Classes[e.class].Hits[age]++
 	e.class = classClosed
 }
 
@@ -155,7 +180,7 @@ func (s *sampler) advanceCursors(now uint32) {
 				break
 			}
 			if e.class != classClosed {
-				s.stats[e.class].survived[a]++
+				s.model.Classes[e.class].Survived[a]++
 			}
 		}
 		s.cursors[a] = c
@@ -172,9 +197,10 @@ func (s *sampler) makeRoom(now uint32, resident int) {
 
 	// The ring is at its maximum size. If it covers too short a time, sample half as many keys,
 	// which also drops the entries of the others.
-	span := max(minSpanTicks, uint32(minSpanPerBlock*resident>>tickShift))
-	if now-s.ring[s.first&s.mask()].tick < span {
-		s.shift++
+	coversTicks := now-s.ring[s.first&s.mask()].tick >= minSpanTicks
+	coversAccesses := maxRingSize<<s.model.Shift >= max(minSpanAccesses, minSpanPerBlock*resident)
+	if (!coversTicks || !coversAccesses) && s.model.Shift < maxShift {
+		s.model.Shift++
 		s.rebuild(maxRingSize)
 	}
 	if int(s.end-s.first) < len(s.ring) {

@@ -78,9 +78,9 @@ func TestSamplerIndex(t *testing.T) {
 		}
 	}
 
-	if s.shift == 0 || len(s.ring) != maxRingSize {
+	if s.model.Shift == 0 || len(s.ring) != maxRingSize {
 		t.Errorf("got shift %d and ring size %d; the test never thinned the sample or filled the ring",
-			s.shift, len(s.ring))
+			s.model.Shift, len(s.ring))
 	}
 }
 
@@ -109,11 +109,11 @@ func TestSamplerHazard(t *testing.T) {
 	s.advanceCursors(999)
 	reuseAge := ageBucket(100)
 	for a := range numAges {
-		hits := s.stats[3].hits[a]
-		survived := s.stats[3].survived[a]
+		hits := s.model.Classes[3].Hits[a]
+		survived := s.model.Classes[3].Survived[a]
 		switch {
 		case a == reuseAge:
-			if got := hits / (hits + survived); math.Abs(got-.3) > .02 {
+			if got := hits / (hits + survived); math.Abs(float64(got)-.3) > .02 {
 				t.Errorf("probability of a use at age %d = %.3f, want .3", a, got)
 			}
 		case hits != 0:
@@ -134,65 +134,41 @@ func TestSamplerCountsOnce(t *testing.T) {
 		s.record(sample{key: hashKey(1), tick: max(100, advanceAt), class: 3}, 1, 10)
 		s.advanceCursors(10000)
 		for a := range numAges {
-			survived, hits := 0.0, 0.0
+			var survived, hits float32
 			if a < ageBucket(max(100, advanceAt)) {
 				survived = 1
 			} else if a == ageBucket(max(100, advanceAt)) {
 				hits = 1
 			}
-			if got := &s.stats[2]; got.survived[a] != survived || got.hits[a] != hits {
+			if got := &s.model.Classes[2]; got.Survived[a] != survived || got.Hits[a] != hits {
 				t.Errorf("advanced at %d: age %d survived %v times, hit %v times; want %v, %v",
-					advanceAt, a, got.survived[a], got.hits[a], survived, hits)
+					advanceAt, a, got.Survived[a], got.Hits[a], survived, hits)
 			}
 		}
 	}
 }
 
-func TestDensityFallsWithAgeAndRisesWithUses(t *testing.T) {
+// bestSlopes agrees with a search over all later ages.
+func TestBestSlopes(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 4))
-	var stats [numClasses]classStats
-	for c := range stats {
-		for a := range numAges {
-			stats[c].hits[a] = float64(r.IntN(30))
-			stats[c].survived[a] = float64(r.IntN(1000))
+	for range 100 {
+		var h hazard
+		for a := range h {
+			h[a] = r.Float32() * r.Float32() * float32(r.IntN(2)) / 4
 		}
-		stats[c].blocks = 1000
-		stats[c].requests = 30
-	}
 
-	var d density
-	d.compute(&stats, 2)
-	for c := range d {
-		for a := range numAges {
-			if a > 0 && d[c][a] > d[c][a-1]*(1+1e-12) {
-				t.Fatalf("class %d: density rises from %g to %g at age %d", c, d[c][a-1], d[c][a], a)
+		slopes := bestSlopes(h)
+		for from := range numAges - 1 {
+			want, hits, ticks, unused := 0.0, 0.0, 0.0, 1.0
+			for a := from; a < numAges-1; a++ {
+				hits += unused * float64(h[a])
+				ticks += unused * float64(ageStart(a+1)-ageStart(a)) * float64(1-h[a]/2)
+				unused *= float64(1 - h[a])
+				want = max(want, hits/ticks)
 			}
-			if c >= firstReusedClass && d[c][a] < d[c-1][a] && c > firstReusedClass {
-				t.Fatalf("age %d: density falls from %g to %g at class %d", a, d[c-1][a], d[c][a], c)
+			if math.Abs(float64(slopes[from])-want) > want/1000 {
+				t.Fatalf("age %d: slope %g, want %g", from, slopes[from], want)
 			}
-		}
-	}
-}
-
-// If half of the blocks are reused between 64 and 80 ticks and none at other times, all ages up to
-// then have the same density: 0.5 hits divided by the expected time in the cache. Later ages have
-// a density of zero.
-func TestEnvelope(t *testing.T) {
-	var hazard, slopes [numAges]float64
-	reuseAge := ageBucket(64)
-	hazard[reuseAge] = .5
-	envelopeSlopes(&hazard, &slopes)
-
-	// Every block stays for the first 64 ticks. Reused blocks then stay for half of the 16-tick
-	// bucket on average, and the others for all of it.
-	const expectedTicks = 64 + .5*8 + .5*16
-	want := .5 / expectedTicks
-	for a := range numAges {
-		if a > reuseAge {
-			want = 0
-		}
-		if math.Abs(slopes[a]-want) > 1e-12 {
-			t.Errorf("age %d: slope %g, want %g", a, slopes[a], want)
 		}
 	}
 }
@@ -201,25 +177,26 @@ func TestEnvelope(t *testing.T) {
 // and stays within its capacity.
 func TestHistory(t *testing.T) {
 	var h history
-	if got := h.pop(1); got != 0 {
+	if got, _ := h.pop(1, 0); got != 0 {
 		t.Errorf("empty history remembers %d uses", got)
 	}
 
 	const keys = 4 * minHistoryEntries
 	for key := range uint64(keys) {
-		h.put(key, uint8(key%200)+1, 0 /* resident blocks */)
+		h.put(key, uint8(key%200)+1, uint32(key)-7, 0 /* resident blocks */)
 	}
 
 	recent := 0
 	old := 0
+	confused := 0
 	size := 0
 	for key := range uint64(keys) {
-		uses := h.pop(key)
+		uses, pause := h.pop(key, uint32(key))
 		if uses == 0 {
 			continue
 		}
-		if want := uint8(key%200) + 1; uses != want {
-			t.Fatalf("key %d: %d uses, want %d", key, uses, want)
+		if want := uint8(key%200) + 1; uses != want || pause != 7 {
+			confused++ // with another key of the same 32-bit hash
 		}
 		if key >= keys-minHistoryEntries/2 {
 			recent++
@@ -227,9 +204,10 @@ func TestHistory(t *testing.T) {
 			old++
 		}
 
-		if h.pop(key) != 0 {
-			t.Fatalf("key %d is still present after pop", key)
-		}
+	}
+
+	if confused > 5 {
+		t.Errorf("%d keys have wrong values", confused)
 	}
 
 	if recent < minHistoryEntries/2*9/10 || old > minHistoryEntries/20 {

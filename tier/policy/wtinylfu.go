@@ -29,7 +29,7 @@ func newWTinyLFU(blocks *Blocks, capacity int64) *wtinylfu {
 // so map order does not affect the result.
 func (o *wtinylfu) recordAccess(n *node) {
 	o.counts[n.key]++
-	o.accessedWeight += n.weight
+	o.accessedWeight += int64(n.weight)
 	if o.accessedWeight < 10*o.capacity {
 		return
 	}
@@ -48,7 +48,7 @@ func (o *wtinylfu) insert(id ID, _ Access) {
 	n := o.blocks.at(id)
 	o.recordAccess(n)
 	n.queue = window
-	o.windowWeight += n.weight
+	o.windowWeight += int64(n.weight)
 	o.blocks.pushNewest(&o.window, id)
 	o.shrinkWindow()
 }
@@ -58,12 +58,12 @@ func (o *wtinylfu) shrinkWindow() {
 	for o.windowWeight > o.windowCap && !o.window.empty() {
 		id := o.window.oldest
 		n := o.blocks.at(id)
-		if o.mainWeight+n.weight > o.mainCap {
+		if o.mainWeight+int64(n.weight) > o.mainCap {
 			return
 		}
 		o.blocks.unlink(&o.window, id)
-		o.windowWeight -= n.weight
-		o.mainWeight += n.weight
+		o.windowWeight -= int64(n.weight)
+		o.mainWeight += int64(n.weight)
 		o.main.insert(id, Access{})
 	}
 }
@@ -82,11 +82,11 @@ func (o *wtinylfu) hit(id ID, a Access) {
 func (o *wtinylfu) remove(id ID, evicted bool) {
 	n := o.blocks.at(id)
 	if n.queue == window {
-		o.windowWeight -= n.weight
+		o.windowWeight -= int64(n.weight)
 		o.blocks.unlink(&o.window, id)
 		return
 	}
-	o.mainWeight -= n.weight
+	o.mainWeight -= int64(n.weight)
 	o.main.remove(id, evicted)
 	o.shrinkWindow()
 }

@@ -15,6 +15,7 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import hypothesis
 import numpy as np
@@ -22,6 +23,8 @@ import pytest
 
 import kvtier
 from kvtier._transport.connection import Connection
+from kvtier.types import unpack_hashes
+from kvtier.v1 import pages_pb2
 
 # The test models are tiny. Extra threads only add synchronization, which makes them ten times
 # slower on a busy machine.
@@ -187,6 +190,31 @@ def tenant_node(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     config.write_text(json.dumps({"tenants": tenants}))
     monkeypatch.setenv("KVTIER_TOKEN", "chat" * 10)
     return nodes(config=str(config))
+
+
+@pytest.fixture
+def parents(monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
+    """The parent that this process's reservations have named for each block, in order; b"" if none."""
+    named: dict[bytes, bytes] = {}
+    unary = Connection.unary
+
+    def record(conn: Connection, method: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(request, pages_pb2.ReserveRequest):
+            hashes = unpack_hashes(request.block_hashes)
+            named.update(zip(hashes, [request.parent_hash, *hashes], strict=False))
+        return unary(conn, method, request, *args, **kwargs)
+
+    monkeypatch.setattr(Connection, "unary", record)
+    return named
+
+
+def chain_lengths(parents: dict[bytes, bytes]) -> list[int]:
+    """Return the length of each chain in the result of the `parents` fixture, shortest first."""
+
+    def length(block: bytes) -> int:
+        return 1 + length(parents[block]) if block in parents else 0
+
+    return sorted(length(block) for block in parents.keys() - parents.values())
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 import torch
-from conftest import Node, Nodes, chain, eventually, token_counts
+from conftest import Node, Nodes, chain, chain_lengths, eventually, token_counts
 from lmcache.integration.vllm.lmcache_mp_connector import _DCP_LAYOUT_NAMESPACE
 from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, ObjectKey, PrefetchTaskSpec
 from lmcache.v1.distributed.config import (
@@ -508,3 +508,12 @@ def test_example(node: Node, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
     args = [sys.executable, str(examples / "lmcache_prefix.py"), "--socket", node.socket]
     result = subprocess.run(args, capture_output=True, text=True, timeout=600)
     assert "8 of 8 chunks" in result.stdout, result.stderr[-3000:]
+
+
+def test_stores_name_their_parents(adapter: Any, parents: dict[bytes, bytes]) -> None:
+    l2_adapter = adapter()
+    first, second = object_keys(6, seed=90), object_keys(4, seed=91)
+    assert lookup(l2_adapter, first) == lookup(l2_adapter, second) == []
+    for keys in (first[:3] + second[:1], second[1:] + first[3:]):  # a task may combine several requests
+        store(l2_adapter, keys, memory_objects(len(keys), seed=1))
+    assert chain_lengths(parents) == [4, 6]

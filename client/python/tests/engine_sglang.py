@@ -17,7 +17,7 @@ import psutil
 import pytest
 import sglang_cpu  # noqa: F401  # isort: split
 import torch
-from conftest import Node, Nodes, eventually, token_counts
+from conftest import Node, Nodes, chain_lengths, eventually, token_counts
 from sglang.srt import runtime_context
 from sglang.srt.disaggregation.decode_kvcache_offload_manager import DecodeKVCacheOffloadManager
 from sglang.srt.lora.lora_registry import LoRARef
@@ -662,3 +662,11 @@ def test_namespace_has_the_names_and_hashes_of_the_engine(backend: Any, engine: 
     layout = backend(pool("page_first"), model_name="chat-dtype_float16")._namespace().layout
     assert (layout.model, layout.hash_lookahead) == ("org/none", 1)
     assert "chat" in layout.aliases
+
+
+def test_stores_name_their_parents(backend: Any, parents: dict[bytes, bytes]) -> None:
+    storage, hashes = backend(pool("page_first"), model_name="parents"), keys(4, seed=90)
+    for first in (0, 2):
+        info = types.SimpleNamespace(prefix_keys=hashes[:first])
+        assert all(storage.batch_set_v1(hashes[first : first + 2], indices([0, 1]), info))
+    assert chain_lengths(parents) == [4]

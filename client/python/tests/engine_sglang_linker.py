@@ -16,7 +16,7 @@ from typing import Any
 import prometheus_client
 import pytest
 import torch
-from conftest import ROOT, Node, Nodes, eventually, lease_count, local_client, token_counts
+from conftest import ROOT, Node, Nodes, chain_lengths, eventually, lease_count, local_client, token_counts
 from sglang.srt import runtime_context
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.server_args import ServerArgs
@@ -345,3 +345,10 @@ def test_example_settings_are_valid_server_args(monkeypatch: pytest.MonkeyPatch)
     from sglang_prefix import settings
 
     assert ServerArgs(**settings("/model", "/run/k.sock")).enable_unified_cache_external_linker
+
+
+def test_saves_name_their_parents(engines: Any, node: Node, parents: dict[bytes, bytes]) -> None:
+    engine, first_turn = engines(node), prompt(4)
+    engine.compute(first_turn)
+    engine.compute(first_turn + prompt(3))
+    assert chain_lengths(parents) == [7]

@@ -6,7 +6,9 @@ import contextlib
 import importlib
 import json
 import logging
+import os
 import random
+import subprocess
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -17,7 +19,7 @@ from typing import Any
 import numpy as np
 import pytest
 import transformers as hf
-from conftest import Node, Nodes, eventually, lease_count, token_counts
+from conftest import Node, Nodes, chain_lengths, eventually, lease_count, token_counts
 from engine_vllm_child import BLOCK, transfer_config
 from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError
 from test_session_tracker import find_session, start_two_nodes
@@ -948,3 +950,29 @@ def test_routed_engine_registers_and_opens_session_from_header(start: Start, nod
 def test_invalid_engine_url_is_refused_without_a_node(weights: str, url: str) -> None:
     with pytest.raises(kvtier.InvalidError, match="engine_url"):
         SimulatedEngine(weights, "/nonexistent.sock", engine_url=url)
+
+
+def test_saves_name_their_parents(start: Start, node: Node, parents: dict[bytes, bytes]) -> None:
+    engine = start(node, engine={"max_num_batched_tokens": 4 * BLOCK, "max_num_seqs": 2})
+    engine.run(prompt(12 * BLOCK), new=2 * BLOCK + 1)
+    assert chain_lengths(parents) == [14]
+
+
+@pytest.mark.parametrize("role", ["kv_both", "kv_consumer"])
+def test_hits_in_vllms_own_cache_refresh_the_node(start: Start, node: Node, role: str) -> None:
+    """A request that saves offers the prefix again. Any other reports it."""
+    tokens = prompt(4 * BLOCK + 1)
+    start(node).run(tokens)
+    engine = start(node, role=role)
+    assert engine.run(tokens) == [4 * BLOCK]
+    for _ in range(3):
+        engine.add(tokens)
+        engine.drain()
+
+    def hits() -> list[int]:
+        listing = subprocess.check_output(
+            [os.environ["KVTIER_BIN"], "blocks", "list", "-o", "json", "--socket", node.socket]
+        )
+        return [block.get("hits", 0) for block in json.loads(listing)["blocks"]]
+
+    eventually("one load and three hits in vLLM", lambda: hits() == [4] * 4)

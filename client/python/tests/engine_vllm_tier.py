@@ -14,7 +14,7 @@ from typing import Any
 import conftest
 import numpy as np
 import pytest
-from conftest import LAYOUT, Node, Nodes, eventually, local_client
+from conftest import LAYOUT, Node, Nodes, chain_lengths, eventually, local_client
 from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.base import (
     LookupResult,
@@ -530,3 +530,13 @@ def test_request_that_began_before_a_purge_stores_nothing(engine: Any, node: Nod
     driver.store("new", keys(2, seed=3))
     driver.clear_host_region()
     assert [driver.hits(driver.request(f"reader {seed}"), keys(2, seed)) for seed in (2, 3)] == [0, 2]
+
+
+def test_stores_name_their_parents(engine: Any, parents: dict[bytes, bytes]) -> None:
+    driver, chunks = engine("parents"), keys(6, seed=90)
+    for name, step in enumerate((chunks[:2], chunks[2:])):
+        context = driver.request(str(name))
+        for index, key in enumerate(chunks):
+            context.set_offload_key_position(key, 16 * (index + 1))
+        driver.store(str(name), step, context)
+    assert chain_lengths(parents) == [6]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import gc
 import threading
+from typing import Any
 
 import numpy as np
 import pytest
@@ -398,3 +400,16 @@ def test_write_that_a_purge_overtakes_stores_nothing(nodes: Nodes, connect) -> N
         eventually("the client to learn of the purge", lambda: client.latest_purge() > before)
         for began_after, want in ((before, "PURGED"), (client.latest_purge(), "COMMITTED")):
             assert client.write(ns, hashes[:1], lambda *_: None, began_after=began_after)[0].name == want
+
+
+@pytest.mark.parametrize("connect", [local_client, remote_client])
+def test_prompt_written_in_steps_is_evicted_from_its_end(nodes: Nodes, connect: Any) -> None:
+    with connect(nodes(ram="16MiB", listen="127.0.0.1:0")) as client:
+        ns, prompt = client.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", 65536),))), chain(1, 64)
+        for first in range(0, 64, 8):
+            client.write(ns, prompt[first : first + 8], lambda *_: None, parent=prompt[first - 1] if first else b"")
+        for other in range(100):
+            client.write(ns, chain(2 + other, 4), lambda *_: None)
+            found = client.lookup(ns, prompt, ask_node=True)
+            assert found.usable_blocks == sum(map(bool, found.tiers))
+        assert not found.usable_blocks

@@ -1792,7 +1792,10 @@ type LookupReport struct {
 	// As in LookupResponse.
 	UsableBlocks uint32 `protobuf:"varint,2,opt,name=usable_blocks,json=usableBlocks,proto3" json:"usable_blocks,omitempty"`
 	// As in LookupResponse.
-	Tiers         []byte `protobuf:"bytes,3,opt,name=tiers,proto3" json:"tiers,omitempty"`
+	Tiers []byte `protobuf:"bytes,3,opt,name=tiers,proto3" json:"tiers,omitempty"`
+	// The engine has found these blocks in its own cache instead. The node counts a use of those that it
+	// stores, and ignores usable_blocks and tiers.
+	EngineHit     bool `protobuf:"varint,4,opt,name=engine_hit,json=engineHit,proto3" json:"engine_hit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1846,6 +1849,13 @@ func (x *LookupReport) GetTiers() []byte {
 		return x.Tiers
 	}
 	return nil
+}
+
+func (x *LookupReport) GetEngineHit() bool {
+	if x != nil {
+		return x.EngineHit
+	}
+	return false
 }
 
 // FetchRequest is the request for Fetch.
@@ -2504,7 +2514,10 @@ type ReserveRequest struct {
 	Durable bool `protobuf:"varint,12,opt,name=durable,proto3" json:"durable,omitempty"`
 	// The node's latest_purge when the work that produced these blocks began. If the namespace has
 	// been purged since, every block is PURGED. Absent: the work begins with this call.
-	BeganAfter    *uint64 `protobuf:"varint,13,opt,name=began_after,json=beganAfter,proto3,oneof" json:"began_after,omitempty"`
+	BeganAfter *uint64 `protobuf:"varint,13,opt,name=began_after,json=beganAfter,proto3,oneof" json:"began_after,omitempty"`
+	// Hash of the block before the first requested one, so that the prompt is evicted from its end. Empty:
+	// there is none, or it is unknown.
+	ParentHash    []byte `protobuf:"bytes,14,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2621,6 +2634,13 @@ func (x *ReserveRequest) GetBeganAfter() uint64 {
 		return *x.BeganAfter
 	}
 	return 0
+}
+
+func (x *ReserveRequest) GetParentHash() []byte {
+	if x != nil {
+		return x.ParentHash
+	}
+	return nil
 }
 
 // ReserveResponse is the response of Reserve.
@@ -4265,7 +4285,9 @@ type WritePagesHeader struct {
 	// Retention of the new blocks. Absent: the namespace's default.
 	Retention *Retention `protobuf:"bytes,6,opt,name=retention,proto3" json:"retention,omitempty"`
 	// As in ReserveRequest.
-	BeganAfter    *uint64 `protobuf:"varint,7,opt,name=began_after,json=beganAfter,proto3,oneof" json:"began_after,omitempty"`
+	BeganAfter *uint64 `protobuf:"varint,7,opt,name=began_after,json=beganAfter,proto3,oneof" json:"began_after,omitempty"`
+	// As in ReserveRequest.
+	ParentHash    []byte `protobuf:"bytes,8,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4347,6 +4369,13 @@ func (x *WritePagesHeader) GetBeganAfter() uint64 {
 		return *x.BeganAfter
 	}
 	return 0
+}
+
+func (x *WritePagesHeader) GetParentHash() []byte {
+	if x != nil {
+		return x.ParentHash
+	}
+	return nil
 }
 
 // WritePagesResponse is the response of WritePages.
@@ -4702,11 +4731,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
 	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"B\n" +
 	"\rLookupReports\x121\n" +
-	"\areports\x18\x01 \x03(\v2\x17.kvtier.v1.LookupReportR\areports\"}\n" +
+	"\areports\x18\x01 \x03(\v2\x17.kvtier.v1.LookupReportR\areports\"\x9c\x01\n" +
 	"\fLookupReport\x122\n" +
 	"\arequest\x18\x01 \x01(\v2\x18.kvtier.v1.LookupRequestR\arequest\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xcd\x03\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12\x1d\n" +
+	"\n" +
+	"engine_hit\x18\x04 \x01(\bR\tengineHit\"\xcd\x03\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -4752,7 +4783,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x126\n" +
 	"\tlease_ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\")\n" +
 	"\rRenewResponse\x12\x18\n" +
-	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\xc7\x03\n" +
+	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\xe8\x03\n" +
 	"\x0eReserveRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -4770,7 +4801,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\rregion_blocks\x18\v \x01(\fR\fregionBlocks\x12\x18\n" +
 	"\adurable\x18\f \x01(\bR\adurable\x12$\n" +
 	"\vbegan_after\x18\r \x01(\x04H\x00R\n" +
-	"beganAfter\x88\x01\x01B\x0e\n" +
+	"beganAfter\x88\x01\x01\x12\x1f\n" +
+	"\vparent_hash\x18\x0e \x01(\fR\n" +
+	"parentHashB\x0e\n" +
 	"\f_began_after\"\xdf\x01\n" +
 	"\x0fReserveResponse\x12 \n" +
 	"\vreservation\x18\x01 \x01(\fR\vreservation\x12\x1a\n" +
@@ -4885,7 +4918,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x11WritePagesRequest\x125\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.kvtier.v1.WritePagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
-	"\amessage\"\x97\x02\n" +
+	"\amessage\"\xb8\x02\n" +
 	"\x10WritePagesHeader\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1f\n" +
@@ -4895,7 +4928,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\adurable\x18\x05 \x01(\bR\adurable\x122\n" +
 	"\tretention\x18\x06 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12$\n" +
 	"\vbegan_after\x18\a \x01(\x04H\x00R\n" +
-	"beganAfter\x88\x01\x01B\x0e\n" +
+	"beganAfter\x88\x01\x01\x12\x1f\n" +
+	"\vparent_hash\x18\b \x01(\fR\n" +
+	"parentHashB\x0e\n" +
 	"\f_began_after\"0\n" +
 	"\x12WritePagesResponse\x12\x1a\n" +
 	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xb7\x01\n" +

@@ -561,7 +561,9 @@ type PullBlocksRequest struct {
 	// Part set to fetch for every block.
 	Parts []uint64 `protobuf:"varint,4,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Destination tier. TIER_NVME loads into RAM and then flushes, if there is a disk.
-	Tier          Tier `protobuf:"varint,5,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
+	Tier Tier `protobuf:"varint,5,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
+	// Parent of each block, 32 bytes each; zero if unknown. Empty: the blocks are consecutive.
+	ParentHashes  []byte `protobuf:"bytes,6,opt,name=parent_hashes,json=parentHashes,proto3" json:"parent_hashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -629,6 +631,13 @@ func (x *PullBlocksRequest) GetTier() Tier {
 		return x.Tier
 	}
 	return Tier_TIER_UNSPECIFIED
+}
+
+func (x *PullBlocksRequest) GetParentHashes() []byte {
+	if x != nil {
+		return x.ParentHashes
+	}
+	return nil
 }
 
 // PullBlocksResponse is the response of PeerService.PullBlocks.
@@ -2617,13 +2626,14 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05parts\x18\x03 \x03(\x06R\x05parts\x12#\n" +
 	"\x04tier\x18\x04 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\"/\n" +
 	"\x17GetMissingPartsResponse\x12\x14\n" +
-	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\xb1\x01\n" +
+	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\xd6\x01\n" +
 	"\x11PullBlocksRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1c\n" +
 	"\tpositions\x18\x03 \x03(\aR\tpositions\x12\x18\n" +
 	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12#\n" +
-	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\"D\n" +
+	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12#\n" +
+	"\rparent_hashes\x18\x06 \x01(\fR\fparentHashes\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\areasons\x18\x02 \x01(\fR\areasons\"\xb2\x01\n" +

@@ -28,8 +28,9 @@ type blockWriter struct {
 	chain
 	hier       *tier.Hierarchy
 	counters   *streamCounters
-	firstBlock int     // chain position of hashes[0]
-	beganAfter *uint64 // see tier.ReserveRequest
+	firstBlock int              // chain position of hashes[0]
+	parent     paging.BlockHash // of hashes[0]
+	beganAfter *uint64          // see tier.ReserveRequest
 	options    tier.CommitOptions
 	outcomes   []byte // a paging.Outcome per block
 
@@ -68,6 +69,9 @@ func (p *pagesService) newBlockWriter(
 		beganAfter: cmp.Or(h.BeganAfter, new(p.Hierarchy.LatestPurge())),
 	}
 	w.options.Durable = h.GetDurable()
+	if w.parent, err = decodeParent(h.GetParentHash()); err != nil {
+		return nil, err
+	}
 	if w.options.Retention, err = decodeRetention(h.GetRetention()); err != nil {
 		return nil, err
 	}
@@ -177,7 +181,8 @@ func (w *blockWriter) storeBatch(ctx context.Context) error {
 	deadline, _ := ctx.Deadline()
 	reservation, outcomes, _, err := w.hier.Reserve(ctx, tier.ReserveRequest{
 		Namespace: w.namespace, Hashes: w.hashes[first:end], FirstBlock: w.firstBlock + first,
-		Parts: w.parts, Deadline: deadline, Durable: w.options.Durable, BeganAfter: w.beganAfter,
+		Parent: paging.ParentOf(w.parent, w.hashes, first),
+		Parts:  w.parts, Deadline: deadline, Durable: w.options.Durable, BeganAfter: w.beganAfter,
 	})
 	if err != nil {
 		return err

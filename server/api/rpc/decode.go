@@ -51,6 +51,15 @@ func decodeOptionalID(field string, b []byte) (*attach.ID, error) {
 	return &v, err
 }
 
+// decodeParent decodes a parent_hash. An empty one becomes the zero hash.
+func decodeParent(b []byte) (parent paging.BlockHash, err error) {
+	if len(b) != 0 && len(b) != len(parent) {
+		return parent, invalid("parent_hash has %d bytes, want 0 or %d", len(b), len(parent))
+	}
+	copy(parent[:], b)
+	return parent, nil
+}
+
 // appendHashes unpacks 1 to paging.MaxCallBlocks block hashes into dst.
 func appendHashes(dst []paging.BlockHash, b []byte) ([]paging.BlockHash, error) {
 	const size = len(paging.BlockHash{})

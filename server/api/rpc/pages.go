@@ -171,6 +171,10 @@ func (p *pagesService) recordLookup(caller auth.Caller, m *kvtierv1.LookupReport
 		return err
 	}
 
+	if m.GetEngineHit() {
+		return p.Hierarchy.Touch(req.Namespace, req.Hashes)
+	}
+
 	seen := tier.Prefix{UsableBlocks: int(m.GetUsableBlocks()), Tiers: make([]paging.Tier, len(req.Hashes))}
 	if len(m.GetTiers()) != len(req.Hashes) || seen.UsableBlocks > len(req.Hashes) {
 		return invalid("%d tiers and %d usable blocks for %d blocks",
@@ -224,6 +228,9 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	req.Deadline = time.Now().Add(ttl)
 	timeout, err := decodeDuration("timeout", m.GetTimeout(), wire.DefaultReserveTimeout, maxFetchTimeout)
 	if err != nil {
+		return nil, err
+	}
+	if req.Parent, err = decodeParent(m.GetParentHash()); err != nil {
 		return nil, err
 	}
 	if req.Token, err = decodeOptionalID("reservation", m.GetReservation()); err != nil {

@@ -24,6 +24,7 @@ const (
 	WriteBudgetFile = "write-budget.json" // recent writes to each disk
 	TenantsMarker   = "had-tenants"       // exists once the node has had tenants
 	AliasFile       = "aliases.json"      // other names of models
+	EvictionFile    = "eviction.json"     // statistics of the eviction policies
 	NVMeDir         = "nvme"              // the default cache disk
 	RaftDir         = "directory"         // Raft replica of the cluster's directory
 	SessionsDir     = "sessions"          // block hashes of sessions
@@ -138,7 +139,7 @@ func isOwnEntry(name string) bool {
 	dirs := []string{NVMeDir, RaftDir, SessionsDir, QuarantineDir, BackupDir, "lost+found"}
 	files := []string{
 		IdentityFile, IdentityFile + copySuffix, ClusterFile, ClusterFile + copySuffix,
-		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile, TenantsMarker, AliasFile,
+		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile, TenantsMarker, AliasFile, EvictionFile,
 	}
 	return slices.Contains(dirs, name) ||
 		slices.ContainsFunc(files, func(file string) bool { return name == file || atomicfile.IsTemp(name, file) })

@@ -51,11 +51,11 @@ func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResu
 			if i > 0 && blocks == 0 {
 				break
 			}
-			p, err := policy.New(name, blocks, nil)
+			tier, err := newCache(name, blocks)
 			if err != nil {
 				return res, err
 			}
-			n = append(n, &cache{policy: p, capacity: blocks, ids: make(map[uint64]policy.ID)})
+			n = append(n, tier)
 		}
 		s.nodes = append(s.nodes, n)
 	}
@@ -150,7 +150,7 @@ func (s *clusterReplay) serve(node int, request *Request) {
 			i = len(chain) - 1 - i
 		}
 		for _, c := range s.nodes[node] {
-			c.access(chain[i], policy.Access{Key: chain[i], Weight: 1, Position: int32(i), Length: int32(len(chain))})
+			c.access(chain, i)
 		}
 	}
 }

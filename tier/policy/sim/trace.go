@@ -209,7 +209,7 @@ func (r Result) TokenHitRate() float64 { return Rate(r.HitTokens, r.InputTokens)
 // policy, or a capacity or BlockTokens below 1.
 func Replay(name string, capacity int64, t Trace) (Result, error) {
 	var res Result
-	p, err := policy.New(name, capacity, nil)
+	c, err := newCache(name, capacity)
 	if err != nil {
 		return res, err
 	}
@@ -217,7 +217,6 @@ func Replay(name string, capacity int64, t Trace) (Result, error) {
 		return res, fmt.Errorf("blocks of %d tokens: want at least 1", t.BlockTokens)
 	}
 
-	c := cache{policy: p, capacity: capacity, ids: make(map[uint64]policy.ID)}
 	for i := range t.Requests {
 		request := &t.Requests[i]
 		chain := t.chain(request)
@@ -238,7 +237,7 @@ func Replay(name string, capacity int64, t Trace) (Result, error) {
 			if !policy.HeadFirst(name) {
 				j = len(chain) - 1 - j
 			}
-			c.access(chain[j], policy.Access{Key: chain[j], Weight: 1, Position: int32(j), Length: int32(len(chain))})
+			c.access(chain, j)
 		}
 	}
 	res.Evicted = c.evicted
@@ -250,14 +249,31 @@ type cache struct {
 	policy   *policy.Policy
 	capacity int64
 	ids      map[uint64]policy.ID // resident blocks
-	keys     []uint64             // by ID
+	blocks   []residentBlock      // by ID
 	free     []policy.ID
 	evicted  int64
 	inserted int64
 }
 
-// access hits or inserts a block, then evicts down to the capacity.
-func (c *cache) access(key uint64, a policy.Access) {
+// residentBlock holds the keys of a block and of its parent. The head of a chain is its own parent.
+type residentBlock struct{ key, parent uint64 }
+
+func newCache(name string, capacity int64) (*cache, error) {
+	c := &cache{capacity: capacity, ids: make(map[uint64]policy.ID)}
+	parentOf := func(id policy.ID) (policy.ID, bool) {
+		parent, ok := c.ids[c.blocks[id].parent]
+		return parent, ok
+	}
+
+	var err error
+	c.policy, err = policy.New(name, capacity, &policy.Blocks{Parent: parentOf})
+	return c, err
+}
+
+// access hits or inserts block i of a chain, then evicts down to the capacity.
+func (c *cache) access(chain []uint64, i int) {
+	key, parent := chain[i], chain[max(i-1, 0)]
+	a := policy.Access{Key: key, Weight: 1, Position: int32(i), Length: int32(len(chain))}
 	if id, ok := c.ids[key]; ok {
 		c.policy.Hit(id, a)
 		return
@@ -268,11 +284,13 @@ func (c *cache) access(key uint64, a policy.Access) {
 		id = c.free[n-1]
 		c.free = c.free[:n-1]
 	} else {
-		id = policy.ID(len(c.keys))
-		c.keys = append(c.keys, 0)
+		id = policy.ID(len(c.blocks))
+		c.blocks = append(c.blocks, residentBlock{})
 	}
 
-	c.ids[key], c.keys[id] = id, key
+	c.ids[key], c.blocks[id] = id, residentBlock{key, parent}
+	_, hasParent := c.ids[parent]
+	a.Orphan = !hasParent
 	c.policy.Insert(id, a)
 	c.inserted++
 	for c.policy.Used() > c.capacity {
@@ -281,7 +299,7 @@ func (c *cache) access(key uint64, a policy.Access) {
 			break
 		}
 		c.policy.Evict(victim)
-		delete(c.ids, c.keys[victim])
+		delete(c.ids, c.blocks[victim].key)
 		c.free = append(c.free, victim)
 		c.evicted++
 	}

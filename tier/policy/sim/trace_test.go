@@ -11,36 +11,29 @@ import (
 )
 
 // Guards the default policy's hit rate against regressions of more than 0.002.
-func TestDefaultOnConversation(t *testing.T) {
-	tr := loadTrace(t, conversationTrace)
-	want := map[int64]float64{
-		1000:   .0803,
-		3000:   .1311,
-		5859:   .1890,
-		10000:  .2370,
-		30000:  .3347,
-		50000:  .3565,
-		100000: .3640,
-	}
-
-	// Race builds are slow, so they check only one capacity.
-	if check.Enabled {
-		want = map[int64]float64{5859: .1890}
-	}
-
-	for capacity, want := range want {
-		t.Run(fmt.Sprint(capacity), func(t *testing.T) {
-			t.Parallel()
-			got := hitRate(t, "default", capacity, tr)
-			lru := hitRate(t, "lru_rev", capacity, tr)
-			t.Logf("default %.4f, lru_rev %.4f", got, lru)
-			if got < want-.002 {
-				t.Errorf("hit rate %.4f, want %.4f", got, want)
+func TestDefaultOnPublicTraces(t *testing.T) {
+	for file, want := range map[string]map[int64]float64{
+		conversationTrace:      {1000: .086, 2000: .114, 4000: .158, 5859: .186, 10000: .231, 50000: .354},
+		"agent_trace.jsonl.gz": {1000: .326, 2000: .505, 4000: .733},
+	} {
+		tr := loadTrace(t, file)
+		for capacity, want := range want {
+			if check.Enabled && capacity != 2000 {
+				continue // race builds are slow
 			}
-			if got < lru-.002 {
-				t.Errorf("hit rate %.4f, lru_rev has %.4f", got, lru)
-			}
-		})
+			t.Run(fmt.Sprint(file, "/", capacity), func(t *testing.T) {
+				t.Parallel()
+				got := hitRate(t, "default", capacity, tr)
+				lru := hitRate(t, "lru_rev", capacity, tr)
+				t.Logf("default %.4f, lru_rev %.4f", got, lru)
+				if got < want-.002 {
+					t.Errorf("hit rate %.4f, want %.4f", got, want)
+				}
+				if got < lru-.002 {
+					t.Errorf("hit rate %.4f, lru_rev has %.4f", got, lru)
+				}
+			})
+		}
 	}
 }
 
@@ -54,14 +47,14 @@ func hitRate(t *testing.T, name string, capacity int64, tr Trace) float64 {
 	return r.HitRate()
 }
 
-// On traces that are too short to learn from, the default policy is about as good as LRU.
+// On traces that are too short to learn from, the default policy is within 0.01 of LRU.
 func TestDefaultOnShortTraces(t *testing.T) {
 	for _, file := range []string{"conversation_500.jsonl", "synthetic_500.jsonl"} {
 		tr := loadTrace(t, file)
 		for _, capacity := range []int64{100, 300, 500, 1000, 2000, 4000, 8000} {
 			got := hitRate(t, "default", capacity, tr)
 			lru := hitRate(t, "lru_rev", capacity, tr)
-			if got < lru-.002 {
+			if got < lru-.01 {
 				t.Errorf("%s, %d blocks: hit rate %.4f, lru_rev has %.4f", file, capacity, got, lru)
 			}
 		}

@@ -427,6 +427,7 @@ class _StreamSink:
         ns: Namespace,
         hashes: Sequence[bytes],
         first: int,
+        parent: bytes,
         parts: int,
         budget: Budget,
         began_after: int,
@@ -436,6 +437,7 @@ class _StreamSink:
         self._ns = ns
         self._hashes = hashes
         self._first = first
+        self._parent = parent
         self._parts = parts
         self._budget = budget
         self._bytes = 0
@@ -486,6 +488,7 @@ class _StreamSink:
             namespace_id=self._ns.id,
             block_hashes=pack_hashes(self._hashes[first : first + len(rows)]),
             first_block=self._first + first,
+            parent_hash=self._hashes[first - 1] if first else self._parent,
             parts=encode_parts(self._parts),
             durable=durable,
             retention=retention,
@@ -550,6 +553,7 @@ def reserve(
     ns: Namespace,
     hashes: Sequence[bytes],
     first: int,
+    parent: bytes,
     parts: int,
     durable: bool,
     began_after: int,
@@ -573,7 +577,7 @@ def reserve(
                 outcomes[i] = WriteOutcome.EXISTS
 
     # Allocate buffers for the remaining blocks, in order, until the budget is exhausted.
-    sink = _StreamSink(conn, ns, hashes, first, parts, budget, began_after)
+    sink = _StreamSink(conn, ns, hashes, first, parent, parts, budget, began_after)
     seen: set[bytes] = set()
     for i, block_hash in enumerate(hashes):
         if block_hash in seen:

@@ -437,6 +437,24 @@ class Client:
         request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
         return self._lookup_in_index(ns, request, 0, report=counted, prefix_only=not all_tiers)
 
+    def touch(self, ns: Namespace, hashes: Hashes) -> None:
+        """Tell the eviction policy that the engine has found a prefix in its own cache. Never blocks.
+
+        The report goes out with the next batch. It is dropped if the client is remote, disconnected or
+        backed up. A write of stored blocks has the same effect.
+
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes from the start of the chain.
+
+        Raises:
+            InvalidError: An argument is invalid.
+        """
+        conn = self._reconnector.conn
+        if conn is not None and not conn.streamed and self.attached and (blocks := count_blocks(hashes)):
+            request = {"namespace_id": ns.id, "block_hashes": pack_hashes(hashes)}
+            conn.reports.add({"request": request, "engine_hit": True}, blocks)
+
     def _lookup_in_index(
         self, ns: Namespace, request: Fields, parts: int, report: bool, prefix_only: bool
     ) -> Prefix | None:
@@ -712,6 +730,7 @@ class Client:
         hashes: Hashes,
         *,
         first_block: int = 0,
+        parent: bytes = b"",
         parts: int = 0,
         ttl: float = 0.0,
         timeout: float = 0.0,
@@ -725,6 +744,7 @@ class Client:
             ns: A registered namespace.
             hashes: Hashes of the blocks to write.
             first_block: Chain position of hashes[0].
+            parent: Hash of the block before hashes[0], so that the prompt is evicted from its end.
             parts: Parts to write, or 0 for those of this client's ranks.
             ttl: Time allowed until the commit, or 0 for the default of 60 seconds.
             timeout: Time that the node may spend freeing space, or 0 for the default of 1 second.
@@ -750,6 +770,7 @@ class Client:
                 ns,
                 unpack_hashes(pack_hashes(hashes)),
                 first_block,
+                parent,
                 parts,
                 durable,
                 self.latest_purge(call_timeout) if began_after is None else began_after,
@@ -762,6 +783,7 @@ class Client:
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes),
             first_block=first_block,
+            parent_hash=parent,
             parts=encode_parts(parts),
             ttl=to_duration(ttl),
             timeout=to_duration(timeout),
@@ -790,6 +812,7 @@ class Client:
         fill: Callable[[int, int, ByteArray], Any],
         *,
         first_block: int = 0,
+        parent: bytes = b"",
         parts: int = 0,
         durable: bool = False,
         retention: Retention | None = None,
@@ -805,6 +828,7 @@ class Client:
             fill: Called as fill(index in hashes, part, page) for each page that the node lacks. It
                 must fill the whole page, or return an array or tensor of the same size.
             first_block: Chain position of hashes[0].
+            parent: Hash of the block before hashes[0], so that the prompt is evicted from its end.
             parts: Parts to write, or 0 for those of this client's ranks.
             durable: Wait until the blocks are on disk.
             retention: Eviction hint for the blocks.
@@ -831,6 +855,7 @@ class Client:
             hashes,
             fill,
             first_block=first_block,
+            parent=parent,
             parts=parts,
             durable=durable,
             retention=retention,

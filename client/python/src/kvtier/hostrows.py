@@ -68,6 +68,7 @@ class HostRows:
         rows: Sequence[int],
         timeout: float = 0.0,
         began_after: int | None = None,
+        parent: bytes = b"",
     ) -> list[WriteOutcome]:
         """Store rows as blocks.
 
@@ -81,6 +82,7 @@ class HostRows:
             timeout: Total seconds that the node may spend freeing space; 0 means 1 second. It
                 does not limit the time spent copying.
             began_after: As for `Client.write`.
+            parent: As for `Client.write`.
 
         Returns:
             One outcome per block.
@@ -100,8 +102,9 @@ class HostRows:
         while len(outcomes) < len(hashes):
             remaining = max(deadline - time.monotonic(), _MIN_RESERVE_TIMEOUT)
             batch = slice(len(outcomes), len(outcomes) + batch_rows)
-            stored, began_after = self._store_batch(ns, hashes[batch], rows[batch], remaining, began_after)
+            stored, began_after = self._store_batch(ns, hashes[batch], rows[batch], remaining, began_after, parent)
             outcomes += stored
+            parent = hashes[len(outcomes) - 1]
 
             # Once the node has run out of space, later batches would fail too.
             if outcomes[-1] in (*_NO_SPACE_OUTCOMES, WriteOutcome.NOT_REACHED):
@@ -109,7 +112,13 @@ class HostRows:
         return outcomes
 
     def _store_batch(
-        self, ns: Namespace, hashes: Sequence[bytes], rows: Sequence[int], timeout: float, began_after: int | None
+        self,
+        ns: Namespace,
+        hashes: Sequence[bytes],
+        rows: Sequence[int],
+        timeout: float,
+        began_after: int | None,
+        parent: bytes,
     ) -> tuple[list[WriteOutcome], int]:
         """Reserve the blocks and commit those that the node grants, holding one fence throughout.
 
@@ -128,6 +137,7 @@ class HostRows:
             region_id=region,
             region_blocks=struct.pack(f"<{len(rows)}I", *rows),
             began_after=began_after,
+            parent_hash=parent,
         )
 
         try:

@@ -58,6 +58,7 @@ _STORE_TIMEOUT = 60.0  # seconds, including the wait for staging space
 _LOOKUP_THREADS = 2
 _MAX_TASKS = 4096  # queued or running; further tasks fail immediately
 _MAX_LOCKS = 1 << 16  # beyond this the oldest lock is dropped, and its load fetches again
+_MAX_PARENTS = 1 << 16  # looked-up keys whose parent is remembered for their store
 _CONTEXT_PARALLEL_SUFFIX = "##lmcache-dcp-layout"  # starts what LMCache then appends to the model's name
 
 _Scope = tuple[str, int, int]  # a key's model, rank and object group, which select its namespace
@@ -103,6 +104,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         self._namespaces: dict[tuple[_Scope, str, tuple[str, ...]], Namespace] = {}
         # By key, oldest first: the lease and row of each lock that LMCache holds.
         self._locks: OrderedDict[Any, list[tuple[_SharedLease, int]]] = OrderedDict()
+        self._parents: OrderedDict[Any, bytes] = OrderedDict()  # by key, oldest first; b"" starts a prompt
         self._lock_count = 0  # total number of locks
         self.failed = 0  # tasks that failed or were rejected
 
@@ -214,13 +216,18 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
     def _store(self, rows: list[int], keys: list[Any], objects: list[Any]) -> int:
         """Store objects and return the bytes newly written. Raises KvtierError if any is not stored."""
         written_bytes = 0
-        batches: dict[tuple[str, int, int | None], list[int]] = {}
+        batches: dict[tuple[str, int, int | None, tuple[int, bytes]], list[int]] = {}
+        run, previous = (0, b""), b""  # the first row and the parent of consecutive blocks
         for row in rows:  # a task may combine several requests
+            with self._lock:
+                if (known := self._parents.get(keys[row], previous)) != previous:
+                    run = row, known
+            previous = _hash_key(keys[row])
             began_after = keys[row].extra_attributes.get(BEGAN_AFTER, self._looked_up.get(keys[row]))
-            batches.setdefault((*_shape_of_object(objects[row]), began_after), []).append(row)
+            batches.setdefault((*_shape_of_object(objects[row]), began_after, run), []).append(row)
 
         refused: list[WriteOutcome] = []
-        for (shape, size, began_after), batch in batches.items():
+        for (shape, size, began_after, (_, parent)), batch in batches.items():
             ns = self._namespace(keys[batch[0]], shape, size)
             buffers = [_buffer(objects[row], size) for row in batch]
 
@@ -228,7 +235,9 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 page[:] = buffers[index]
 
             hashes = [_hash_key(keys[row]) for row in batch]
-            outcomes = self._client.write(ns, hashes, fill, timeout=_STORE_TIMEOUT, began_after=began_after)
+            outcomes = self._client.write(
+                ns, hashes, fill, parent=parent, timeout=_STORE_TIMEOUT, began_after=began_after
+            )
             new_keys = [keys[row] for row, o in zip(batch, outcomes, strict=True) if o is WriteOutcome.COMMITTED]
             if new_keys:
                 self._notify_keys_stored(new_keys, [size] * len(new_keys))
@@ -273,6 +282,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             ns = self._namespace(keys[rows[0]], *shape)
             counted = _counts_toward_hit_rate(scope)
             hashes = [_hash_key(keys[row]) for row in rows]
+            self._remember_parents([keys[row] for row in rows], hashes)
             tiers = self._client.lookup(ns, hashes, mode=Mode.SET, counted=counted).tiers
             found = [row for row, tier in zip(rows, tiers, strict=True) if tier is not Tier.NONE]
             if resident := [keys[row] for row, tier in zip(rows, tiers, strict=True) if tier is Tier.RAM]:
@@ -281,6 +291,14 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             log_failure("lookup", e)
             return []
         return found
+
+    def _remember_parents(self, keys: list[Any], hashes: list[bytes]) -> None:
+        """Note the order of a prompt's keys. LMCache shows it in the lookup, but not in the stores."""
+        with self._lock:
+            self._parents.setdefault(keys[0], b"")
+            self._parents.update(zip(keys[1:], hashes, strict=False))
+            while len(self._parents) > _MAX_PARENTS:
+                self._parents.popitem(last=False)
 
     def _lock_resident(self, keys: list[Any], ns: Namespace, counted: bool) -> None:
         """Lease the keys' pages and record one lock per page found."""

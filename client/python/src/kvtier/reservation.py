@@ -434,6 +434,7 @@ class Writer:
         fill: Callable[[int, int, ByteArray], Any],
         *,
         first_block: int = 0,
+        parent: bytes = b"",
         parts: int = 0,
         durable: bool = False,
         retention: Retention | None = None,
@@ -447,6 +448,7 @@ class Writer:
         self._hashes = hashes
         self._fill = fill
         self._first_block = first_block
+        self._parent = parent
         self._parts = parts
         self._durable = durable
         self._retention = retention
@@ -498,6 +500,7 @@ class Writer:
             self._ns,
             hashes,
             first_block=self._first_block + self._next_block,
+            parent=self._hashes[self._next_block - 1] if self._next_block else self._parent,
             parts=self._parts,
             timeout=self._reserve_timeout(remaining),
             durable=self._durable,

@@ -57,3 +57,4 @@ class SaveJob:
     blocks: BlockIDs
     retention: Retention | None = None
     began_after: int | None = None  # `Client.latest_purge` when the request began
+    parent: bytes = b""  # hash of the block before hashes[0]

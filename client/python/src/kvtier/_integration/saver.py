@@ -150,6 +150,7 @@ class Saver:
             self._link.namespace(),
             job.hashes[batch],
             first_block=job.first + batch.start,
+            parent=job.hashes[batch.start - 1] if batch.start else job.parent,
             parts=sum(1 << self._link.part(shard.name) for shard in shards),
             timeout=_RESERVE_TIMEOUT,
             began_after=save.began_after,

@@ -165,7 +165,9 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
     def _pages(self, chain: callers.Chain, hashes: bytes, transfers: list[Any]) -> Pages:
         slots = copy_slots(transfers, chain.keys[chain.first :])
-        return Pages(chain.first, hashes[chain.first * BLOCK_HASH_BYTES :], slots, self.record_transfer_ready())
+        start = chain.first * BLOCK_HASH_BYTES
+        parent = hashes[:start][-BLOCK_HASH_BYTES:]
+        return Pages(chain.first, hashes[start:], slots, self.record_transfer_ready(), parent)
 
     # Layer-wise loads, which SGLang never queues in prefetch mode.
 

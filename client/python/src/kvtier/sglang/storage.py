@@ -51,6 +51,12 @@ _SGLANG_KEY_PREFIXES = ("hicache_", "prefetch_")
 T = TypeVar("T")
 
 
+def _parent_of(extra_info: Any) -> bytes:
+    """Return the hash of the page before a batch. SGLang names it only with hicache_storage_pass_prefix_keys."""
+    prefix = getattr(extra_info, "prefix_keys", None)
+    return hash_keys(prefix[-1:]) if prefix else b""
+
+
 class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     """Implements HiCacheStorage. SGLang creates one per rank, then registers its host pools."""
 
@@ -164,23 +170,25 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         return self._load(KV, keys, host_indices)
 
     def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
-        return self._store(KV, keys, host_indices)
+        return self._store(KV, keys, host_indices, _parent_of(extra_info))
 
     def _load(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
         """Load pages into a pool and return each key's success. Errors become misses."""
         return self._errors_as_miss("load", lambda: self._read_into_pool(name, keys, indices), [False] * len(keys))
 
-    def _store(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
+    def _store(self, name: str, keys: list[str], indices: torch.Tensor, parent: bytes = b"") -> list[bool]:
         """Store a pool's pages and return each key's success."""
-        return self._errors_as_miss("store", lambda: self._write_from_pool(name, keys, indices), [False] * len(keys))
+        return self._errors_as_miss(
+            "store", lambda: self._write_from_pool(name, keys, indices, parent), [False] * len(keys)
+        )
 
     def _read_into_pool(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
         pool = self._pool(name)
         return [True] * len(keys) if pool.logical else self._fetch_pages(keys, pool.reader(keys, indices), name)
 
-    def _write_from_pool(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
+    def _write_from_pool(self, name: str, keys: list[str], indices: torch.Tensor, parent: bytes) -> list[bool]:
         pool = self._pool(name)
-        return [True] * len(keys) if pool.logical else self._write_pages(keys, pool.writer(keys, indices), name)
+        return [True] * len(keys) if pool.logical else self._write_pages(keys, pool.writer(keys, indices), name, parent)
 
     # The v2 interface: auxiliary pools.
 
@@ -283,7 +291,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         lease.release()  # raises LostError if a slot was reused during the copy
         return succeeded
 
-    def _write_pages(self, keys: list[str], fill: CopyPage, name: str = KV) -> list[bool]:
+    def _write_pages(self, keys: list[str], fill: CopyPage, name: str = KV, parent: bytes = b"") -> list[bool]:
         """Write the pages that the node lacks, using fill, and return whether each key is stored."""
         if not self._is_storage_writer and self._pool(name).replicated:
             return [True] * len(keys)  # another rank stores the same bytes
@@ -291,6 +299,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             self._namespace(name),
             unpack_hashes(hash_keys(keys)),
             lambda index, part, page: fill(index, page),
+            parent=parent,
             began_after=self._purges.began_after(keys),
         )
         return [outcome.stored for outcome in outcomes]

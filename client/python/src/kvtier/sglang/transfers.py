@@ -38,6 +38,7 @@ class Pages:
     hashes: bytes
     slots: dict[int, tuple[int, torch.Tensor]]  # by group: how many of the last blocks it has, and their slots
     ready: Any  # SGLang's TransferReady; the slots are valid after its first event
+    parent: bytes = b""  # hash of the block before the first
 
 
 class Transfers:
@@ -119,7 +120,8 @@ class Transfers:
 
         def start(hashes: list[bytes], ids: BlockIDs, result: Future[bool]) -> None:
             self._saves[job_id] = result
-            self._saver.submit(SaveJob(job_id, pages.first, hashes, ids, retention, began_after), pages.ready)
+            job = SaveJob(job_id, pages.first, hashes, ids, retention, began_after, pages.parent)
+            self._saver.submit(job, pages.ready)
 
         return self._start("save", pages, start)
 

@@ -368,8 +368,8 @@ class PrefixCache:
             ns = self._namespace()
             deadline = time.monotonic() + self._save_timeout
             for index, row in enumerate(rows):
-                hashes = self.hashes(row[:length])[first_block:]
-                if hashes:
+                hashes = self.hashes(row[:length])
+                if len(hashes) > first_block:
                     new_blocks += self._save_row(ns, cache, index, hashes, first_block, deadline)
         except Exception as e:
             self.stats.failed_saves += 1
@@ -378,7 +378,7 @@ class PrefixCache:
         return new_blocks
 
     def _save_row(self, ns: Namespace, cache: Any, row: int, hashes: list[bytes], first: int, deadline: float) -> int:
-        """Store the blocks of one batch row and return how many were new."""
+        """Store the blocks of one batch row from index first on, and return how many were new."""
 
         def fill(block: int, part: int, page: ByteArray) -> None:
             into = torch.from_numpy(page).view(self._shape.dtype)
@@ -390,7 +390,14 @@ class PrefixCache:
         remaining = deadline - time.monotonic()
         began_after = getattr(cache, "kvtier_began_after", None)
         outcomes = self.client.write(
-            ns, hashes, fill, first_block=first, retention=self._retention, timeout=remaining, began_after=began_after
+            ns,
+            hashes[first:],
+            fill,
+            first_block=first,
+            parent=hashes[first - 1] if first else b"",
+            retention=self._retention,
+            timeout=remaining,
+            began_after=began_after,
         )
         return sum(outcome.name == "COMMITTED" for outcome in outcomes)
 

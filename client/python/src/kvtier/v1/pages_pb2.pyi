@@ -294,14 +294,16 @@ class LookupReports(_message.Message):
     def __init__(self, reports: _Optional[_Iterable[_Union[LookupReport, _Mapping]]] = ...) -> None: ...
 
 class LookupReport(_message.Message):
-    __slots__ = ("request", "usable_blocks", "tiers")
+    __slots__ = ("request", "usable_blocks", "tiers", "engine_hit")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     TIERS_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_HIT_FIELD_NUMBER: _ClassVar[int]
     request: LookupRequest
     usable_blocks: int
     tiers: bytes
-    def __init__(self, request: _Optional[_Union[LookupRequest, _Mapping]] = ..., usable_blocks: _Optional[int] = ..., tiers: _Optional[bytes] = ...) -> None: ...
+    engine_hit: bool
+    def __init__(self, request: _Optional[_Union[LookupRequest, _Mapping]] = ..., usable_blocks: _Optional[int] = ..., tiers: _Optional[bytes] = ..., engine_hit: bool = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "first_block", "prefill_tokens_per_second", "uncounted", "windowed")
@@ -404,7 +406,7 @@ class RenewResponse(_message.Message):
     def __init__(self, unknown: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReserveRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "ttl", "timeout", "reservation", "region_id", "region_blocks", "durable", "began_after")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "ttl", "timeout", "reservation", "region_id", "region_blocks", "durable", "began_after", "parent_hash")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
@@ -417,6 +419,7 @@ class ReserveRequest(_message.Message):
     REGION_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     BEGAN_AFTER_FIELD_NUMBER: _ClassVar[int]
+    PARENT_HASH_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
     block_hashes: bytes
@@ -429,7 +432,8 @@ class ReserveRequest(_message.Message):
     region_blocks: bytes
     durable: bool
     began_after: int
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ..., began_after: _Optional[int] = ...) -> None: ...
+    parent_hash: bytes
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ..., began_after: _Optional[int] = ..., parent_hash: _Optional[bytes] = ...) -> None: ...
 
 class ReserveResponse(_message.Message):
     __slots__ = ("reservation", "outcomes", "slots", "in_flight_for", "parts", "began_after")
@@ -675,7 +679,7 @@ class WritePagesRequest(_message.Message):
     def __init__(self, header: _Optional[_Union[WritePagesHeader, _Mapping]] = ..., chunk: _Optional[_Union[PageChunk, _Mapping]] = ...) -> None: ...
 
 class WritePagesHeader(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "first_block", "parts", "durable", "retention", "began_after")
+    __slots__ = ("namespace_id", "block_hashes", "first_block", "parts", "durable", "retention", "began_after", "parent_hash")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
@@ -683,6 +687,7 @@ class WritePagesHeader(_message.Message):
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     BEGAN_AFTER_FIELD_NUMBER: _ClassVar[int]
+    PARENT_HASH_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     first_block: int
@@ -690,7 +695,8 @@ class WritePagesHeader(_message.Message):
     durable: bool
     retention: Retention
     began_after: int
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., began_after: _Optional[int] = ...) -> None: ...
+    parent_hash: bytes
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., began_after: _Optional[int] = ..., parent_hash: _Optional[bytes] = ...) -> None: ...
 
 class WritePagesResponse(_message.Message):
     __slots__ = ("outcomes",)

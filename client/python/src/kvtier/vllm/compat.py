@@ -137,3 +137,8 @@ def tier_request_context() -> Any:
     from vllm.v1.kv_offload.tiering import base
 
     return getattr(base, "SecondaryTierRequestContext", base.RequestOffloadingContext)()
+
+
+def offload_keys(req_context: Any) -> list[Any]:
+    """Return a request's offload keys, in the order of each group's chain. Older releases do not list them."""
+    return list(getattr(req_context, "_offload_key_positions", ()))

@@ -216,7 +216,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     def submit_store(self, job_metadata: Any) -> None:
         began_after = self._began_after.get(job_metadata.req_context.req_id)
-        self._submit(job_metadata, self._store_threads, lambda keys, rows: self._store(keys, rows, began_after))
+        chain = compat.offload_keys(job_metadata.req_context)
+        self._submit(job_metadata, self._store_threads, lambda keys, rows: self._store(keys, rows, began_after, chain))
 
     def submit_load(self, job_metadata: Any) -> None:
         deadline = time.monotonic() + self._fetch_timeout  # includes time queued for a thread
@@ -255,21 +256,30 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             transfer_bytes=len(succeeded_keys) * self._row_bytes,
         )
 
-    def _store(self, keys: list[Any], rows: list[int], began_after: int | None) -> tuple[list[bool], list[Any]]:
-        """Store rows. Returns each key's success, and the keys that were not stored before."""
+    def _store(
+        self, keys: list[Any], rows: list[int], began_after: int | None, chain: list[Any]
+    ) -> tuple[list[bool], list[Any]]:
+        """Store rows of the request whose keys are chain. Returns each key's success, and the keys that are new."""
 
         def fill(index: int, part: int, page: ByteArray) -> None:
             page[:] = self._rows[rows[index]]
 
         hashes = self._hashes(keys)
+        parent = self._parent_of(keys[0], chain) if keys else b""
         if self._host_rows is not None:
-            outcomes = self._host_rows.store(self._namespace(), hashes, rows, _STORE_TIMEOUT, began_after)
+            outcomes = self._host_rows.store(self._namespace(), hashes, rows, _STORE_TIMEOUT, began_after, parent)
         else:
             outcomes = self._client.write(
-                self._namespace(), hashes, fill, timeout=_STORE_TIMEOUT, began_after=began_after
+                self._namespace(), hashes, fill, parent=parent, timeout=_STORE_TIMEOUT, began_after=began_after
             )
         new_keys = [key for key, outcome in zip(keys, outcomes, strict=True) if outcome is WriteOutcome.COMMITTED]
         return [outcome.stored for outcome in outcomes], new_keys
+
+    def _parent_of(self, key: Any, chain: list[Any]) -> bytes:
+        """Return the hash of the key before `key` in its KV cache group, or b"" if there is none."""
+        group = offload.get_offload_group_idx(key)
+        earlier = reversed(chain[: chain.index(key)] if key in chain else [])
+        return next((self._hashes([k])[0] for k in earlier if offload.get_offload_group_idx(k) == group), b"")
 
     def _load(self, keys: list[Any], rows: list[int], deadline: float) -> tuple[list[bool], list[Any]]:
         """Copy pages into rows. Returns each key's success and, to match `_store`, an empty list."""

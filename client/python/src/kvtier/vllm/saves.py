@@ -170,7 +170,8 @@ class SavePlanner:
 
     def _new_save(self, state: RequestSaveState, first: int, *, retried: int = 0, publish: bool = True) -> _Save:
         """Return a save that has no blocks yet. retried masks those that failed before."""
-        job = SaveJob(0, first, [], {}, state.retention, state.began_after)
+        parent = state.hashes(first - 1, first)[0] if first else b""
+        job = SaveJob(0, first, [], {}, state.retention, state.began_after, parent)
         return _Save(job, state, [], self._num_workers, retried, publish)
 
     def _extend(self, save: _Save, end: int) -> None:

@@ -302,6 +302,7 @@ class Scheduler:
         tracked.computed_tokens = 0
         tracked.has_stale_blocks = False
         match, tracked.match = tracked.match, None
+        self._report_engine_hit(tracked, loads=external_tokens > 0)
         if not external_tokens:
             self._skip_saves_of_other_sizes(tracked)
             return
@@ -336,6 +337,13 @@ class Scheduler:
         self._loads[request.request_id] = _Load(tracked, job, match.block_hashes, tiers, end - first, time.monotonic())
         tracked.loads += 1
         tracked.has_unused_load = True
+
+    def _report_engine_hit(self, tracked: _Request, loads: bool) -> None:
+        """Refresh the node's copy of the prefix in vLLM's own cache, unless the request's saves will offer it."""
+        state, ns = tracked.save_state, self.link.registered
+        is_first_admission = not tracked.loads and not state.request.num_preemptions
+        if is_first_admission and ns is not None and state.salt is not None and (loads or not self._may_save(tracked)):
+            self.link.client.touch(ns, state.hashes(0, min(tracked.num_cached_blocks, ns.layout.max_call_blocks)))
 
     def _skip_saves_of_other_sizes(self, tracked: _Request) -> None:
         """Do not store the blocks in vLLM's own cache again if another tensor-parallel size has them."""

@@ -1,0 +1,44 @@
+package tier
+
+import (
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
+)
+
+// This file gives the eviction policies what they cannot see for themselves: the reuse in an engine's
+// own cache, and the reuse before a restart.
+
+// Learned is what one tenant's eviction policies have learned about its traffic. It names no block.
+type Learned struct {
+	RAM, Disk *policy.Model // nil if nothing
+}
+
+// Learned returns the value of Config.Learned for the next start. It may be called after Close.
+func (h *Hierarchy) Learned() map[string]Learned {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	learned := make(map[string]Learned)
+	for _, t := range h.namespaces.tenants {
+		learned[t.name] = Learned{
+			RAM:  h.catalog.ram.shares[t.num].policy.Model(),
+			Disk: h.catalog.disk.shares[t.num].policy.Model(),
+		}
+	}
+	return learned
+}
+
+// Touch counts a use of the consecutive blocks that an engine has found in its own cache. It loads
+// nothing, and ignores blocks that are not stored. It returns the errors of Lookup.
+func (h *Hierarchy) Touch(ns paging.NamespaceID, hashes []paging.BlockHash) error {
+	now := nowSeconds()
+	var previous blockRef
+	return h.forEachBlock(ns, hashes, func(_ int, b *block) {
+		c := h.catalog
+		c.index.link(b, c.index.resolve(previous))
+		previous = b.ref()
+		if !c.storedParts(b).IsEmpty() {
+			h.mu.applyHit(hit{block: b, level: c.ram, now: now})
+		}
+	})
+}

@@ -1,0 +1,132 @@
+package tier
+
+import (
+	"cmp"
+	"encoding/binary"
+	"math/bits"
+	"slices"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
+)
+
+// This file links each block to its parent, the block before it in its chain. The eviction policies use
+// the links to shorten a prompt from its end.
+//
+// Parents are hints from clients. Writes and transfers name them, and every read of consecutive blocks
+// fills in the missing ones. A link stays within one namespace and leads to the previous position, so
+// links cannot form a cycle.
+
+// evictedParent is the parent of a block that arrived after its parent was evicted. It resolves to nil.
+var evictedParent = blockRef{version: 1}
+
+// maxAwaitedParents bounds index.awaitedParents.
+const maxAwaitedParents = 1 << 16
+
+// link makes parent, which may be nil, the parent of b, unless b has one or cannot follow it.
+func (idx *index) link(b, parent *block) {
+	follows := parent != nil && parent.ns == b.ns && parent.position+1 == b.position
+	if follows && idx.resolve(b.parent) == nil {
+		b.parent = parent.ref()
+	}
+}
+
+// hasLostParent reports whether b's parent has left this node.
+func (idx *index) hasLostParent(b *block) bool {
+	return b.parent != blockRef{} && idx.resolve(b.parent) == nil
+}
+
+// linkByHash links b to the block with the given hash, now or when that arrives. A zero hash does nothing.
+func (c *catalog) linkByHash(b *block, hash *paging.BlockHash) {
+	idx := c.index
+	if *hash == (paging.BlockHash{}) || idx.resolve(b.parent) != nil {
+		return
+	}
+
+	n := idx.namespaceOf(b)
+	parent := idx.find(n, hash)
+	idx.link(b, parent)
+	if parent != nil && !c.storedParts(parent).IsEmpty() {
+		return
+	}
+
+	key := policyKey(n, hash)
+	wasEvicted := c.ram.shareOf(b).policy.WasEvicted(key) || c.disk.shareOf(b).policy.WasEvicted(key)
+	if parent == nil && wasEvicted {
+		b.parent = evictedParent
+	}
+
+	// Bound the map by clearing it. The next read of a forgotten child links it.
+	if len(idx.awaitedParents) >= maxAwaitedParents {
+		clear(idx.awaitedParents)
+	}
+	idx.awaitedParents[key] = b.ref()
+}
+
+// adoptChild links the block that arrived before b, if there is one. b has just entered the policy.
+func (l *level) adoptChild(b *block, key uint64) {
+	if child := l.index.resolve(l.index.awaitedParents[key]); child != nil {
+		l.index.link(child, b)
+		l.linkInPolicy(child)
+	}
+}
+
+// linkInPolicy makes the policy look for b's parent again.
+func (l *level) linkInPolicy(b *block) {
+	if c := l.copyOf(b); c != nil && c.has(inPolicy) {
+		l.shareOf(b).policy.Link(policy.ID(l.copyID(b)))
+	}
+}
+
+// parentInPolicy implements policy.Blocks.Parent.
+func (l *level) parentInPolicy(id policy.ID) (policy.ID, bool) {
+	parent := l.index.resolve(l.index.at(l.copies.at(uint32(id)).block).parent)
+	if parent == nil {
+		return 0, false
+	}
+	copyID := l.copyID(parent)
+	return policy.ID(copyID), copyID != 0 && l.copies.at(copyID).has(inPolicy)
+}
+
+// Parents returns the parent of each block, or a zero hash if the block or its parent is not on this node.
+// It returns the errors of Lookup.
+func (h *Hierarchy) Parents(ns paging.NamespaceID, hashes []paging.BlockHash) ([]paging.BlockHash, error) {
+	parents := make([]paging.BlockHash, len(hashes))
+	err := h.forEachBlock(ns, hashes, func(i int, b *block) {
+		if parent := h.catalog.index.resolve(b.parent); parent != nil {
+			parents[i] = parent.hash
+		}
+	})
+	return parents, err
+}
+
+// fingerprint shortens a block hash to the value of Page.Parent.
+func fingerprint(hash *paging.BlockHash) (sum uint64) {
+	for word := range slices.Chunk(hash[:], 8) {
+		sum = bits.RotateLeft64(sum*goldenRatio, 29) + binary.LittleEndian.Uint64(word)
+	}
+	return sum
+}
+
+// fingerprinted pairs a block with its own fingerprint, or that of its parent.
+type fingerprinted struct {
+	block       blockRef
+	ns          uint32
+	fingerprint uint64
+}
+
+func compareFingerprints(a, b fingerprinted) int {
+	return cmp.Or(cmp.Compare(a.fingerprint, b.fingerprint), cmp.Compare(a.ns, b.ns))
+}
+
+// findParents returns the parent of each child among blocks, or a zero blockRef. It sorts blocks.
+func findParents(children, blocks []fingerprinted) []blockRef {
+	slices.SortFunc(blocks, compareFingerprints)
+	parents := make([]blockRef, len(children))
+	for i, child := range children {
+		if at, found := slices.BinarySearchFunc(blocks, child, compareFingerprints); found {
+			parents[i] = blocks[at].block
+		}
+	}
+	return parents
+}
