@@ -44,7 +44,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	n := testNode{servertest.Start(t, ramAndDiskConfig(t), drivers)}
 	c := n.client(t, client.Config{})
 	ns, hashes := writeAndFlush(t, n, c, 300)
-	dropResidentBlocks(t, c, ns, hashes)
+	demoteBlocks(t, c, ns, hashes)
 	unblock := make(chan struct{})
 	disk.SetLoad(func(context.Context, tier.Page) error { <-unblock; return nil })
 	defer close(unblock)
@@ -172,6 +172,7 @@ func TestDiskMetrics(t *testing.T) {
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
 	ns, hashes := writeAndFlush(t, n, c, 300)
+	demoteBlocks(t, c, ns, hashes)
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:50], Timeout: 10 * time.Second})
 	if err != nil || l.UsableBlocks != 50 {
 		t.Fatalf("fetch: %+v, %v", l, err)

@@ -95,6 +95,7 @@ func churnRAM(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, totalBytes i
 			if i := bytes.IndexByte(outcomes, stagingFull); i >= 0 {
 				handled = i
 			}
+			e.put(ns, hashes[:handled]) // a second use, so that they displace reused blocks too
 			hashes = hashes[handled:]
 		}
 	}

@@ -225,23 +225,11 @@ func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 	}
 }
 
-// dropResidentBlocks drops those of the blocks that are in RAM. That makes room for a prefetch,
-// which does not evict recently used blocks.
-func dropResidentBlocks(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
+// demoteBlocks leaves flushed blocks on disk only. That makes room for a prefetch, which does not evict
+// recently used blocks.
+func demoteBlocks(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
-	p, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	var resident []paging.BlockHash
-	for i, tier := range p.Tiers {
-		if tier == client.TierRAM {
-			resident = append(resident, hashes[i])
-		}
-	}
-
-	if _, err := c.Drop(t.Context(), ns, resident); err != nil {
+	if _, err := c.Demote(t.Context(), ns, hashes, client.TierRAM); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -252,8 +240,8 @@ func TestPrefetch(t *testing.T) {
 	node := startNode(t, ramAndDiskConfig(t))
 	engine := node.client(t, client.Config{})
 	ns, hashes := writeAndFlush(t, node, engine, 300 /* blocks */)
-	cold := hashes[:20] // written first, evicted first
-	dropResidentBlocks(t, engine, ns, hashes)
+	cold := hashes[:20]
+	demoteBlocks(t, engine, ns, hashes)
 	lookup, err := engine.Lookup(t.Context(), ns, cold, paging.PartSet{})
 	if err != nil || lookup.UsableBlocks != 20 || lookup.Tiers[0] != client.TierNVMe {
 		t.Fatalf("lookup: %+v, %v", lookup, err)
@@ -287,7 +275,7 @@ func TestPrefetchEnds(t *testing.T) {
 	node := startNode(t, ramAndDiskConfig(t))
 	engine := node.client(t, client.Config{})
 	ns, hashes := writeAndFlush(t, node, engine, 300 /* blocks */)
-	dropResidentBlocks(t, engine, ns, hashes)
+	demoteBlocks(t, engine, ns, hashes)
 	prefetcher := node.attachRaw(t, noToken, &kvtierv1.Hello{})
 	startPrefetch := func() uint64 {
 		res, err := prefetcher.pages.Prefetch(prefetcher.ctx, &kvtierv1.PrefetchRequest{

@@ -373,7 +373,7 @@ func (c *catalog) markDirty(b *block, u urgency) {
 	// Urgency only rises here, so a later write cannot delay a block that a durable commit is
 	// waiting for.
 	u = max(u, urgencyOf(b))
-	if cp.dirty >= u || (b.lowValue && u < flushNow) || c.partsMissingBelow(c.ram, b).IsEmpty() {
+	if cp.dirty >= u || (b.has(lowValue) && u < flushNow) || c.partsMissingBelow(c.ram, b).IsEmpty() {
 		return
 	}
 

@@ -107,7 +107,7 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 			assertf(blockCopy != nil && b.has(interior), "block %d is listed as spare in %v", b.id, lvl.kind)
 		}
 		if hasKey(lvl.shareOf(b).lowValue.entries, b.id) {
-			assertf(blockCopy != nil && b.lowValue, "block %d is listed as low-value in %v", b.id, lvl.kind)
+			assertf(blockCopy != nil && b.has(lowValue), "block %d is listed as low-value in %v", b.id, lvl.kind)
 		}
 		if blockCopy == nil {
 			assertf(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, lvl.kind)

@@ -29,11 +29,10 @@ type block struct {
 	flags    blockFlags
 	hits     uint8 // saturates at 255
 	priority uint8
-	lowValue bool // ranks below priority 0; see lowvalue.go
 }
 
 // blockFlags is a bit set that describes the state of a block.
-type blockFlags uint8
+type blockFlags uint16
 
 const (
 	dropped    blockFlags = 1 << iota // no longer found by its hash; freed once unpinned
@@ -41,6 +40,9 @@ const (
 	hasTTL                            // its priority expires
 	staleMeta                         // the disks have not recorded its last use
 	hitEarly                          // see isNewUse
+	lowValue                          // ranks below priority 0; see lowvalue.go
+	hadChild                          // a block has been linked to it
+	forked                            // more than one has, so chains share it
 
 	// The windowTracker maintains these for models with sliding-window attention.
 	interior     // far from the end of its chain, so its window pages are spare

@@ -350,7 +350,7 @@ func (l *level) freePages(b *block, parts paging.PartSet) (bytes int64) {
 		l.blocks--
 	}
 	l.updateSpare(b)
-	if b.lowValue {
+	if b.has(lowValue) {
 		l.updateLowValue(b)
 	}
 	return bytes
@@ -413,7 +413,7 @@ func (l *level) makeEvictable(b *block, c *blockCopy) {
 	if b.has(interior) {
 		l.updateSpare(b)
 	}
-	if b.lowValue {
+	if b.has(lowValue) {
 		l.updateLowValue(b)
 	}
 }

@@ -13,7 +13,7 @@ import (
 
 // lower makes b a low-value block.
 func (c *catalog) lower(b *block) {
-	b.lowValue = true
+	b.flags |= lowValue
 	if cp := c.ram.copyOf(b); cp != nil && cp.dirty < flushNow && !cp.has(flushing) {
 		c.markClean(b)
 	}
@@ -24,11 +24,11 @@ func (c *catalog) lower(b *block) {
 
 // restore undoes lower.
 func (c *catalog) restore(b *block) {
-	if !b.lowValue {
+	if !b.has(lowValue) {
 		return
 	}
 
-	b.lowValue = false
+	b.flags &^= lowValue
 	c.markDirty(b, flushEventually)
 	for _, l := range c.levels {
 		l.updateLowValue(b)
@@ -37,7 +37,7 @@ func (c *catalog) restore(b *block) {
 
 // displayPriority returns b's current priority, or -1 if it is a low-value block.
 func (c *catalog) displayPriority(b *block, now uint32) int {
-	if b.lowValue {
+	if b.has(lowValue) {
 		return -1
 	}
 	return int(c.index.priorityOf(b, now))
@@ -46,7 +46,7 @@ func (c *catalog) displayPriority(b *block, now uint32) int {
 // updateLowValue keeps the tenant's list of low-value copies up to date for b.
 func (l *level) updateLowValue(b *block) {
 	list := &l.shareOf(b).lowValue
-	if c := l.copyOf(b); b.lowValue && c != nil && c.units > 0 {
+	if c := l.copyOf(b); b.has(lowValue) && c != nil && c.units > 0 {
 		list.pushBack(b.id, c.bytes())
 	} else {
 		list.remove(b.id)
@@ -70,8 +70,8 @@ func (l *level) lowValueVictim(s *tenantShare, exclude func(*block) bool) *block
 }
 
 // LowerChain makes the end of a chain low-value, and returns how many stored blocks that affects. It
-// spares the prefix up to the last block that has had a hit, or that has a priority above maxPriority.
-// It returns the errors of Lookup.
+// spares the prefix up to the last block that another chain continues, or that has a priority above
+// maxPriority. It returns the errors of Lookup.
 func (h *Hierarchy) LowerChain(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
@@ -79,7 +79,8 @@ func (h *Hierarchy) LowerChain(
 ) (lowered int, err error) {
 	c, now, first := h.catalog, nowSeconds(), 0
 	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
-		if b.hits > 0 || c.index.priorityOf(b, now) > maxPriority {
+		isShared := b.has(forked) || (i == len(hashes)-1 && b.has(hadChild))
+		if isShared || c.index.priorityOf(b, now) > maxPriority {
 			first = i + 1
 		}
 	})

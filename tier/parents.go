@@ -28,6 +28,10 @@ func (idx *index) link(b, parent *block) {
 	follows := parent != nil && parent.ns == b.ns && parent.position+1 == b.position
 	if follows && idx.resolve(b.parent) == nil {
 		b.parent = parent.ref()
+		if parent.has(hadChild) {
+			parent.flags |= forked
+		}
+		parent.flags |= hadChild
 	}
 }
 

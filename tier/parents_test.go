@@ -70,6 +70,7 @@ func (cache *testCache) checkShortenedFromEnd(hashes []paging.BlockHash) {
 			return
 		}
 		cache.saveInSteps(promptHashes(1000+other, 8), 0, 8)
+		cache.fetchPrefixLen(promptHashes(1000+other, 8)) // so that it can displace a reused prompt
 	}
 	cache.t.Fatal("the prompt was not evicted gradually")
 }

@@ -578,6 +578,7 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 		reader.Close()
 		for c := range 40 {
 			cache.putDurable(promptHashes(200+c, 16))
+			cache.fetchPrefixLen(promptHashes(200+c, 16)) // only reused blocks displace one that a peer has read
 		}
 
 		if _, onDisk := cache.inRAMAndOnDisk(hashes[0]); onDisk {

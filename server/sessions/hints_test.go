@@ -58,20 +58,20 @@ func TestEndedSessionIsLowered(t *testing.T) {
 		owner, other := tc.Nodes[0], tc.Nodes[1]
 		owner.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
 		owner.writeAndAppend("s", chainA, 0, 5)
-		shared, err := owner.Tiers.Fetch(t.Context(),
-			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: chain(chainA, 0, 2)})
-		if err != nil {
-			t.Fatal(err)
-		}
-		shared.Release()
+		owner.pin(chain(chainA, 0, 5))() // its own next turn
+
+		// Another prompt shares its first two blocks.
+		owner.writePages(slices.Concat(chain(chainA, 0, 2), chain(chainA+1, 2, 1)), 0)
 
 		if affected, err := other.hint("t", "s", true /* ended */); err != nil || affected != 3 {
 			t.Errorf("the hint affected %d blocks, %v; want 3", affected, err)
 		}
 		blocks, err := owner.Tiers.Blocks(tier.BlockQuery{Limit: 100})
-		priorities := make([]int, len(blocks))
+		priorities := make([]int, 5)
 		for _, b := range blocks {
-			priorities[b.Position] = b.Priority
+			if i := slices.Index(chain(chainA, 0, 5), b.ID.Hash); i >= 0 {
+				priorities[i] = b.Priority
+			}
 		}
 		if want := []int{70, 70, -1, -1, -1}; err != nil || !slices.Equal(priorities, want) {
 			t.Errorf("priorities %v, %v; want %v", priorities, err, want)
