@@ -80,6 +80,10 @@ func (cache *testCache) start(cfg tier.Config, disks ...tier.Durable) {
 
 	cache.t.Cleanup(func() {
 		if !cache.expectLeakedSlots {
+			// An abandoned read keeps its slot until the driver returns, which the invariants do not allow for.
+			for tries := 0; tries < 600 && h.Metrics().InFlightBytes+h.Metrics().DeviceInFlight > 0; tries++ {
+				time.Sleep(100 * time.Millisecond)
+			}
 			h.CheckInvariants()
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)

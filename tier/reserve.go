@@ -201,7 +201,8 @@ func (res *Reservation) linkLocked(i int, req *ReserveRequest) {
 // recordReuseLocked counts an offer of the stored block of row i as a hit. The engine has either computed
 // it again, or found it in its own cache.
 func (res *Reservation) recordReuseLocked(i, rows int, now time.Time) {
-	if blk := res.h.catalog.index.resolve(res.rows[i].block); blk != nil {
+	hasPages := !res.ns.pagesAt(res.first+i, res.parts).IsEmpty()
+	if blk := res.h.catalog.index.resolve(res.rows[i].block); blk != nil && hasPages {
 		res.h.mu.applyHit(hit{
 			block: blk, level: res.h.catalog.ram, now: uint32(now.Unix()),
 			length: int32(res.first + rows), otherRank: !res.parts.Has(0),
