@@ -100,6 +100,16 @@ func (r *release) testInstall(t *testing.T) {
 		kubectl -n $namespace create quota all --hard requests.cpu=100,requests.memory=1Ti,limits.memory=1Ti
 		kubectl -n $namespace wait quota/all --for 'jsonpath={.status.hard}' `+waitFlag+`
 	done`)
+
+	// This pod is older than the admission policy, and waits for its claim until testReconfigure.
+	kubectl(t, "create", "namespace", "legacy")
+	kubectl(t, "label", "namespace/legacy", "pod-security.kubernetes.io/enforce=baseline")
+	kubectl(t, "-n", "legacy", "wait", "serviceaccount/default", "--for=create", waitFlag)
+	early := enginePod{namespace: "legacy", name: "early", server: "gpu-1", volume: writableClaim}
+	if out, err := early.create(); err != nil {
+		t.Fatal(out)
+	}
+
 	r.follow(t, "kvtier cert ca")
 	r.follow(t, "cat > values.yaml")
 	r.follow(t, "helm upgrade --install")
@@ -281,16 +291,15 @@ func (r *release) testHostilePod(t *testing.T, namespace string, uid, gid int) {
 // testReconfigure applies testdata/values.yaml.
 func (r *release) testReconfigure(t *testing.T) {
 	kubectl(t, "create", "secret", "generic", "tokens", "--from-literal=chat="+tenantToken)
-	kubectl(t, "create", "namespace", "legacy")
-	kubectl(t, "label", "namespace/legacy", "pod-security.kubernetes.io/enforce=baseline")
-	kubectl(t, "-n", "legacy", "wait", "serviceaccount/default", "--for=create", waitFlag)
 
-	// A pod that already waits for the claim has escaped the admission policy.
-	const upgrade = "helm upgrade kvtier deploy/helm/kvtier -f values.yaml -f deploy/testdata/values.yaml"
-	early := enginePod{namespace: "legacy", name: "early", server: "gpu-1", volume: writableClaim}
-	if out, err := early.create(); err != nil {
-		t.Fatal(out)
+	// The policy also covers a namespace that is not listed, where a claim may have been left behind.
+	late := enginePod{namespace: "legacy", name: "late", server: "gpu-1", volume: writableClaim}
+	if out, err := late.create("--dry-run=server"); err == nil || !strings.Contains(out, "needs readOnly") {
+		t.Errorf("a writable claim in an unlisted namespace was not refused:\n%s", out)
 	}
+
+	// The pod that testInstall created has escaped the admission policy.
+	const upgrade = "helm upgrade kvtier deploy/helm/kvtier -f values.yaml -f deploy/testdata/values.yaml"
 	if out := r.shell(t, upgrade+" 2>&1 || true"); !strings.Contains(out, "legacy/early would get write access") {
 		t.Fatalf("helm did not refuse the namespace:\n%s", out)
 	}

@@ -30,7 +30,7 @@ spec:
       message: "the claim {{ $claim }} needs readOnly: true in the pod's persistentVolumeClaim"
     # The kubelet creates a missing subPath even in a read-only volume, where it could block a socket.
     - expression: >-
-        variables.volumes.all(v, (object.spec.containers + object.spec.?initContainers.orValue([])).all(c,
+        variables.volumes.all(v, (dyn(object.spec.containers) + object.spec.?initContainers.orValue([])).all(c,
           c.?volumeMounts.orValue([]).all(m, m.name != v.name || !has(m.subPath) && !has(m.subPathExpr))))
       message: "the claim {{ $claim }} must be mounted without a subPath"
 ---
@@ -41,15 +41,13 @@ metadata:
   labels: {{- include "kvtier.labels" . | nindent 4 }}
 spec:
   policyName: {{ $prefix }}
+  # This covers every namespace, because a claim can outlive its entry in engineNamespaces: a GitOps
+  # tool may not prune it, and the namespace's users can annotate it so that Helm keeps it.
   validationActions: [Deny]
-  matchResources:
-    namespaceSelector:
-      matchExpressions:
-        - {key: kubernetes.io/metadata.name, operator: In, values: {{ toJson .Values.engineNamespaces }}}
 
 {{- range $namespace := .Values.engineNamespaces }}
 
-{{- /* The policy has not seen the pods that were created before their namespace was listed. */}}
+{{- /* The policy has not seen the pods that were created before it. */}}
 {{- range $pod := (lookup "v1" "Pod" $namespace "").items }}
 {{- range $pod.spec.volumes }}
 {{- if and (eq (dig "persistentVolumeClaim" "claimName" "" .) $claim) (not .persistentVolumeClaim.readOnly) }}
