@@ -48,7 +48,7 @@ func TestChartTemplates(t *testing.T) {
 	t.Run("bad values are refused", func(t *testing.T) {
 		for _, value := range []string{
 			"rma=1Gi", "ram=lots", "init.expect=0", "disks.paths={nvme}", "config.bootstrap=true", "gpus.hbm=2Gi",
-			"vllmExample.enabled=true,vllmExample.image=vllm",
+			"vllmExample.enabled=true,vllmExample.image=vllm", "disks.size=0", "disks.size=0Gi",
 		} {
 			if exec.Command("helm", "template", chart, "--set", value).Run() == nil {
 				t.Errorf("helm accepted the invalid value %s", value)

@@ -305,6 +305,10 @@ func (r *release) testReconfigure(t *testing.T) {
 	}
 	kubectl(t, "-n", "legacy", "delete", "pod/early")
 
+	if out := r.shell(t, upgrade+" --set socket.path=/run/moved 2>&1 || true"); !strings.Contains(out, "first delete") {
+		t.Fatalf("helm did not refuse to move the sockets away from the claims:\n%s", out)
+	}
+
 	// The API server must also accept the values that this cluster cannot run.
 	r.shell(t, r.template("daemonset.yaml", "gpus.hbm=2Gi,statePath=,ipv6=true")+
 		" -f deploy/testdata/values.yaml | kubectl replace --dry-run=server -f -")

@@ -71,6 +71,9 @@ capabilities: {drop: [ALL]}
 join: {{ include "kvtier.host" . }}:7441
 socket-group: {{ .Values.socket.group | int64 | quote }}
 ram: {{ .Values.ram | quote }}
+{{- if not (regexMatch "[1-9]" (toString .Values.disks.size)) }}
+{{- fail "disks.size must be at least 16Mi, because a cluster member needs a disk" }}
+{{- end }}
 nvme: {{ .Values.disks.size | quote }}
 {{- if .Values.disks.paths }}
 nvme-dir:

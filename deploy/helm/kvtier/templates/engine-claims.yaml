@@ -55,6 +55,12 @@ spec:
 {{- end }}
 {{- end }}
 {{- end }}
+
+{{- /* A volume's path is immutable. Helm would fail only after it had moved the nodes' sockets. */}}
+{{- $volume := lookup "v1" "PersistentVolume" "" (printf "%s.%s" $prefix $namespace) }}
+{{- if and $volume (ne $volume.spec.hostPath.path $.Values.socket.path) }}
+{{- fail (printf "to change socket.path, first delete the claim %s/%s and its volume" $namespace $claim) }}
+{{- end }}
 ---
 apiVersion: v1
 kind: PersistentVolume
