@@ -435,7 +435,7 @@ func (c *catalog) recordHit(h hit) {
 	}
 
 	// Write a reused block to disk soon, even if the disk has evicted it before. A block is not
-	// urgent if it has just arrived from a peer, or if the disk only lacks sliding-window pages
+	// urgent if a peer has a copy too, or if the disk only lacks sliding-window pages
 	// that no request is likely to need (see windowTracker).
 	if !h.remote && !c.index.namespaceOf(b).spareParts(b).Contains(c.partsMissingBelow(c.ram, b)) {
 		c.markDirty(b, flushSoon)

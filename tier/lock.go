@@ -41,7 +41,7 @@ type hit struct {
 	level  *level // the level that served it
 	now    uint32 // Unix seconds
 	length int32  // chain length of the request, or 0 if unknown
-	remote bool   // the block has just arrived from a peer
+	remote bool   // the block has just come from a peer, or is going to one
 
 	otherRank bool // another call stands for the request; see countsTokens
 }

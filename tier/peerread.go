@@ -93,7 +93,9 @@ func (h *Hierarchy) OpenPeerReader(id paging.NamespaceID, blocks []paging.BlockP
 		row.block = blk
 		row.ramRefs = slices.Clone(catalog.ram.refsOf(blk))
 		row.sums = slices.Clone(catalog.index.sumsOf(blk))
-		h.mu.applyHit(hit{block: blk, level: catalog.ram, now: ns.lastUsed})
+		h.mu.applyHit(
+			hit{block: blk, level: catalog.ram, now: ns.lastUsed, remote: true, otherRank: !want.Parts.Has(0)},
+		)
 	}
 	return reader, nil
 }

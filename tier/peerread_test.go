@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
@@ -183,6 +184,21 @@ func TestPeerReadsLeaveRoomForLocalFetches(t *testing.T) {
 		}
 		if got := <-fetched; got != len(hashes) {
 			t.Errorf("the local fetch got %d of %d blocks", got, len(hashes))
+		}
+	})
+}
+
+// The peer now has a copy, and after a migration this node will not need the blocks again.
+func TestPeerReadStartsNoWriteback(t *testing.T) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 4)
+		cache.putPrefix(hashes)
+		if cache.readAsPeer(hashes) == 0 {
+			t.Fatal("the peer read nothing")
+		}
+		time.Sleep(tier.DefaultFlushDelay / 2)
+		if n := cache.countOnDisk(hashes); n != 0 {
+			t.Errorf("%d blocks were written to disk", n)
 		}
 	})
 }
