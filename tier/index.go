@@ -41,8 +41,8 @@ const (
 	staleMeta                         // the disks have not recorded its last use
 	hitEarly                          // see isNewUse
 	lowValue                          // ranks below priority 0; see lowvalue.go
-	hadChild                          // a block has been linked to it
-	forked                            // more than one has, so chains share it
+	hadChild                          // a block is linked to it, or it is forked
+	forked                            // it has had two children at once, so chains share it
 
 	// The windowTracker maintains these for models with sliding-window attention.
 	interior     // far from the end of its chain, so its window pages are spare
@@ -256,6 +256,11 @@ func (idx *index) remove(b *block) {
 		idx.unlink(b)
 	}
 	idx.setPriority(b, 0, priorityTTL{})
+
+	// Otherwise the parent would look forked when its only child is stored again.
+	if parent := idx.resolve(b.parent); parent != nil && !parent.has(forked) {
+		parent.flags &^= hadChild
+	}
 
 	n := idx.namespaceOf(b)
 	n.blocks--

@@ -71,7 +71,8 @@ func (l *level) lowValueVictim(s *tenantShare, exclude func(*block) bool) *block
 
 // LowerChain makes the end of a chain low-value, and returns how many stored blocks that affects. It
 // spares the prefix up to the last block that another chain continues, or that has a priority above
-// maxPriority. It returns the errors of Lookup.
+// maxPriority. Prefetches no longer hold the lowered blocks in RAM. It returns the errors of
+// Lookup.
 func (h *Hierarchy) LowerChain(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
@@ -92,6 +93,7 @@ func (h *Hierarchy) LowerChain(
 		if !c.storedParts(b).IsEmpty() {
 			h.retention.retain(b, paging.Retention{}, now)
 			c.lower(b)
+			h.retention.endPrefetch(c.ram, b, &h.metrics.PrefetchWasted)
 			lowered++
 		}
 	})

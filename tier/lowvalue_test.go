@@ -107,3 +107,46 @@ func TestRetainModes(t *testing.T) {
 		check("after the release", 80, 1, 0, 0)
 	})
 }
+
+// lowerChain calls LowerChain, which must succeed.
+func (cache *testCache) lowerChain(hashes []paging.BlockHash) int {
+	cache.t.Helper()
+	lowered, err := cache.LowerChain(cache.nsID, hashes, 0)
+	if err != nil {
+		cache.t.Fatal(err)
+	}
+	return lowered
+}
+
+func TestChainWhoseTailWasStoredTwiceIsNotShared(t *testing.T) {
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+		chain := promptHashes(1, 16)
+		cache.putPrefix(chain)
+		if _, err := cache.Drop(cache.nsID, chain[12:]); err != nil {
+			t.Fatal(err)
+		}
+		cache.putPrefix(chain)
+
+		if lowered := cache.lowerChain(chain); lowered != len(chain) {
+			t.Errorf("lowered %d of %d blocks", lowered, len(chain))
+		}
+	})
+}
+
+func TestLoweringAChainEndsItsPrefetch(t *testing.T) {
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+		chain := promptHashes(1, 8)
+		cache.putPrefix(chain)
+		req := tier.PrefetchRequest{Namespace: cache.nsID, Hashes: chain, Deadline: time.Now().Add(time.Hour)}
+		if _, err := cache.Prefetch(req); err != nil {
+			t.Fatal(err)
+		}
+		cache.lowerChain(chain)
+
+		cache.putPrefix(promptHashes(2, 55))
+		cache.putPrefix(promptHashes(3, 8))
+		if left := cache.lookupPrefixLen(chain); left != 0 {
+			t.Errorf("%d blocks of the chain are left", left)
+		}
+	})
+}
