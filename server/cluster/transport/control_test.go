@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/peer"
@@ -184,8 +185,13 @@ func TestCertificatesReload(t *testing.T) {
 	// Each round fetches a page and dials a new connection, and then replaces the authority.
 	for round := range 2 {
 		a.src.put(hashOf(round), part0, 100000, inRAM)
-		sink := newSink(t, wantedPage(round, part0, 100000, a))
-		mustFetch(t, b, sink)
+
+		// A background handshake that spans the replacement fails, and the transport then redials.
+		var sink *testSink
+		testutil.Eventually(t, "a fetch under the current authority", func() bool {
+			sink = newSink(t, wantedPage(round, part0, 100000, a))
+			return b.Fetch(t.Context(), sink.req) == nil && sink.done[0].Err == nil
+		})
 		sink.checkAllPages()
 		conn, err := b.mux.Dial(t.Context(), a.id)
 		if err != nil {
