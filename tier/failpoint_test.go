@@ -22,8 +22,9 @@ func TestFailpointReuseLeasedSlot(t *testing.T) {
 		cache.putPrefix(hashes)
 		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 
-		// Write more than RAM holds.
-		for prompt := 2; prompt < 6; prompt++ {
+		// Write more than RAM holds, and reuse it so that it displaces a block that had a hit.
+		for prompt := 2; prompt < 20; prompt++ {
+			cache.putPrefix(promptHashes(prompt, 40))
 			cache.putPrefix(promptHashes(prompt, 40))
 		}
 

@@ -57,7 +57,7 @@ func TestFailpointsAreDetected(t *testing.T) {
 		{"skip-device-copy", "skip-device-copy", "demo -o json", wrongPages},
 		{"read-adjacent-slot in the cluster demo", "read-adjacent-slot", "demo --nodes 3 -o json", wrongPages},
 		{"reuse-leased-slot", "reuse-leased-slot",
-			"bench replay -o json --block-bytes 4KiB --ram 2MiB --nvme 64MiB --clients 4",
+			"bench replay -o json --trace agent --requests 200 --block-bytes 4KiB --ram 2MiB --nvme 64MiB --clients 4",
 			func(r *bench.ReplayReport) int64 { return r.WrongPages + r.LeaseViolations }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
