@@ -36,6 +36,7 @@ nav:
       - guides/device-pool.md
       - guides/sessions.md
       - guides/cluster.md
+      - guides/networks.md
       - guides/operations.md
       - guides/monitoring.md
       - guides/console.md

@@ -66,7 +66,7 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 		return nil, err
 	}
 
-	copyCfg := &TransferConfig{PageBytes: cfg.PageBytes, Bytes: cfg.Bytes, Connections: config.DefaultPeerConnections}
+	copyCfg := &TransferConfig{PageBytes: cfg.PageBytes, Bytes: cfg.Bytes, Connections: config.DefaultPeerConnections()}
 	b := &migrationBench{cfg: &cfg, transferBench: transferBench{cfg: copyCfg}}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
@@ -614,7 +614,7 @@ func (r *MigrateReport) Rows() []report.Row {
 		report.NewRow(
 			"network",
 			"loopback, plaintext",
-			units.Count(config.DefaultPeerConnections, "connection")+" for both",
+			units.Count(config.DefaultPeerConnections(), "connection")+" for both",
 		),
 		report.NewRow("migration time", fmt.Sprintf("%.2f s", r.Seconds),
 			"median; includes verification and ownership transfer"),

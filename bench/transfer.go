@@ -24,7 +24,7 @@ import (
 	"github.com/kvtier/kvtier/server/node/config"
 )
 
-// TransferConfig configures "bench remote", "bench stream" and "bench disk".
+// TransferConfig configures "bench remote", "bench links", "bench stream" and "bench disk".
 type TransferConfig struct {
 	PageBytes int64
 	Bytes     int64 // bytes per round
@@ -47,7 +47,7 @@ func ramWithoutWriteBack(bytes int64) int64 { return max(localRAM, 3*bytes) }
 
 // Remote compares fetching pages from a peer node with a TCP copy over as many connections.
 func Remote(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
-	cfg.Connections = cmp.Or(cfg.Connections, config.DefaultPeerConnections)
+	cfg.Connections = cmp.Or(cfg.Connections, config.DefaultPeerConnections())
 	r, err := runTransfer(ctx, &cfg, (*transferBench).openPair)
 	if err != nil {
 		return nil, err
@@ -74,8 +74,8 @@ func (b *transferBench) openPair(ctx context.Context, dir string) error {
 
 	// Start the source and then the reader's node, which joins it.
 	for i, name := range []string{"a", "b"} {
-		args := []string{"--http-listen", "off", "--flush-after", "24h"}
-		if b.cfg.Connections != config.DefaultPeerConnections {
+		args := append([]string{"--http-listen", "off", "--flush-after", "24h"}, b.pairArgs...)
+		if b.cfg.Connections != 0 {
 			args = append(args, "--peer-connections", strconv.Itoa(b.cfg.Connections))
 		}
 		if b.cfg.TLS {
@@ -173,6 +173,7 @@ type transferBench struct {
 	hashes        []paging.BlockHash
 	tcpCopy       *baseline.TCPCopy
 	link          *harness.SlowLink // nil for loopback
+	pairArgs      []string          // further arguments for the nodes of openPair
 	onFill        func(bytes int64) // optional progress callback for fill
 
 	elapsed, baselineElapsed, cpu, baselineCPU time.Duration // current round

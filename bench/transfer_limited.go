@@ -3,7 +3,6 @@ package bench
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os/exec"
 
 	"github.com/kvtier/kvtier/bench/baseline"
@@ -41,7 +40,7 @@ func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open openFunc) 
 	}
 	defer func() { _ = work.Close() }() // best-effort cleanup
 
-	link, err := harness.NewSlowLink(ctx, work.Dir, limitedRate)
+	link, err := harness.NewSlowLink(ctx, work.Dir, limitedRate, 1)
 	if err != nil {
 		if ctx.Err() != nil {
 			return r, ctx.Err()
@@ -72,21 +71,17 @@ func (b *transferBench) measureLimited(ctx context.Context, r *LimitedTransfer) 
 			iperfRates = nil
 		}
 
-		b.elapsed = 0
-		if err := b.fetch(ctx); err != nil {
+		rate, err := b.fetchRate(ctx)
+		if err != nil {
 			return err
 		}
 
-		rates = append(rates, float64(len(b.hashes))*float64(b.cfg.PageBytes)/b.elapsed.Seconds())
-		rate, err := baseline.IPerfOverLink(ctx, b.link)
+		rates = append(rates, rate)
+		rate, err = baseline.IPerfOverLink(ctx, b.link)
 		if err != nil {
 			return err
 		}
 		iperfRates = append(iperfRates, rate)
-	}
-
-	if b.wrongPages > 0 {
-		return fmt.Errorf("%d wrong pages over the limited link", b.wrongPages)
 	}
 
 	r.LimitedBytesPerSecond = report.Median(rates)

@@ -26,6 +26,9 @@ func TestChartTemplates(t *testing.T) {
 		{"resources.limits.memory=30000000000", `"memory":"60000000000"`},
 		{"volumePermissions.enabled=false", `"memory":"40Gi"`},
 		{"podMemoryLimit=30Gi", `"memory":"30Gi"`},
+		{"hostNetwork=true", "dnsPolicy: ClusterFirstWithHostNet"},
+		{"secondaryNetworks={a,b}", `k8s.v1.cni.cncf.io/networks: "a,b"`},
+		{"peerLinks={net1,net2}", "- net2"},
 		{"resources=null", "kind: DaemonSet"},
 	} {
 		if !strings.Contains(mustRun(t, "helm", "template", "kvtier", chart, "--set", test.values), test.want) {
@@ -49,6 +52,7 @@ func TestChartTemplates(t *testing.T) {
 		for _, value := range []string{
 			"rma=1Gi", "ram=lots", "init.expect=0", "disks.paths={nvme}", "config.bootstrap=true", "gpus.hbm=2Gi",
 			"vllmExample.enabled=true,vllmExample.image=vllm", "disks.size=0", "disks.size=0Gi",
+			"hostNetwork=true,secondaryNetworks={a}",
 		} {
 			if exec.Command("helm", "template", chart, "--set", value).Run() == nil {
 				t.Errorf("helm accepted the invalid value %s", value)

@@ -65,6 +65,7 @@ func openFormation(
 	port, err := peer.OpenMux(peer.MuxConfig{
 		ID:       j.identity.Node,
 		Listen:   j.cfg.PeerListen,
+		Links:    j.links,
 		TLS:      j.tls,
 		Insecure: j.cfg.AllowsInsecure(config.PeerListener),
 		Reserve:  finder.Reserve,

@@ -43,6 +43,7 @@ type joiner struct {
 	tls       *peer.TLS // nil for plaintext
 	gossipKey []byte    // nil for plaintext
 	addresses config.Addresses
+	links     []netip.Addr           // see config.Config.LinkAddresses
 	record    *datadir.ClusterRecord // nil until a new node has found its cluster
 }
 

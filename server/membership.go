@@ -144,6 +144,7 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcAddr net.
 		Mux:                port,
 		PeerListen:         j.cfg.PeerListen,
 		PeerAdvertise:      j.addresses.Peer,
+		PeerLinks:          j.links,
 		TLS:                j.tls,
 		Insecure:           j.cfg.AllowsInsecure(config.PeerListener),
 		Capacity:           tiers.capacity(),

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -160,12 +161,16 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	}
 
 	var addresses config.Addresses
+	var links []netip.Addr
 	var peers tier.Peers
 	if clustered {
 		// A wildcard listener chooses the address to advertise from the route to a peer. A new node
 		// whose join addresses do not resolve yet may therefore have none, which is not an error.
 		addresses, err = s.cfg.ResolveAddresses(ctx, record)
 		if err != nil && (record != nil || !s.cfg.AwaitsDNS(ctx)) {
+			return err
+		}
+		if links, err = s.cfg.LinkAddresses(); err != nil {
 			return err
 		}
 		peers = &s.member.peers
@@ -226,7 +231,10 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 
 	// Build the services and join the cluster. Only then make the Unix socket visible to clients.
 	if clustered {
-		j := &joiner{cfg: s.cfg, log: s.log, dir: s.dir, identity: s.identity, addresses: addresses, record: record}
+		j := &joiner{
+			cfg: s.cfg, log: s.log, dir: s.dir, identity: s.identity, record: record,
+			addresses: addresses, links: links,
+		}
 		if err := j.loadSecrets(s.certs, membership); err != nil {
 			return err
 		}

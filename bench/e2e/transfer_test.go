@@ -4,18 +4,11 @@ package e2e
 
 import (
 	"context"
-	"fmt"
+	"os"
 	"testing"
-
-	"github.com/prometheus/procfs"
-	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/harness"
-	"github.com/kvtier/kvtier/bench/workload"
-	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/internal/testutil"
-	"github.com/kvtier/kvtier/paging"
 )
 
 func TestTransferWorkloads(t *testing.T) {
@@ -76,75 +69,18 @@ func TestDiskWorkload(t *testing.T) {
 	}
 }
 
-// A large remote fetch opens as many connections as --peer-connections allows.
-func TestPeerConnectionsSetting(t *testing.T) {
+// Real nodes find each other's links, and a fetch misses nothing when one is cut.
+func TestLinks(t *testing.T) {
 	skipIfShort(t)
-	const connections, pageBytes = 16, 8 << 20 // one request per page; requests rotate over connections
-	ctx := t.Context()
-	fleet, err := harness.StartFleet(ctx, harness.NodeConfig{
-		Program: daemonBinary(t),
-		RAM:     512 << 20,
-		NVMe:    64 << 20,
-		Args:    []string{"--http-listen", "off", "--peer-timeout", "20s", "--peer-connections", "16"},
-	}, t.TempDir(), 2, false)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer fleet.Close(context.WithoutCancel(ctx))
-
-	var clients [2]*client.Client
-	var ns paging.NamespaceID
-	for i, node := range fleet.Nodes {
-		if err := harness.AwaitRAMAllocated(ctx, node.Daemon.Socket()); err != nil {
-			t.Fatal(err)
-		}
-		if clients[i], err = workload.OpenClient(ctx, client.Config{Socket: node.Daemon.Socket()}); err != nil {
-			t.Fatal(err)
-		}
-		defer clients[i].Close()
-
-		if ns, err = clients[i].RegisterNamespace(ctx, workload.NewNamespace("wide", 16, pageBytes)); err != nil {
-			t.Fatal(err)
-		}
+	if os.Geteuid() != 0 {
+		t.Skip("network namespaces need root")
 	}
 
-	var hashes []paging.BlockHash
-	for i := range uint64(connections) {
-		hashes = append(hashes, workload.TraceBlock(i))
-	}
-	write := client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: workload.ReserveTimeout}
-	_, err = clients[0].WriteBlocks(ctx, write, client.CommitOptions{}, func(int, int, []byte) error { return nil })
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	testutil.Eventually(t, "the second node to fetch every page", func() bool {
-		lease, err := clients[1].Fetch(ctx,
-			client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: workload.FetchTimeout})
-		return err == nil && lease.Release(ctx) == nil && lease.UsableBlocks == len(hashes)
+	r, err := bench.Links(t.Context(), bench.TransferConfig{
+		PageBytes: 256 << 10, Bytes: 128 << 20, Rounds: 1, Connections: 8,
+		Node: harness.NodeConfig{Program: daemonBinary(t)}, TempDir: t.TempDir(),
 	})
-
-	testutil.Eventually(t, "all connections to the source to be open", func() bool {
-		return countConnectionsTo(t, fleet.Nodes[0].Daemon.ReadyField("peers")) >= connections
-	})
-}
-
-// countConnectionsTo counts the open TCP connections to an IPv4 address.
-func countConnectionsTo(t *testing.T, address string) (count int) {
-	t.Helper()
-	fs, err := procfs.NewDefaultFS()
-	if err != nil {
-		t.Fatal(err)
+	if err != nil || r.LinkLossBytesPerSecond <= 0 {
+		t.Errorf("got %+v, %v", r, err)
 	}
-	sockets, err := fs.NetTCP() //nolint:staticcheck // deprecated as slow, which does not matter here
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	for _, s := range sockets {
-		if s.St == unix.BPF_TCP_ESTABLISHED && fmt.Sprintf("%v:%d", s.RemAddr, s.RemPort) == address {
-			count++
-		}
-	}
-	return count
 }

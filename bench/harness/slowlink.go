@@ -15,11 +15,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// SlowLink is a pair of isolated network namespaces joined by a rate-limited veth link.
+// SlowLink is a pair of isolated network namespaces joined by rate-limited veth links.
 type SlowLink struct {
 	Namespaces [2]string
 	scriptDir  string // directory for wrapper scripts
 }
+
+// SlowLinkSubnet contains the addresses of every link.
+const SlowLinkSubnet = "10.77.0.0/16"
 
 // commandTimeout limits each ip or tc command.
 const commandTimeout = 10 * time.Second
@@ -27,9 +30,9 @@ const commandTimeout = 10 * time.Second
 // Token bucket burst size and queueing limit, chosen to resemble a switch port.
 const linkBurst, linkLatency = "1mb", "20ms"
 
-// NewSlowLink creates a link with a tc rate such as "5gbit". It needs iproute2 and permission to
-// create network namespaces.
-func NewSlowLink(ctx context.Context, dir, rate string) (*SlowLink, error) {
+// NewSlowLink creates count links, each with a tc rate such as "5gbit". It needs iproute2 and
+// permission to create network namespaces.
+func NewSlowLink(ctx context.Context, dir, rate string, count int) (*SlowLink, error) {
 	l := &SlowLink{scriptDir: dir}
 
 	// The process ID keeps the names of concurrent runs apart.
@@ -42,20 +45,22 @@ func NewSlowLink(ctx context.Context, dir, rate string) (*SlowLink, error) {
 		err = errors.Join(err, runCommand(ctx, "ip netns add "+netns))
 	}
 
-	steps := []string{
-		fmt.Sprintf("ip -n %s link add eth0 type veth peer name eth0 netns %s", l.Namespaces[0], l.Namespaces[1]),
-	}
+	var steps []string
+	for n := range count {
+		steps = append(steps, fmt.Sprintf("ip -n %s link add eth%d type veth peer name eth%[2]d netns %s",
+			l.Namespaces[0], n, l.Namespaces[1]))
 
-	// A token bucket filter limits only outgoing traffic, so each end of the link gets its own.
-	for i, netns := range l.Namespaces {
-		steps = append(
-			steps,
-			fmt.Sprintf("ip -n %s address add %s/24 dev eth0", netns, l.Address(i)),
-			fmt.Sprintf("ip -n %s link set lo up", netns),
-			fmt.Sprintf("ip -n %s link set eth0 up", netns),
-			fmt.Sprintf("tc -n %s qdisc add dev eth0 root tbf rate %s burst %s latency %s",
-				netns, rate, linkBurst, linkLatency),
-		)
+		// A token bucket filter limits only outgoing traffic, so each end of the link gets its own.
+		for i, netns := range l.Namespaces {
+			steps = append(
+				steps,
+				fmt.Sprintf("ip -n %s address add %s/24 dev eth%d", netns, linkAddress(n, i), n),
+				fmt.Sprintf("ip -n %s link set lo up", netns),
+				fmt.Sprintf("ip -n %s link set eth%d up", netns, n),
+				fmt.Sprintf("tc -n %s qdisc add dev eth%d root tbf rate %s burst %s latency %s",
+					netns, n, rate, linkBurst, linkLatency),
+			)
+		}
 	}
 
 	for _, step := range steps {
@@ -70,8 +75,15 @@ func NewSlowLink(ctx context.Context, dir, rate string) (*SlowLink, error) {
 	return l, nil
 }
 
-// Address returns the IP address of endpoint i.
-func (l *SlowLink) Address(i int) string { return fmt.Sprintf("10.77.1.%d", i+1) }
+func linkAddress(link, endpoint int) string { return fmt.Sprintf("10.77.%d.%d", link+1, endpoint+1) }
+
+// Address returns the IP address of endpoint i on the first link.
+func (l *SlowLink) Address(i int) string { return linkAddress(0, i) }
+
+// Cut takes link n down.
+func (l *SlowLink) Cut(ctx context.Context, n int) error {
+	return runCommand(ctx, fmt.Sprintf("ip -n %s link set eth%d down", l.Namespaces[0], n))
+}
 
 // Close removes the namespaces. Processes inside them must have exited.
 func (l *SlowLink) Close(ctx context.Context) error {

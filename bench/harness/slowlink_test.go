@@ -11,7 +11,7 @@ import (
 )
 
 func TestSlowLinkCleansUpOnError(t *testing.T) {
-	l, err := NewSlowLink(t.Context(), t.TempDir(), "no rate")
+	l, err := NewSlowLink(t.Context(), t.TempDir(), "no rate", 1)
 	if err == nil {
 		t.Fatalf("created a link with an invalid rate: %+v", l)
 	}

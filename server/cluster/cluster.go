@@ -6,6 +6,7 @@ import (
 	"errors"
 	"log/slog"
 	"net"
+	"net/netip"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -61,9 +62,10 @@ type Config struct {
 	OpenStores func(dir string) (*directory.Stores, error)
 	Clock      func() time.Time
 
-	PeerListen    string // host:port of the peer port; port 0 picks a free port
-	PeerAdvertise string // advertised peer address; see Advertised
-	RPCAddress    string // advertised client gRPC address, if any
+	PeerListen    string       // host:port of the peer port; port 0 picks a free port
+	PeerAdvertise string       // advertised peer address; see Advertised
+	PeerLinks     []netip.Addr // see peer.MuxConfig.Links
+	RPCAddress    string       // advertised client gRPC address, if any
 	TLS           *peer.TLS
 	Insecure      bool
 	Network       peer.Network // nil means TCP
@@ -95,7 +97,7 @@ type Config struct {
 	ElectionTimeout time.Duration
 	// PeerTimeout is the page transport's stall timeout.
 	PeerTimeout time.Duration
-	// PeerConnections is the number of page transport connections to each peer.
+	// PeerConnections is transport.Config.BulkConns.
 	PeerConnections int
 	// DownAfter is how long a node must be unreachable before the leader marks it down. The default
 	// is 5 s.
@@ -183,7 +185,7 @@ func New(cfg Config) (_ *Node, err error) {
 		n.mux.Join(peer.Membership{Cluster: cfg.Cluster, Resolve: n.resolve, Gossip: n.gossipAddress})
 	} else if n.mux, err = peer.OpenMux(peer.MuxConfig{
 		ID: cfg.ID, Cluster: cfg.Cluster, Listen: cfg.PeerListen, TLS: cfg.TLS, Insecure: cfg.Insecure,
-		Resolve: n.resolve, Gossip: n.gossipAddress, Network: cfg.Network, Logger: cfg.Logger,
+		Resolve: n.resolve, Gossip: n.gossipAddress, Network: cfg.Network, Links: cfg.PeerLinks, Logger: cfg.Logger,
 	}); err != nil {
 		return nil, err
 	}

@@ -70,6 +70,25 @@ func (n *Node) SlowPeers() (problems []string) {
 	return problems
 }
 
+// TransferProblems describes what slows down transfers from reachable peers, one line each.
+func (n *Node) TransferProblems() (problems []string) {
+	for _, p := range n.pages.Peers() {
+		if !n.Reachable(p.Node) {
+			continue
+		}
+
+		name := n.Directory().NodeName(p.Node)
+		for _, l := range p.Links {
+			if l.Err != nil {
+				problems = append(problems,
+					fmt.Sprintf("link %s to %s is down, so pages use the others: %v", l.Name, name, l.Err))
+			}
+		}
+	}
+	slices.Sort(problems)
+	return problems
+}
+
 // Locate implements tier.Peers: it reads the local replica of the directory.
 func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet) {
 	reachability := reachabilityCache{n: n}

@@ -77,9 +77,16 @@ tls:
   # render the chart, such as Argo CD, would generate a new key each time, so they must set this.
   gossipKeySecret: ""
 
-# Number of connections to each peer for fetching pages, from 1 to 16. TLS on one connection can
-# keep a core busy, so raise the CPU request along with this value.
-peerConnections: 2
+# The most connections to each peer for fetching pages, up to 16; 0 is one per two cores. TLS on one
+# connection can keep a core busy.
+peerConnections: 0
+# Interfaces or subnets over which pages travel, such as [net1, net2] or [10.1.0.0/16]. They need
+# hostNetwork or secondaryNetworks. Without any, pages use the pod's IP address.
+peerLinks: []
+# Use the server's network interfaces. Its ports 7440 to 7442, 7446 and 7447 must be free.
+hostNetwork: false
+# NetworkAttachmentDefinitions for Multus, which names the pod's interfaces net1, net2 and so on.
+secondaryNetworks: []
 
 # Tenants, in the format of the configuration file. They need tokens, because a pod can choose any
 # UID. Adding the first tenant or removing the last restarts the pods. After the last is removed, no

@@ -198,7 +198,7 @@ func (m *Monitor) clusterProblems() (out []string) {
 		out = append(out, "directory: this node is cut off or behind: "+stale)
 	}
 
-	for _, link := range m.Cluster.Node().BrokenLinks() {
+	for _, link := range append(m.Cluster.Node().BrokenLinks(), m.Cluster.Node().TransferProblems()...) {
 		out = append(out, "network: "+link)
 	}
 	out = append(out, m.Cluster.Node().SlowPeers()...)

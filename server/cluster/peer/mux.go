@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	mathrand "math/rand/v2"
 	"net"
+	"net/netip"
 	"slices"
 	"strconv"
 	"sync"
@@ -31,6 +32,8 @@ type MuxConfig struct {
 	ID      ids.NodeID
 	Cluster string // cluster UUID, up to 255 bytes; other clusters are refused
 	Listen  string // host:port; port 0 picks a free port
+	// Links lists this node's addresses for page transfers. The Mux listens on each, at the port of Listen.
+	Links []netip.Addr
 	// TLS secures all connections. If it is nil, only loopback addresses may be used, unless
 	// Insecure is set.
 	TLS      *TLS
@@ -45,8 +48,8 @@ type MuxConfig struct {
 	// founder (the node that may create the cluster) that a discovery request names, if any, and
 	// returns the founder to put in the reply.
 	Reserve func(founder string) string
-	// MaxConns limits incoming connections of all kinds. The default is 2,048, which is enough
-	// for 64 nodes with the maximum number of bulk connections.
+	// MaxConns limits incoming connections of all kinds. The default is 4,096, which is enough
+	// for 64 nodes with the maximum number of links and bulk connections.
 	MaxConns int
 	// HandshakeTimeout limits the time from connect to welcome. The default is 3 s.
 	HandshakeTimeout time.Duration
@@ -86,7 +89,7 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 		return c, fmt.Errorf("peer port: %w: %w", paging.ErrInvalid, errors.Join(problems...))
 	}
 
-	c.MaxConns = cmp.Or(c.MaxConns, 2048)
+	c.MaxConns = cmp.Or(c.MaxConns, 4096)
 	c.HandshakeTimeout = cmp.Or(c.HandshakeTimeout, 3*time.Second)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -110,7 +113,7 @@ func isLoopback(address string) (bool, error) {
 	return host == "localhost" || (ip != nil && ip.IsLoopback()), nil
 }
 
-// Mux is a node's peer port: one listener that carries connections of every Kind, and the dialer
+// Mux is a node's peer port: listeners that carry connections of every Kind, and the dialer
 // for the peer ports of other nodes.
 //
 // Each incoming connection gets a goroutine, which runs the handshake and then dispatches the
@@ -122,9 +125,10 @@ func isLoopback(address string) (bool, error) {
 type Mux struct {
 	cfg       MuxConfig
 	log       *slog.Logger
-	processID ids.NodeID // random; distinguishes processes that share a node ID
-	listener  net.Listener
-	tcp       *TCP // nil if the caller supplied a Network
+	processID ids.NodeID     // random; distinguishes processes that share a node ID
+	listeners []net.Listener // the one for MuxConfig.Listen first
+	links     []string       // see Links
+	tcp       *TCP           // nil if the caller supplied a Network
 	ctx       context.Context
 	cancel    context.CancelFunc
 	running   sync.WaitGroup
@@ -182,16 +186,49 @@ func OpenMux(cfg MuxConfig) (*Mux, error) {
 	}
 
 	m.ctx, m.cancel = context.WithCancel(context.Background())
-	if m.listener, err = m.cfg.Network.Listen(m.ctx, cfg.Listen); err != nil {
-		m.cancel()
-		return nil, fmt.Errorf("peer port on %s: %w", cfg.Listen, err)
+	if err := m.listen(); err != nil {
+		return nil, errors.Join(err, m.Close())
 	}
 	if cfg.Gossip != nil || cfg.Reserve != nil {
 		m.mu.handlers[discover] = m.serveDiscovery
 	}
-	m.running.Go(m.acceptLoop)
+	m.running.Go(m.acceptAll)
 	return m, nil
 }
+
+// acceptAll starts an accept loop for each listener.
+func (m *Mux) acceptAll() {
+	for _, listener := range m.listeners {
+		m.running.Go(func() { m.acceptLoop(listener) })
+	}
+}
+
+// listen opens the main listener, and one for each link that it does not cover.
+func (m *Mux) listen() error {
+	listener, err := m.cfg.Network.Listen(m.ctx, m.cfg.Listen)
+	if err != nil {
+		return fmt.Errorf("peer port on %s: %w", m.cfg.Listen, err)
+	}
+	m.listeners = append(m.listeners, listener)
+
+	main, _ := netip.ParseAddrPort(listener.Addr().String()) // only a test's Network has other addresses
+	for _, ip := range m.cfg.Links {
+		address := netip.AddrPortFrom(ip, main.Port()).String()
+		m.links = append(m.links, address)
+		if main.Addr().IsUnspecified() || main.Addr() == ip {
+			continue
+		}
+
+		if listener, err = m.cfg.Network.Listen(m.ctx, address); err != nil {
+			return fmt.Errorf("peer link on %s: %w", address, err)
+		}
+		m.listeners = append(m.listeners, listener)
+	}
+	return nil
+}
+
+// Links returns the host:port of each of MuxConfig.Links. The caller must not modify it.
+func (m *Mux) Links() []string { return m.links }
 
 // Membership holds the settings of MuxConfig that depend on the cluster.
 type Membership struct {
@@ -214,8 +251,8 @@ func (m *Mux) membership() Membership {
 // ID returns the local node's ID.
 func (m *Mux) ID() ids.NodeID { return m.cfg.ID }
 
-// Addr returns the address that the Mux listens on.
-func (m *Mux) Addr() net.Addr { return m.listener.Addr() }
+// Addr returns the main address that the Mux listens on.
+func (m *Mux) Addr() net.Addr { return m.listeners[0].Addr() }
 
 // Close stops listening, closes incoming connections and waits for their handlers. Afterwards
 // Accept and Dial return paging.ErrClosed. Close the Mux's users first. It is idempotent.
@@ -233,7 +270,10 @@ func (m *Mux) Close() error {
 	}
 
 	m.cancel()
-	err := m.listener.Close()
+	var err error
+	for _, listener := range m.listeners {
+		err = errors.Join(err, listener.Close())
+	}
 	m.running.Wait()
 	return err
 }
@@ -289,7 +329,11 @@ func (m *Mux) DialKind(ctx context.Context, node ids.NodeID, kind Kind) (*Conn, 
 	if !known {
 		return nil, fmt.Errorf("resolve address of node %s: %w", node.Short(), paging.ErrUnavailable)
 	}
+	return m.DialAddress(ctx, node, address, kind)
+}
 
+// DialAddress is like DialKind for one of the node's Links.
+func (m *Mux) DialAddress(ctx context.Context, node ids.NodeID, address string, kind Kind) (*Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, m.cfg.HandshakeTimeout)
 	defer cancel()
 
@@ -343,9 +387,9 @@ func (m *Mux) connect(ctx context.Context, address string, node ids.NodeID, kind
 }
 
 // acceptLoop starts a goroutine for each incoming connection until the Mux is closed.
-func (m *Mux) acceptLoop() {
+func (m *Mux) acceptLoop(listener net.Listener) {
 	for {
-		c, err := m.listener.Accept()
+		c, err := listener.Accept()
 		switch {
 		case m.ctx.Err() != nil || errors.Is(err, net.ErrClosed):
 			if err == nil {

@@ -20,7 +20,8 @@ type Config struct {
 	PeerBytes  int64 // bytes in flight from one peer; default 64 MiB, or 16 MiB per connection if more
 	TotalBytes int64 // bytes in flight from all peers; default 4 times the default PeerBytes
 	ServeBytes int64 // bytes pinned for peers; same default as TotalBytes
-	// BulkConns is the number of bulk connections, which carry page data, per peer.
+	// BulkConns is the number of bulk connections, which carry page data, that a busy peer gets. They are
+	// divided among its links, rounding up. The default is config.DefaultPeerConnections.
 	BulkConns int
 
 	// IOTimeout limits a write of up to 1 MiB, and reading the rest of a started frame. The default
@@ -42,7 +43,8 @@ const (
 	maxPeers          = 256
 	maxProbes         = 4 // concurrent reconnection attempts
 	peerIdleTimeout   = 5 * time.Minute
-	maxSourcesPerPage = 64 // a source is a node that serves pages
+	maxSourcesPerPage = 64                                              // a source is a node that serves pages
+	maxRetries        = config.MaxPeerConnections + config.MaxPeerLinks // per page: each connection may be stale
 	maxFetchPages     = paging.MaxCallPages
 )
 
@@ -66,8 +68,8 @@ func (c Config) withDefaults() (Config, error) {
 
 	// By default, allow two full requests per connection: a connection stays busy only if its next
 	// request is sent before the current one ends.
-	c.BulkConns = cmp.Or(c.BulkConns, config.DefaultPeerConnections)
-	defaultPeerBytes := max(64<<20, 2*maxBatchBytes*int64(c.BulkConns))
+	c.BulkConns = cmp.Or(c.BulkConns, config.DefaultPeerConnections())
+	defaultPeerBytes := max(64<<20, 2*maxBatchBytes*int64(max(c.BulkConns, len(c.Mux.Links()))))
 	c.PeerBytes = cmp.Or(c.PeerBytes, defaultPeerBytes)
 	c.TotalBytes = cmp.Or(c.TotalBytes, 4*defaultPeerBytes)
 	c.ServeBytes = cmp.Or(c.ServeBytes, 4*defaultPeerBytes)

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"time"
@@ -12,15 +13,17 @@ import (
 )
 
 // control is the dialing side of a control connection, which is this node's failure detector for
-// one peer. It sends pings and corruption reports, and reads pongs. Each pong gives a round-trip
+// one link. It sends pings and corruption reports, and reads pongs. Each pong gives a round-trip
 // time and the peer's backlog (the page bytes that the peer still has to send), both of which are
-// used to choose a source for a page. If a ping goes unanswered, the peer is marked unhealthy.
+// used to choose a source for a page. If a ping goes unanswered, the link fails. Pongs also list
+// the addresses that the peer offers for pages.
 //
 // The accepting side is Transport.serveControl.
 type control struct {
-	remote *remote
-	conn   *peer.Conn
-	out    *outbox
+	links *peerLinks
+	link  *link
+	conn  *peer.Conn
+	out   *outbox
 
 	alive  context.Context // ends with the connection
 	cancel context.CancelFunc
@@ -32,15 +35,15 @@ type control struct {
 	}
 }
 
-func newControl(p *remote, conn *peer.Conn) *control {
-	c := &control{remote: p, conn: conn, out: newOutbox(conn.Conn, p.t.cfg.IOTimeout)}
-	c.alive, c.cancel = context.WithCancel(p.t.ctx)
+func newControl(links *peerLinks, l *link, conn *peer.Conn) *control {
+	c := &control{links: links, link: l, conn: conn, out: newOutbox(conn.Conn, links.t.cfg.IOTimeout)}
+	c.alive, c.cancel = context.WithCancel(links.t.ctx)
 	return c
 }
 
 // Monitor implements peer.Monitor. It starts pinging node if necessary and returns a context that
-// ends when the node stops responding. It fails immediately with paging.ErrUnavailable while the
-// node is marked unhealthy.
+// ends when the node stops responding on its main link. It fails immediately with
+// paging.ErrUnavailable while that link is down.
 func (t *Transport) Monitor(ctx context.Context, node ids.NodeID) (context.Context, error) {
 	if !t.beginWork() {
 		return nil, fmt.Errorf("connect to node %s: %w", node.Short(), paging.ErrClosed)
@@ -53,59 +56,100 @@ func (t *Transport) Monitor(ctx context.Context, node ids.NodeID) (context.Conte
 			node.Short(), paging.ErrUnavailable)
 	}
 
-	c, err := p.controlConn(ctx)
+	p.markUsed()
+	c, err := p.carrier.(*peerLinks).mainControl(ctx)
 	if err != nil {
 		return nil, err
 	}
 	return c.alive, nil
 }
 
-// controlConn returns the control connection to the peer, dialing if there is none.
-func (p *remote) controlConn(ctx context.Context) (*control, error) {
-	p.mu.Lock()
-	c := p.mu.control
-	p.mu.lastUsed = time.Now()
-	p.mu.Unlock()
-	if c != nil {
+// mainControl returns the control connection of the main link, dialing if there is none.
+func (ls *peerLinks) mainControl(ctx context.Context) (*control, error) {
+	ls.mu.Lock()
+	c, works := ls.main.control, ls.main.worksLocked()
+	ls.mu.Unlock()
+
+	switch {
+	case c != nil:
 		return c, nil
+	case !works:
+		return nil, fmt.Errorf("node %s is marked unhealthy: %w", ls.remote.id.Short(), paging.ErrUnavailable)
 	}
-	if p.isUnhealthy() {
-		return nil, fmt.Errorf("node %s is marked unhealthy: %w", p.id.Short(), paging.ErrUnavailable)
-	}
-	return p.dialControl(ctx)
+	return ls.dialControl(ctx, ls.main)
 }
 
-// dialControl opens the control connection, unless a concurrent caller already has.
-func (p *remote) dialControl(ctx context.Context) (*control, error) {
-	if err := p.lockDial(ctx); err != nil {
-		return nil, err
+// check implements carrier. It pings the links that have a control connection, and redials the others.
+func (ls *peerLinks) check(now time.Time) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+
+	for _, l := range ls.allLocked() {
+		backingOff := l.health.Unhealthy() && !l.health.ProbeDue(now)
+		switch {
+		case l.control != nil:
+			l.control.ping(now)
+		case l.probing || backingOff:
+
+		// Only main links take a permit, so that addresses without a route cannot delay a peer's return.
+		case l != ls.main || ls.t.probes.tryAcquire(1):
+			l.probing = true
+			ls.t.running.Go(func() { ls.redial(l) })
+		}
 	}
-	defer func() { <-p.dialing }()
+}
+
+// redial tries to reconnect a link. dialControl records the outcome.
+func (ls *peerLinks) redial(l *link) {
+	_, _ = ls.dialControl(ls.t.ctx, l)
+	ls.mu.Lock()
+	l.probing = false
+	ls.mu.Unlock()
+	if l == ls.main {
+		ls.t.probes.release(1)
+	}
+}
+
+// dialControl opens a link's control connection, unless a concurrent caller already has. A failure
+// counts against the link, unless it was caused by ctx.
+func (ls *peerLinks) dialControl(ctx context.Context, l *link) (*control, error) {
+	select {
+	case l.controlDial <- struct{}{}:
+		defer func() { <-l.controlDial }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
 
 	// Check again, because another caller may have connected while this one waited to dial.
-	p.mu.Lock()
-	c := p.mu.control
-	p.mu.Unlock()
-
+	ls.mu.Lock()
+	c := l.control
+	ls.mu.Unlock()
 	if c != nil {
 		return c, nil
 	}
 
-	conn, err := p.dial(ctx, peer.Control)
+	conn, err := ls.dial(ctx, l, peer.Control)
 	if err != nil {
+		if ctx.Err() == nil && !errors.Is(err, paging.ErrClosed) {
+			ls.fail(l, err)
+		}
 		return nil, err
 	}
 
-	// A successful dial counts as a probe, which makes an unhealthy peer eligible again.
-	c = newControl(p, conn)
-	p.mu.Lock()
-	p.mu.control = c
-	p.mu.health = p.mu.health.AfterProbe()
-	p.mu.Unlock()
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
 
-	if !p.t.startConn(conn, func() { _ = c.out.run(); closeQuietly(conn) }, c.run) {
-		return nil, fmt.Errorf("node %s: %w", p.id.Short(), paging.ErrClosed)
+	c = newControl(ls, l, conn)
+	if l.withdrawn || !ls.t.startConn(conn, func() { _ = c.out.run(); closeQuietly(conn) }, c.run) {
+		c.cancel()
+		closeQuietly(conn)
+		return nil, fmt.Errorf("node %s: %w", ls.remote.id.Short(), paging.ErrClosed)
 	}
+
+	// A successful dial counts as a probe, which makes a failed link eligible again. The first pong
+	// brings the peer's other addresses.
+	l.control, l.health = c, l.health.AfterProbe()
+	c.ping(time.Now())
 	return c, nil
 }
 
@@ -115,7 +159,7 @@ func (c *control) ping(now time.Time) {
 	defer c.mu.Unlock()
 
 	// Only one ping is outstanding at a time, so each pong is matched with lastPing.
-	if c.mu.awaitingPong || now.Sub(c.mu.lastPing) < c.remote.t.cfg.pingInterval() {
+	if c.mu.awaitingPong || now.Sub(c.mu.lastPing) < c.links.t.cfg.pingInterval() {
 		return
 	}
 
@@ -136,15 +180,15 @@ func (c *control) run() {
 	unanswered := c.mu.awaitingPong
 	c.mu.Unlock()
 
-	// Update the peer's health first, so that a caller who retries does not get this connection.
-	c.remote.onControlClosed(c, err, unanswered)
+	// Update the link's health first, so that a caller who retries does not get this connection.
+	c.links.onControlClosed(c, err, unanswered)
 	c.cancel()
 }
 
 // readPongs records each pong, and returns the error that ends the connection.
 func (c *control) readPongs() error {
 	var scratch [headerBytes]byte
-	cfg := &c.remote.t.cfg
+	cfg := &c.links.t.cfg
 	for {
 		// Pings are sent continuously, so a lack of pongs means that the peer or the network is
 		// down.
@@ -158,6 +202,15 @@ func (c *control) readPongs() error {
 			return err
 		}
 
+		payload, err := readPayload(c.conn, &h, nil)
+		if err != nil {
+			return err
+		}
+		backlog, addresses, err := decodePong(payload)
+		if err != nil {
+			return err
+		}
+
 		c.mu.Lock()
 		expected := c.mu.awaitingPong
 		rtt := time.Since(c.mu.lastPing)
@@ -167,32 +220,35 @@ func (c *control) readPongs() error {
 		if !expected {
 			return fmt.Errorf("pong without a ping: %w", paging.ErrInvalid)
 		}
-		c.remote.recordPong(rtt, int64(h.value))
+		c.links.remote.recordPong(rtt, backlog)
+		if c.links.setAdvertised(addresses) {
+			c.links.check(time.Now())
+		}
 	}
 }
 
-// onControlClosed records the end of a control connection. It counts as a peer failure only if a
-// ping was outstanding.
-func (p *remote) onControlClosed(c *control, err error, pingOutstanding bool) {
-	// If markUnhealthy closed this connection, the failure has been recorded already.
-	p.mu.Lock()
-	current := p.mu.control == c
+// onControlClosed records the end of a control connection. It counts as a failure of the link only if
+// a ping was outstanding.
+func (ls *peerLinks) onControlClosed(c *control, err error, pingOutstanding bool) {
+	// If fail closed this connection, the failure has been recorded already.
+	ls.mu.Lock()
+	current := c.link.control == c
 	if current {
-		p.mu.control = nil
+		c.link.control = nil
 	}
-	p.mu.Unlock()
-	if current && pingOutstanding && p.t.ctx.Err() == nil {
-		p.t.metrics.recordClose(err)
-		p.markUnhealthy(err)
+	ls.mu.Unlock()
+	if current && pingOutstanding && ls.t.ctx.Err() == nil {
+		ls.t.metrics.recordClose(err)
+		ls.fail(c.link, err)
 	}
 }
 
-// reportCorruption notifies the peer that a page it sent failed its checksum. Delivery is best
-// effort.
-func (p *remote) reportCorruption(id paging.PageID) {
-	p.mu.Lock()
-	c := p.mu.control
-	p.mu.Unlock()
+// reportCorruption notifies the peer that a page it sent over a link failed its checksum. Delivery is
+// best effort.
+func (ls *peerLinks) reportCorruption(l *link, id paging.PageID) {
+	ls.mu.Lock()
+	c := l.control
+	ls.mu.Unlock()
 	if c != nil {
 		_ = c.out.send(header{kind: frameCorruptionReport}, encodeCorruptionReport(&id))
 	}
@@ -232,8 +288,8 @@ func (t *Transport) handleControlFrame(conn *peer.Conn) error {
 
 	if h.kind == framePing {
 		// The pong carries this node's backlog, which peers use to choose between sources.
-		pong := header{kind: framePong, value: uint64(max(t.metrics.backlog.Load(), 0))}
-		_, err := conn.Write(appendFrame(scratch[:0], pong, nil))
+		pong := encodePong(max(t.metrics.backlog.Load(), 0), t.cfg.Mux.Links())
+		_, err := conn.Write(appendFrame(nil, header{kind: framePong}, pong))
 		return err
 	}
 

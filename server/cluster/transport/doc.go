@@ -4,6 +4,12 @@
 // it. Connections come from package peer. The arena is the memory of a node's RAM tier, and a slot
 // is the place of one page in it.
 //
+// # Structure
+//
+// Source selection, budgets and failover (fetch.go, remote.go, slowpeer.go) do not depend on how pages
+// travel. They hand batches to the source's carrier (batch.go). A peer's carrier (link.go) spreads them
+// over the peer's addresses, adds connections under load, and requests them again if a link fails.
+//
 // # Connections
 //
 // Every frame starts with a checksummed 40-byte header (frame.go).
@@ -11,7 +17,7 @@
 //   - On a bulk connection, the fetching node sends requests of up to 1,024 blocks and
 //     cancellations. The source interleaves the page frames of all open requests. Requests and page
 //     data travel in opposite directions, so a request never queues behind page data.
-//   - A control connection carries pings and corruption reports.
+//   - Each link has a control connection, which carries pings and corruption reports.
 //
 // # Integrity
 //
@@ -31,9 +37,10 @@
 // most ServeBytes of RAM. It hands all of a request's pages on disk to the Source at once, which reads them
 // in batches and bounds their buffers.
 //
-// All I/O has a deadline. A source that stays silent for StallTimeout while it has open requests is
-// marked unhealthy and skipped until a probe reaches it. A fetch moves overdue pages to another
-// source, and a peer that is far slower than the others is reported as degraded (slowpeer.go).
+// All I/O has a deadline. A link that stays silent for StallTimeout while it has open requests is
+// skipped until a probe succeeds, and a source with no working link is unhealthy. A fetch moves
+// overdue pages to another source, and a peer that is far slower than the others is reported as
+// degraded (slowpeer.go).
 //
 // # Goroutines
 //

@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -16,8 +17,8 @@ import (
 // maxReadBytes is the most data read before hashing it, so that it is still in the CPU cache.
 const maxReadBytes = 4 * paging.ChunkBytes
 
-// download is the fetching side of a bulk connection. Its reader goroutine writes page data
-// straight into the destination slots, and its outbox sends requests and cancellations. Each
+// download is the fetching side of a bulk connection, and a stream. Its reader goroutine writes page
+// data straight into the destination slots, and its outbox sends requests and cancellations. Each
 // request is a pageBatch. The serving side is upload.
 //
 // Once cancel returns, the batch's slots must never be written again, because the caller may reuse
@@ -28,9 +29,13 @@ type download struct {
 	// Immutable.
 	t       *Transport
 	remote  *remote
+	links   *peerLinks
+	link    *link
 	conn    *peer.Conn
 	out     *outbox
 	permits *budget // one permit per open request
+
+	openBytes atomic.Int64 // size of the batches that are reserved or open
 
 	mu struct {
 		sync.Mutex
@@ -45,54 +50,30 @@ type download struct {
 	}
 
 	// Owned by the reader.
-	in              *scatterReader
-	scratch         [headerBytes]byte // the next header
-	headerRead      int               // bytes of it that were read along with the previous frame
-	payload         []byte            // reused for the payload of frameMissing
-	discard         []byte            // receives the data of cancelled batches
-	freeHashers     []*paging.Hasher
-	lastBatchEnd    time.Time  // when the previous batch ended
-	unreleasedBytes int64      // in-flight bytes of finished pages; see budgetReleaseBytes
-	unreported      speed.Read // what has arrived since reportedAt; see recordSpeed
-	reportedAt      time.Time
+	in           *scatterReader
+	scratch      [headerBytes]byte // the next header
+	headerRead   int               // bytes of it that were read along with the previous frame
+	payload      []byte            // reused for the payload of frameMissing
+	discard      []byte            // receives the data of cancelled batches
+	freeHashers  []*paging.Hasher
+	lastBatchEnd time.Time  // when the previous batch ended
+	unreported   speed.Read // what has arrived since reportedAt; see recordSpeed
+	reportedAt   time.Time
 }
 
-// pageBatch is one request: some pages of one Fetch, from one source.
-type pageBatch struct {
-	call  *fetchCall
-	queue *sourceQueue
-	req   *PageRequest
-	pages []batchPage
-
-	download    *download
-	id          uint64    // guarded by download.mu
-	cancelled   bool      // guarded by download.mu
-	budgetBytes int64     // still held in the in-flight budgets; guarded by download.mu
-	sentAt      time.Time // constant once the request is open
-}
-
-// batchPage is one page of a pageBatch. The reader owns the fields after slot.
-type batchPage struct {
-	index    int // index in the FetchRequest
-	slot     []byte
-	received uint32 // bytes read so far
-	hashed   uint32 // bytes hashed so far
-	sum      uint64 // expected checksum
-	hasher   *paging.Hasher
-	done     bool // received or failed
-}
-
-func newDownload(p *remote, conn *peer.Conn) *download {
+func newDownload(links *peerLinks, l *link, conn *peer.Conn) *download {
 	if cork := peer.CorkedConnOf(conn.Conn); cork != nil {
 		cork.ReadAhead()
 	}
 
 	d := &download{
-		t:       p.t,
-		remote:  p,
+		t:       links.t,
+		remote:  links.remote,
+		links:   links,
+		link:    l,
 		conn:    conn,
 		in:      newScatterReader(conn.Conn),
-		out:     newOutbox(conn.Conn, p.t.cfg.IOTimeout),
+		out:     newOutbox(conn.Conn, links.t.cfg.IOTimeout),
 		permits: newBudget(maxOpenRequests),
 	}
 
@@ -102,14 +83,19 @@ func newDownload(p *remote, conn *peer.Conn) *download {
 	return d
 }
 
-// sendRequest sends a batch's request. If the batch was cancelled or the connection has ended, it
-// returns false and the caller keeps ownership of the batch.
-func (d *download) sendRequest(b *pageBatch, timeout time.Duration) bool {
+// unreserve implements stream.
+func (d *download) unreserve(b *pageBatch) {
+	d.openBytes.Add(-b.req.bytes)
+	d.permits.release(1)
+}
+
+// send implements stream. It fails if the batch was cancelled or the connection has ended.
+func (d *download) send(b *pageBatch, timeout time.Duration) bool {
 	request := b.req.encode(timeout)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	if b.cancelled || d.mu.ended {
+	if b.cancelled.Load() || d.mu.ended {
 		return false
 	}
 
@@ -136,13 +122,12 @@ func (d *download) sendRequest(b *pageBatch, timeout time.Duration) bool {
 	return true
 }
 
-// cancel asks the source to stop sending a batch. When it returns, the batch's slots are no longer
-// written.
+// cancel implements stream. It asks the source to stop sending the batch.
 func (d *download) cancel(b *pageBatch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	b.cancelled = true
+	b.cancelled.Store(true)
 
 	// The request stays open until the source's end frame arrives, because data for it may be in
 	// flight.
@@ -186,7 +171,7 @@ func (d *download) holdBatch(b *pageBatch) bool {
 		d.mu.interrupted = false
 		d.resetDeadlineLocked(now)
 	}
-	if b.cancelled {
+	if b.cancelled.Load() {
 		return false
 	}
 	d.mu.held = b
@@ -315,7 +300,7 @@ func (d *download) handlePageFrame(frame *header) error {
 
 	if int(page.received) == len(page.slot) {
 		d.unreported.Pages++
-		d.verifyPage(batch, page)
+		d.verifyPage(batch, int(frame.index))
 	}
 	return nil
 }
@@ -383,68 +368,18 @@ func (p *batchPage) hashReceived() {
 }
 
 // verifyPage checks a fully received page and reports the result.
-func (d *download) verifyPage(b *pageBatch, p *batchPage) {
+func (d *download) verifyPage(b *pageBatch, i int) {
+	p := &b.pages[i]
 	sum := p.hasher.Sum64()
-	d.finishPage(b, p)
+	p.hasher.Reset()
+	d.freeHashers, p.hasher = append(d.freeHashers, p.hasher), nil
 
-	// Part of a cancelled batch may have been discarded, so its checksums mean nothing. Whoever
-	// cancelled it handles its pages.
-	if !d.takePage(b, p) {
-		return
-	}
-
-	// Tell the source about the mismatch so that it verifies its copy, and try another source.
-	if sum != p.sum {
-		d.t.metrics.pagesCorrupt.Add(1)
-		d.remote.reportCorruption(b.call.pageID(p.index))
-		b.call.failOver(p.index, paging.ReasonCorrupt, d.remote.id)
-		return
-	}
-
-	d.t.metrics.pagesReceived.Add(1)
-	d.t.metrics.bytesReceived.Add(int64(len(p.slot)))
-	b.call.finishPage(p.index, Result{Checksum: p.sum, From: d.remote.id})
-}
-
-// takePage reports whether the reader decides what happens to a page. It does unless the batch was
-// cancelled.
-func (d *download) takePage(b *pageBatch, p *batchPage) bool {
-	d.mu.Lock()
-	cancelled := b.cancelled
-	d.mu.Unlock()
-	return !cancelled && b.call.takePage(p.index, b)
-}
-
-// finishPage marks a page as done and releases its hasher and its share of the budgets.
-func (d *download) finishPage(b *pageBatch, p *batchPage) {
-	p.done = true
-	if p.hasher != nil {
-		p.hasher.Reset()
-		d.freeHashers = append(d.freeHashers, p.hasher)
-		p.hasher = nil
-	}
-
-	cost := d.t.inflightCost(int64(len(p.slot)))
-	d.mu.Lock()
-	b.budgetBytes -= cost
-	d.mu.Unlock()
-
-	d.unreleasedBytes += cost
-	if d.unreleasedBytes >= budgetReleaseBytes {
-		d.releaseBudget()
-	}
-}
-
-// budgetReleaseBytes is how many bytes of finished pages accumulate before they are returned to the
-// in-flight budgets. Returning them page by page would not help, because a waiting fetch needs room
-// for a whole request.
-const budgetReleaseBytes = maxBatchBytes / 4
-
-// releaseBudget returns the accumulated bytes of finished pages to the in-flight budgets.
-func (d *download) releaseBudget() {
-	if d.unreleasedBytes > 0 {
-		d.remote.releaseBudget(d.unreleasedBytes)
-		d.unreleasedBytes = 0
+	// Tell the source about a mismatch, so that it verifies its copy.
+	if corrupt := b.deliver(p, sum); corrupt {
+		block, part, _ := b.req.At(i)
+		d.links.reportCorruption(d.link, paging.PageID{
+			BlockID: paging.BlockID{Namespace: b.req.Namespace, Hash: b.req.Blocks[block].Hash}, Part: part,
+		})
 	}
 }
 
@@ -474,18 +409,9 @@ func (d *download) handleMissingFrame(h *header) (err error) {
 			return fmt.Errorf("the peer reports page %d as missing in a batch of %d: %w",
 				m.index, len(b.pages), paging.ErrInvalid)
 		}
-		d.failPage(b, &b.pages[m.index], m.reason)
+		b.fail(&b.pages[m.index], m.reason)
 		return nil
 	})
-}
-
-// failPage gives up on a page at this source and, unless the batch was cancelled, tries the next
-// source.
-func (d *download) failPage(b *pageBatch, p *batchPage, reason paging.Reason) {
-	d.finishPage(b, p)
-	if d.takePage(b, p) {
-		b.call.failOver(p.index, reason, d.remote.id)
-	}
 }
 
 // handleEndFrame completes a request.
@@ -509,7 +435,7 @@ func (d *download) handleEndFrame(h *header) error {
 
 	d.mu.Lock()
 	delete(d.mu.open, b.id)
-	cancelled := b.cancelled
+	cancelled := b.cancelled.Load()
 	sentAt := b.sentAt
 
 	// A source that sent pages with vmsplice keeps them pinned until they are acknowledged.
@@ -537,20 +463,15 @@ func (d *download) handleEndFrame(h *header) error {
 
 	d.lastBatchEnd = now
 	d.closeBatch(b, endReason)
+	d.links.recordSuccess(d.link)
 	d.remote.recordResponse(bytes, now.Sub(sentAt), int64(h.value))
 	return nil
 }
 
 // closeBatch fails the outstanding pages of a batch that is no longer open and frees its permit.
 func (d *download) closeBatch(b *pageBatch, reason paging.Reason) {
-	for i := range b.pages {
-		if p := &b.pages[i]; !p.done {
-			d.failPage(b, p, reason)
-		}
-	}
-	d.releaseBudget()
-	b.call.removeBatch(b)
-	d.permits.release(1)
+	d.unreserve(b)
+	b.close(reason)
 }
 
 // failOpenBatches retries or fails every open request after the connection has ended with err.
@@ -563,8 +484,12 @@ func (d *download) failOpenBatches(err error) {
 	// If an idle connection breaks as soon as it is reused, it was probably closed earlier and the
 	// peer is fine: retry on a new one. Protocol errors and stalls do count against the peer.
 	stalled := isTimeout(err) && time.Since(d.mu.deadlineSetAt) >= d.t.cfg.StallTimeout
-	retry := d.mu.reusedIdle && !isProtocolError(err) && !stalled
+	stale := d.mu.reusedIdle && !isProtocolError(err) && !stalled
 	d.mu.Unlock()
+
+	// The pages stay with this source if it has another link that works.
+	d.links.onBulkClosed(d, err, len(open) > 0 && !stale)
+	retry := !d.links.isUnhealthy()
 
 	// During shutdown, fail the pages without retrying.
 	reason := paging.ReasonUnreachable
@@ -573,22 +498,12 @@ func (d *download) failOpenBatches(err error) {
 		retry = false
 	}
 
-	d.remote.onBulkClosed(d, err, len(open) > 0 && !retry)
 	for _, b := range open {
 		if retry {
-			d.retryBatch(b)
+			b.retry()
 		} else {
 			d.recordSpeed(b, 0)
 		}
 		d.closeBatch(b, reason)
-	}
-}
-
-// retryBatch requests a batch's pages again on another connection.
-func (d *download) retryBatch(b *pageBatch) {
-	for i := range b.pages {
-		if p := &b.pages[i]; !p.done && d.takePage(b, p) && !b.call.retrySameSource(p.index, d.remote) {
-			b.call.failOver(p.index, paging.ReasonUnreachable, d.remote.id)
-		}
 	}
 }

@@ -623,12 +623,10 @@ func TestStaleConnectionIsRetried(t *testing.T) {
 			return sink.result(0)
 		}
 
-		for range 2 { // once per bulk connection
-			if r := fetchPage(); r.Err != nil {
-				t.Fatal(r.Err)
-			}
-			synctest.Wait() // until the connection is idle
+		if r := fetchPage(); r.Err != nil {
+			t.Fatal(r.Err)
 		}
+		synctest.Wait() // until the connection is idle
 
 		// Break each pooled connection on its next write.
 		var mu sync.Mutex
@@ -645,9 +643,9 @@ func TestStaleConnectionIsRetried(t *testing.T) {
 			return disconnect
 		})
 
-		if r := fetchPage(); r.Err != nil || disconnects != 2 || local.Metrics().PeerFailures != 0 ||
+		if r := fetchPage(); r.Err != nil || disconnects != 1 || local.Metrics().PeerFailures != 0 ||
 			!local.Reachable(a.id) {
-			t.Errorf("got %v after %d broken connections and %d peer failures, want success, 2 and 0",
+			t.Errorf("got %v after %d broken connections and %d peer failures, want success, 1 and 0",
 				r.Err, disconnects, local.Metrics().PeerFailures)
 		}
 

@@ -113,7 +113,7 @@ func (c *fetchCall) wait() {
 //  1. assignSource puts the page in the queue of the best source that has not been tried.
 //  2. That queue's worker (runQueue) gets a slot from the sink, groups pages into a pageBatch,
 //     waits for the in-flight budgets and sends the batch.
-//  3. The connection's reader calls finishPage when the page has arrived, or failOver, which goes
+//  3. The source's carrier calls finishPage when the page has arrived, or failOver, which goes
 //     back to step 1. So does withdraw, for an overdue page. Each must first win takePage.
 //
 // Pages are identified by their index in FetchRequest.Pages.
@@ -175,11 +175,6 @@ func newCall(ctx context.Context, t *Transport, r *FetchRequest) *fetchCall {
 	return c
 }
 
-func (c *fetchCall) pageID(i int) paging.PageID {
-	w := &c.req.Pages[i]
-	return paging.PageID{BlockID: paging.BlockID{Namespace: c.req.Namespace, Hash: w.Hash}, Part: w.Part}
-}
-
 // takePage removes page i from the request b. It returns false if another goroutine has done so, and
 // thereby decides what happens to the page.
 func (c *fetchCall) takePage(i int, b *pageBatch) bool {
@@ -202,23 +197,24 @@ func (c *fetchCall) failOver(i int, reason paging.Reason, from ids.NodeID) {
 	c.assignSource(i)
 }
 
-// retrySameSource requeues page i after a stale connection broke, keeping source eligible. It
-// returns false once there has been one retry per bulk connection.
-func (c *fetchCall) retrySameSource(i int, source *remote) bool {
+// retrySameSource requeues page i after a connection or link broke, keeping source eligible. After
+// maxRetries it moves on to the next source.
+func (c *fetchCall) retrySameSource(i int, source *remote) {
 	c.mu.Lock()
 	p := &c.mu.pages[i]
-	if p.finished || p.retries >= c.t.cfg.BulkConns {
+	if p.finished || p.retries >= maxRetries {
 		c.mu.Unlock()
-		return false
+		c.failOver(i, paging.ReasonUnreachable, source.id)
+		return
 	}
 
 	p.retries++
+	p.reason, p.from = paging.ReasonUnreachable, source.id // in case no source is left
 
 	// Clear the source's tried bit, so that assignSource can choose it again.
 	p.tried &^= c.req.Pages[i].bitsOf(source.id)
 	c.mu.Unlock()
 	c.assignSource(i)
-	return true
 }
 
 // assignSource queues page i at the best untried source, or fails it if there is none.
@@ -391,7 +387,7 @@ func (c *fetchCall) abort(reason paging.Reason) {
 
 	// Stop the readers first: finishing a page hands its slot back to the sink.
 	for _, b := range batches {
-		b.download.cancel(b)
+		b.stream.cancel(b)
 	}
 
 	for i := range c.req.Pages {
@@ -532,13 +528,13 @@ func (c *fetchCall) sendBatch(source *remote, b *pageBatch) {
 	c.mu.Unlock()
 
 	deadline, _ := c.ctx.Deadline()
-	if !aborted && !withdrawn && b.download.sendRequest(b, time.Until(deadline)) {
+	if !aborted && !withdrawn && b.stream.send(b, time.Until(deadline)) {
 		return
 	}
 
 	// The batch was not sent: the call, the queue or the connection has just ended.
-	b.download.permits.release(1)
-	source.releaseBudget(b.budgetBytes)
+	b.stream.unreserve(b)
+	source.releaseBudget(b.cost())
 	c.removeBatch(b)
 
 	// Prefer the same source on a new connection, because one broken connection does not mean that
@@ -548,18 +544,15 @@ func (c *fetchCall) sendBatch(source *remote, b *pageBatch) {
 		case !c.takePage(index, b):
 		case withdrawn:
 			c.movePage(index, source)
-		case !c.retrySameSource(index, source):
-			c.failOver(index, paging.ReasonUnreachable, source.id)
+		default:
+			c.retrySameSource(index, source)
 		}
 	}
 }
 
-// reserveCapacity acquires the peer budget, the global budget and a connection for a batch.
+// reserveCapacity acquires the peer budget, the global budget and a stream for a batch.
 func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
-	var cost int64
-	for i := range b.pages {
-		cost += c.t.inflightCost(int64(len(b.pages[i].slot)))
-	}
+	cost := b.cost()
 
 	// Take the peer's budget first, so that a batch waiting for a slow peer uses none of the budget
 	// that all peers share.
@@ -571,17 +564,10 @@ func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
 		return err
 	}
 
-	b.budgetBytes = cost
-
-	// The connection's permit keeps the open requests within the limit that the source enforces.
-	d, err := source.bulkConn(b.queue.ctx)
-	if err == nil {
-		err = d.permits.acquire(b.queue.ctx, 1)
-	}
-	if err != nil {
+	source.markUsed()
+	var err error
+	if b.stream, err = source.carrier.reserve(b.queue.ctx, b); err != nil {
 		source.releaseBudget(cost)
-		return err
 	}
-	b.download = d
-	return nil
+	return err
 }

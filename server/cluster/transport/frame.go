@@ -7,6 +7,7 @@ import (
 	"io"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // This file defines the frames of bulk and control connections. A frame is a 40-byte header
@@ -33,7 +34,7 @@ const (
 // Control frames.
 const (
 	framePing             frameKind = 20
-	framePong             frameKind = 21 // value: the source's backlog in bytes
+	framePong             frameKind = 21 // payload: the source's backlog and its addresses
 	frameCorruptionReport frameKind = 22 // payload: a page that failed its checksum; no reply
 )
 
@@ -46,6 +47,7 @@ const (
 	maxRequestPages       = 4096
 	maxRequestBytes       = 68 << 10 // encoded size; fits maxRequestBlocks of the widest layout
 	maxMissingBytes       = 8 * maxRequestPages
+	maxPongBytes          = 8 + 64*config.MaxPeerLinks
 	corruptionReportBytes = 32 + 32 + 8 // namespace, block hash and part
 )
 
@@ -139,7 +141,7 @@ func (r role) maxPayload(k frameKind) (bytes uint32, ok bool) {
 			return 0, true
 		}
 	case controlDialer:
-		return 0, k == framePong
+		return maxPongBytes, k == framePong
 	}
 	return 0, false
 }

@@ -371,13 +371,14 @@ func FuzzStreams(f *testing.F) {
 
 		// Then to the fetching side, as the response to a request for two pages.
 		remoteNode := newRemote(local.Transport, ids.NodeID{9})
-		downloader := newDownload(remoteNode, connWithInput(input))
+		links := newPeerLinks(remoteNode)
+		downloader := newDownload(links, links.main, connWithInput(input))
 		sink := newSink(t, wantedPage(block0, part0, 64), wantedPage(block1, part0, 64))
 		call := newCall(t.Context(), local.Transport, sink.req)
 		batch := &pageBatch{call: call, req: requestOf(
 			pageSpec{block: 0, part: 0, bytes: 64},
 			pageSpec{block: 1, part: 0, bytes: 64},
-		), download: downloader}
+		), stream: downloader, queue: &sourceQueue{source: remoteNode}}
 		for i := range sink.req.Pages {
 			slot, _ := sink.Slot(i)
 			batch.pages = append(batch.pages, batchPage{index: i, slot: slot})
@@ -385,11 +386,10 @@ func FuzzStreams(f *testing.F) {
 		}
 
 		// Acquire what reserveCapacity would for the two 64-byte pages, and then read the response.
-		batch.budgetBytes = 128
 		_ = remoteNode.inflight.acquire(t.Context(), 128)
 		_ = local.inflight.acquire(t.Context(), 128)
 		_ = downloader.permits.acquire(t.Context(), 1)
-		downloader.sendRequest(batch, time.Second)
+		downloader.send(batch, time.Second)
 		downloader.run()
 		<-call.done
 		call.workers.Wait()
@@ -404,7 +404,7 @@ func FuzzStreams(f *testing.F) {
 		}
 
 		// Finally, feed it to the dialing side of a control connection.
-		ctl := newControl(remoteNode, connWithInput(input))
+		ctl := newControl(links, links.main, connWithInput(input))
 		ctl.run()
 	})
 }

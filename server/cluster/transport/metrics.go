@@ -117,7 +117,7 @@ func (t *Transport) Metrics() Metrics {
 	}
 
 	for _, remoteNode := range t.peers() {
-		if remoteNode.isUnhealthy() {
+		if remoteNode.carrier.isUnhealthy() {
 			snapshot.UnhealthyPeers++
 		}
 	}

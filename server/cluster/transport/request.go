@@ -3,9 +3,13 @@ package transport
 import (
 	"encoding/binary"
 	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // PageRequest lists pages of one namespace with their expected lengths. Pages are numbered by
@@ -238,4 +242,26 @@ func decodeCorruptionReport(b []byte) (p paging.PageID, err error) {
 	p.Hash = paging.BlockHash(b[32:64])
 	p.Part = int(b[64])
 	return p, nil
+}
+
+// encodePong serializes a node's backlog, followed by its addresses for pages, separated by spaces.
+func encodePong(backlog int64, addresses []string) []byte {
+	return append(binary.LittleEndian.AppendUint64(nil, uint64(backlog)), strings.Join(addresses, " ")...)
+}
+
+// decodePong is the inverse of encodePong.
+func decodePong(b []byte) (backlog int64, addresses []string, err error) {
+	if len(b) < 8 {
+		return 0, nil, fmt.Errorf("pong of %d bytes: %w", len(b), paging.ErrInvalid)
+	}
+
+	addresses = strings.Fields(string(b[8:]))
+	isMalformed := func(address string) bool {
+		_, err := netip.ParseAddrPort(address)
+		return err != nil
+	}
+	if len(addresses) > config.MaxPeerLinks || slices.ContainsFunc(addresses, isMalformed) {
+		return 0, nil, fmt.Errorf("pong with the addresses %q: %w", addresses, paging.ErrInvalid)
+	}
+	return int64(binary.LittleEndian.Uint64(b)), addresses, nil
 }

@@ -61,7 +61,7 @@ func (t *Transport) judgePeers(now time.Time) {
 	var equals []*remote
 	var meters []*speed.Meter
 	for _, p := range t.peers() {
-		if !p.isUnhealthy() {
+		if !p.carrier.isUnhealthy() {
 			equals, meters = append(equals, p), append(meters, &p.speed)
 		}
 	}
@@ -194,7 +194,7 @@ func (c *fetchCall) withdraw(q *sourceQueue) {
 
 	// A slot may be given to another source only once this one can no longer write to it.
 	for _, b := range batches {
-		b.download.cancel(b)
+		b.stream.cancel(b)
 		for i := range b.pages {
 			if index := b.pages[i].index; c.takePage(index, b) {
 				pages = append(pages, index)

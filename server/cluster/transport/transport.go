@@ -25,7 +25,7 @@ type Transport struct {
 	running     sync.WaitGroup // calls, connections, the prober
 	inflight    *budget        // bytes requested from all peers and not yet received
 	serveBudget *budget        // bytes pinned for peers
-	probes      chan struct{}  // one permit per running probe
+	probes      *budget        // one permit per running probe of a main link
 	metrics     counters
 
 	speedMu sync.Mutex // guards the speed fields of all remotes, which are judged together
@@ -47,7 +47,7 @@ func Open(cfg Config) (*Transport, error) {
 
 	t := &Transport{
 		cfg: cfg, log: cfg.Logger, inflight: newBudget(cfg.TotalBytes), serveBudget: newBudget(cfg.ServeBytes),
-		probes: make(chan struct{}, maxProbes),
+		probes: newBudget(maxProbes),
 	}
 
 	t.ctx, t.cancel = context.WithCancel(context.Background())
@@ -162,7 +162,7 @@ func (t *Transport) Reachable(id ids.NodeID) bool {
 	t.mu.Lock()
 	p := t.mu.peers[id]
 	t.mu.Unlock()
-	return p == nil || !p.isUnhealthy()
+	return p == nil || !p.carrier.isUnhealthy()
 }
 
 // Peers returns the state of recently used peers, in no particular order.
@@ -197,51 +197,15 @@ func (t *Transport) probeLoop() {
 			return
 		case now := <-tick.C:
 			for _, p := range t.peers() {
-				t.checkPeer(p, now)
+				if p.isUnused(now) {
+					t.removePeer(p)
+				} else {
+					p.carrier.check(now)
+				}
 			}
 			t.judgePeers(now)
 		}
 	}
-}
-
-// checkPeer forgets a peer if it is unused, redials it if it has no control connection, and
-// otherwise pings it.
-func (t *Transport) checkPeer(p *remote, now time.Time) {
-	// Decide under the lock and act after releasing it. Setting probing ensures that a peer has at
-	// most one redial running.
-	p.mu.Lock()
-	ctl := p.mu.control
-	health := p.mu.health
-	idle := now.Sub(p.mu.lastUsed)
-	backingOff := health.Unhealthy() && !health.ProbeDue(now)
-	shouldRedial := ctl == nil && !p.mu.probing && !backingOff
-	if shouldRedial {
-		select {
-		case t.probes <- struct{}{}:
-			p.mu.probing = true
-		default: // too many probes are running; retry on the next tick
-			shouldRedial = false
-		}
-	}
-	p.mu.Unlock()
-
-	switch {
-	case idle > peerIdleTimeout && !shouldRedial && p.inflight.inUse() == 0:
-		t.removePeer(p)
-	case shouldRedial:
-		t.running.Go(func() { t.redial(p) })
-	case ctl != nil:
-		ctl.ping(now)
-	}
-}
-
-// redial tries to reconnect to a peer. dialControl records the outcome.
-func (t *Transport) redial(p *remote) {
-	_, _ = p.dialControl(t.ctx)
-	p.mu.Lock()
-	p.mu.probing = false
-	p.mu.Unlock()
-	<-t.probes
 }
 
 // removePeer forgets a peer and closes its connections.
@@ -249,7 +213,7 @@ func (t *Transport) removePeer(p *remote) {
 	t.mu.Lock()
 	delete(t.mu.peers, p.id)
 	t.mu.Unlock()
-	p.closeAll()
+	p.carrier.close()
 }
 
 // isProtocolError reports whether err was caused by invalid data from the peer.

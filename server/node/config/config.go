@@ -74,6 +74,7 @@ type Config struct {
 	Join               string        `yaml:"join"` // comma-separated peer addresses
 	PeerListen         string        `yaml:"peer-listen"`
 	PeerAdvertise      string        `yaml:"peer-advertise"`
+	PeerLinks          []string      `yaml:"peer-links"` // see LinkAddresses
 	GossipListen       string        `yaml:"gossip-listen"`
 	GossipAdvertise    string        `yaml:"gossip-advertise"`
 	GossipKey          string        `yaml:"gossip-key"` // file path
@@ -243,9 +244,8 @@ const (
 	DefaultMaxClaims = 16 << 20
 	// DefaultPeerTimeout detects a broken peer within 2 s.
 	DefaultPeerTimeout = 1200 * time.Millisecond
-	// DefaultPeerConnections is above one because each connection has a single reader goroutine,
-	// which cannot saturate a fast link alone.
-	DefaultPeerConnections = 2
+	// MaxPeerLinks limits the addresses that a node offers for page transfers.
+	MaxPeerLinks = 16
 	// MaxPeerConnections limits the bulk connections to one peer.
 	MaxPeerConnections = 16
 	// DefaultMaxSessions is the default limit on the sessions of one tenant.
@@ -289,7 +289,6 @@ func (c Config) WithDefaults() Config {
 	c.ClaimsGrace = cmp.Or(c.ClaimsGrace, defaultClaimsGrace)
 	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, DefaultElectionTimeout)
 	c.PeerTimeout = cmp.Or(c.PeerTimeout, DefaultPeerTimeout)
-	c.PeerConnections = cmp.Or(c.PeerConnections, DefaultPeerConnections)
 	c.MaxSessions = cmp.Or(c.MaxSessions, DefaultMaxSessions)
 	c.PrefillRate = cmp.Or(c.PrefillRate, tier.DefaultPrefillRate)
 	c.LogLevel = cmp.Or(c.LogLevel, "info")

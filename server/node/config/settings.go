@@ -103,6 +103,8 @@ func (c *Config) Settings() (all []Setting) {
 	f.StringVar(&c.PeerListen, "peer-listen", c.PeerListen, "`host:port` for connections from other nodes")
 	f.StringVar(&c.PeerAdvertise, "peer-advertise", c.PeerAdvertise,
 		"peer `host:port` advertised to other nodes (default: --peer-listen, with a wildcard host resolved)")
+	f.Var(stringList(&c.PeerLinks), "peer-links",
+		"interfaces, IP addresses or subnets over which other nodes fetch pages (default: the peer address)")
 	f.StringVar(&c.GossipListen, "gossip-listen", c.GossipListen, "`ip:port` for membership gossip")
 	f.StringVar(&c.GossipAdvertise, "gossip-advertise", c.GossipAdvertise,
 		"advertised gossip `ip:port` (default: --gossip-listen, or its port on the --peer-advertise host)")
@@ -117,7 +119,7 @@ func (c *Config) Settings() (all []Setting) {
 	f.DurationVar(&c.PeerTimeout, "peer-timeout", c.PeerTimeout,
 		"how long another node may be silent before it counts as unreachable and its pages as misses")
 	f.IntVar(&c.PeerConnections, "peer-connections", c.PeerConnections,
-		"connections for fetching pages from each other node; with TLS, each can keep one core busy on both nodes")
+		"connections for fetching pages from another node under load; 0 is one per two cores, from 2 to 16")
 	f.IntVar(&c.MaxSessions, "max-sessions", c.MaxSessions, "maximum number of sessions per tenant")
 	f.Var(&c.MigrationBandwidth, "migration-bandwidth",
 		"total outgoing bytes per second for migrations and drains; 0 is unlimited")

@@ -310,8 +310,8 @@ func (c *Config) validateCluster(p *problems) {
 	if c.PeerTimeout < time.Second || c.PeerTimeout > maxFailureTimeout {
 		p.add("peer-timeout", "%v: want 1s to %v", c.PeerTimeout, maxFailureTimeout)
 	}
-	if c.PeerConnections < 1 || c.PeerConnections > MaxPeerConnections {
-		p.add("peer-connections", "%d: want 1 to %d", c.PeerConnections, MaxPeerConnections)
+	if c.PeerConnections < 0 || c.PeerConnections > MaxPeerConnections {
+		p.add("peer-connections", "%d: want 0 to %d", c.PeerConnections, MaxPeerConnections)
 	}
 }
 

@@ -24,15 +24,30 @@ func transferBenchmarks(nodeConfig func() harness.NodeConfig, tempDir *string) [
 			bind: func(cmd *cobra.Command) {
 				bindPageBytes(cmd, &remote.PageBytes, 256<<10)
 				cmd.Flags().BoolVar(&remote.TLS, "tls", false, "use TLS, and compare with a raw crypto/tls transfer")
-				cmd.Flags().IntVar(&remote.Connections, "connections", config.DefaultPeerConnections,
-					"number of connections between the nodes; the baseline uses the same number")
+				cmd.Flags().IntVar(&remote.Connections, "connections", 0,
+					"number of connections between the nodes; the baseline uses the same number (default: as a node)")
 			},
 			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-				if remote.Connections < 1 || remote.Connections > config.MaxPeerConnections {
+				if remote.Connections < 0 || remote.Connections > config.MaxPeerConnections {
 					return nil, cli.Usagef("--connections: want 1 to %d", config.MaxPeerConnections)
 				}
 				remote.Node, remote.TempDir, remote.Progress = nodeConfig(), *tempDir, onProgress
 				return runTransfer(ctx, bench.Remote, remote, full)
+			},
+		},
+		{
+			use: "links", short: "Compare fetching from a peer over four rate-limited links and over one",
+			long: `Join two network namespaces with four veth links, which needs root and iproute2. Fetch pages
+over one link, over all four, and while one of the four is cut.`,
+			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+				cfg := bench.TransferConfig{
+					PageBytes: 256 << 10, Bytes: 256 << 20, Rounds: 3,
+					Node: nodeConfig(), TempDir: *tempDir, Progress: onProgress,
+				}
+				if full {
+					cfg.Bytes, cfg.Rounds = 1<<30, 5
+				}
+				return bench.Links(ctx, cfg)
 			},
 		},
 		{

@@ -88,6 +88,9 @@ hbm: {{ .Values.gpus.hbm | quote }}
 {{- fail "gpus.hbm needs gpus.enabled" }}
 {{- end }}
 peer-connections: {{ .Values.peerConnections | int64 }}
+{{- with .Values.peerLinks }}
+peer-links: {{ toJson . }}
+{{- end }}
 http-listen: "off"
 https-listen: 127.0.0.1:7447
 log-format: json

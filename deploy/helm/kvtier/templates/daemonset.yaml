@@ -19,10 +19,18 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: kvtier
         checksum/settings: {{ toJson $restartTriggers | sha256sum }}
+        {{- with .Values.secondaryNetworks }}
+        {{- if $.Values.hostNetwork }}{{ fail "secondaryNetworks cannot be combined with hostNetwork" }}{{ end }}
+        k8s.v1.cni.cncf.io/networks: {{ join "," . | quote }}
+        {{- end }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      {{- if .Values.hostNetwork }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
       # Must exceed shutdown-timeout, during which the node flushes dirty pages to disk.
       terminationGracePeriodSeconds: 45
       securityContext:

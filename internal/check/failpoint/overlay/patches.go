@@ -82,7 +82,7 @@ var patches = []patch{
 	},
 	{
 		// Pages from peers are not verified.
-		file:        "server/cluster/transport/download.go",
+		file:        "server/cluster/transport/batch.go",
 		anchor:      "if sum != p.sum",
 		replacement: `$0 && !failpoint.On("skip-peer-checksum")`,
 	},

@@ -1,0 +1,36 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+func TestSelectLinks(t *testing.T) {
+	local := []interfaceAddress{
+		{"eth0", netip.MustParseAddr("192.0.2.1")},
+		{"net1", netip.MustParseAddr("10.1.1.7")},
+		{"net1", netip.MustParseAddr("fd00::7")},
+		{"net2", netip.MustParseAddr("10.1.2.7")},
+	}
+
+	for items, want := range map[string]string{
+		"net1 net2":         "[10.1.1.7 10.1.2.7]",
+		"10.1.0.0/16 net2":  "[10.1.1.7 10.1.2.7]",
+		"fd00::7 192.0.2.1": "[fd00::7 192.0.2.1]",
+	} {
+		if got, err := selectLinks(strings.Fields(items), local); err != nil || fmt.Sprint(got) != want {
+			t.Errorf("%s: got %v, %v, want %s", items, got, err, want)
+		}
+	}
+
+	for _, item := range []string{"net3", "10.2.0.0/16", "10.1.1.8", "10.1.1.7:7441"} {
+		if _, err := selectLinks([]string{"net1", item}, local); !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("%s: got %v, want ErrInvalid", item, err)
+		}
+	}
+}
