@@ -257,6 +257,7 @@ func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
 		l.evictedBlocks++
 	}
 
+	c.orphanChild(l, b, parts)
 	bytes := c.removePages(l, b, parts, true /* evicted */)
 	l.evictedBytes += bytes
 	return bytes

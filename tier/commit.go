@@ -279,7 +279,7 @@ func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
 	length := int32(res.first + len(res.rows))
 	for _, row := range rows[:min(len(rows), promptProbes)] {
 		blk := catalog.index.at(row.block.id)
-		if prompt := h.prompts.find(catalog.index.hash(blk.ns, &blk.hash)); prompt != nil {
+		if prompt := h.prompts.find(res.ns, &blk.hash); prompt != nil {
 			length = max(length, prompt.length)
 			break
 		}

@@ -499,7 +499,7 @@ func (f *fetch) recordPromptLocked() {
 
 		for i := f.plannedRows; i < min(len(f.rows), f.plannedRows+promptEntries); i++ {
 			f.h.mu.maybeYield(lookupCost)
-			f.h.prompts.assign(f.h.catalog.index.hash(f.ns.num, &f.req.Hashes[i]), number)
+			f.h.prompts.assign(f.ns, &f.req.Hashes[i], number)
 		}
 	}
 	f.trackWindowsLocked()

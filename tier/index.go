@@ -26,6 +26,7 @@ type block struct {
 	diskCopy uint32   // row in the disk level, or 0
 	devices  uint32   // bit i is set if device i has a copy
 	parent   blockRef // see parents.go
+	child    blockID  // the block that was linked to it last; see index.childOf
 	flags    blockFlags
 	hits     uint8 // saturates at 255
 	priority uint8

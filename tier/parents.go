@@ -27,11 +27,51 @@ const maxAwaitedParents = 1 << 16
 func (idx *index) link(b, parent *block) {
 	follows := parent != nil && parent.ns == b.ns && parent.position+1 == b.position
 	if follows && idx.resolve(b.parent) == nil {
-		b.parent = parent.ref()
+		b.parent, parent.child = parent.ref(), b.id
 		if parent.has(hadChild) {
 			parent.flags |= forked
 		}
 		parent.flags |= hadChild
+	}
+}
+
+// childOf returns the block that was linked to b last, or nil if that has left the index.
+func (idx *index) childOf(b *block) *block {
+	if b.child == 0 {
+		return nil
+	}
+	if child := idx.at(b.child); child.id != 0 && child.parent == b.ref() {
+		return child
+	}
+	return nil
+}
+
+// isContinuedInRAM reports whether b is only on disk and its child only in RAM. The disks' policy then takes b
+// for the end of its chain.
+func (c *catalog) isContinuedInRAM(b *block) bool {
+	child := c.index.childOf(b)
+	return child != nil && b.ramCopy == 0 && child.ramCopy != 0 && child.diskCopy == 0
+}
+
+// orphanChild makes the child of b the next victim wherever evicting parts of b from l leaves it behind a gap.
+// Evicting the child does the same for its own, so a cut-off tail goes before any more of the head.
+//
+// A policy cuts a chain only if it cannot evict its end, as while that waits for write-back.
+func (c *catalog) orphanChild(l *level, b *block, parts paging.PartSet) {
+	child := c.index.childOf(b)
+	needed := parts.Intersect(l.parts(b)).Minus(c.index.namespaceOf(b).windowedParts)
+	if child == nil || needed.IsEmpty() {
+		return
+	}
+
+	isLastCopy := !slices.ContainsFunc(c.levels, func(other *level) bool {
+		return other != l && other.parts(b).Contains(needed)
+	})
+	for _, other := range c.levels {
+		isCutOff := isLastCopy || (other == l && l == c.disk)
+		if cp := other.copyOf(child); isCutOff && cp != nil && cp.has(inPolicy) {
+			other.shareOf(child).policy.Orphan(policy.ID(other.copyID(child)))
+		}
 	}
 }
 

@@ -120,17 +120,27 @@ func TestPromptIsEvictedFromItsEnd(t *testing.T) {
 	}
 }
 
+// On a disk, the end of the prompt cannot be evicted while it waits for write-back.
 func TestPromptLargerThanTheCacheKeepsItsHead(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{})
-		prompt := promptHashes(1, 1024)
-		for first := 0; first < len(prompt); first += 16 {
-			cache.putStep(prompt, first)
-		}
-		if usable, _ := cache.usableAndKept(prompt); usable < 256-2*16 {
-			t.Errorf("%d usable blocks in a cache of 256", usable)
-		}
-	})
+	for _, c := range []struct{ disks, capacity int }{{0, 256}, {1, 1024}, {2, 1024}} {
+		t.Run(fmt.Sprint(c.disks, " disks"), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var disks []tier.Durable
+				for range c.disks {
+					disks = append(disks, limitWrites(newFakeDisk(int64(c.capacity/c.disks)*4*kib), 256*mib))
+				}
+
+				cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, disks...)
+				prompt := promptHashes(1, 16*c.capacity)
+				for first := 0; first < len(prompt); first += 16 {
+					cache.putStep(prompt, first)
+				}
+				if usable, _ := cache.usableAndKept(prompt); usable < c.capacity*7/8 {
+					t.Errorf("%d usable blocks in a cache of %d", usable, c.capacity)
+				}
+			})
+		})
+	}
 }
 
 // The tail was written later than the head, so the order of last use alone would evict the head first.

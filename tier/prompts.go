@@ -1,6 +1,10 @@
 package tier
 
-import "github.com/kvtier/kvtier/paging"
+import (
+	"math/bits"
+
+	"github.com/kvtier/kvtier/paging"
+)
 
 // promptTable remembers which prompt each recently missed block belongs to.
 //
@@ -12,7 +16,7 @@ import "github.com/kvtier/kvtier/paging"
 // The tables are direct-mapped caches, so an entry may be lost at any time. Guarded by the
 // indexLock.
 type promptTable struct {
-	blocks  []promptEntry   // indexed by the low bits of the block's hash in the index
+	blocks  []promptEntry   // indexed by the low bits of the block's promptKey
 	prompts []prompt        // indexed by the low bits of prompt.number
 	last    uint32          // number of the newest prompt
 	steps   [1024]writeStep // indexed by the low bits of their end position
@@ -20,7 +24,7 @@ type promptTable struct {
 
 // promptEntry maps one block to the number of its prompt.
 type promptEntry struct {
-	tag    uint32 // the high bits of the block's hash in the index
+	tag    uint32 // the high bits of the block's promptKey
 	prompt uint32
 }
 
@@ -52,17 +56,25 @@ func (t *promptTable) add(p prompt) uint32 {
 	return t.last
 }
 
-// assign records that the block with the given index.hash belongs to a prompt.
-func (t *promptTable) assign(key uint64, number uint32) {
+// promptKey hashes a block for promptTable.blocks. A collision only loses an entry, so it needs no secret
+// seed, and the same requests always cause the same evictions.
+func promptKey(n *namespace, hash *paging.BlockHash) uint64 {
+	return bits.RotateLeft64((fingerprint(hash)+uint64(n.num))*goldenRatio, 29)
+}
+
+// assign records that a block belongs to a prompt.
+func (t *promptTable) assign(n *namespace, hash *paging.BlockHash, number uint32) {
+	key := promptKey(n, hash)
 	t.blocks[key%promptEntries] = promptEntry{tag: uint32(key >> 32), prompt: number}
 }
 
 // find returns a block's prompt, or nil. The result is only valid until the lock is released.
-func (t *promptTable) find(key uint64) *prompt {
+func (t *promptTable) find(n *namespace, hash *paging.BlockHash) *prompt {
 	if t.blocks == nil {
 		return nil
 	}
 
+	key := promptKey(n, hash)
 	e := t.blocks[key%promptEntries]
 	if p := &t.prompts[e.prompt%maxPrompts]; e.tag == uint32(key>>32) && p.number == e.prompt {
 		return p

@@ -190,7 +190,7 @@ func (res *Reservation) linkLocked(i int, req *ReserveRequest) {
 	case req.Parent != paging.BlockHash{}:
 		c.linkByHash(blk, &req.Parent)
 	default:
-		if p := res.h.prompts.find(c.index.hash(blk.ns, &blk.hash)); p != nil && p.written != (paging.BlockHash{}) {
+		if p := res.h.prompts.find(res.ns, &blk.hash); p != nil && p.written != (paging.BlockHash{}) {
 			c.linkByHash(blk, &p.written)
 		} else if p != nil {
 			c.index.link(blk, c.index.resolve(p.parent))
@@ -337,7 +337,7 @@ func (res *Reservation) recordStepLocked(hashes []paging.BlockHash) {
 	h := res.h
 	var p *prompt
 	for i := 0; p == nil && i < min(len(hashes), promptProbes); i++ {
-		p = h.prompts.find(h.catalog.index.hash(res.ns.num, &hashes[i]))
+		p = h.prompts.find(res.ns, &hashes[i])
 	}
 
 	for i, row := range slices.Backward(res.rows) {

@@ -52,9 +52,10 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 			return ref != 0 && shortage[c.disks.diskOf(ref).num] > -c.disks.diskOf(ref).BudgetBytes/roomyDiskDivisor
 		})
 	}
+	skip := func(b *block) bool { return freesNothingNeeded(b) || c.isContinuedInRAM(b) }
 
 	for shortage[batch.disk.num] > 0 {
-		victim, parts := c.disk.chooseVictim(f.victimTenantLocked(c.disk.shareOf(first)), freesNothingNeeded)
+		victim, parts := c.disk.chooseVictim(f.victimTenantLocked(c.disk.shareOf(first)), skip)
 		if victim == nil {
 			break
 		}
@@ -113,7 +114,7 @@ func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, i
 func (f *flusher) evictForQuotaLocked(s *tenantShare, bytes int64) bool {
 	c := f.catalog
 	for tries := 0; s.quota > 0 && s.used()+bytes > s.quota; tries++ {
-		victim, parts := c.disk.chooseVictim(s, nil)
+		victim, parts := c.disk.chooseVictim(s, c.isContinuedInRAM)
 		if victim == nil || tries == maxEvictions {
 			return false
 		}

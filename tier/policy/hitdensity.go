@@ -92,13 +92,17 @@ func (o *hitDensity) hit(id ID, a Access) {
 	n := o.blocks.at(id)
 	o.advanceClock(a)
 	o.recordAccess(n, o.tick-n.tick, a)
+	o.setOrphan(id, n, false)
+	o.link(id)
+}
 
-	if n.orphan {
+// setOrphan moves a visible block into or out of the orphans.
+func (o *hitDensity) setOrphan(id ID, n *node, orphan bool) {
+	if n.orphan != orphan {
 		o.hide(id)
-		n.orphan = false
+		n.orphan = orphan
 		o.unhide(id, true /* newest */)
 	}
-	o.link(id)
 }
 
 // advanceClock starts a new tick unless an access continues the previous one's request. Restored blocks

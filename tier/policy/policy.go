@@ -188,6 +188,14 @@ func (p *Policy) Link(id ID) {
 	}
 }
 
+// Orphan reports that a resident block has lost its parent. The default policy then evicts it first, unless
+// it is hit.
+func (p *Policy) Orphan(id ID) {
+	if o, ok := p.order.(*hitDensity); ok {
+		o.setOrphan(id, p.unpark(id), true)
+	}
+}
+
 // WasEvicted reports whether the default policy remembers evicting the block with this key.
 func (p *Policy) WasEvicted(key uint64) bool {
 	o, ok := p.order.(*hitDensity)
