@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
@@ -17,13 +18,8 @@ const MaxPrefetchTTL = 10 * time.Minute
 // Hint acts on what a router or an agent framework knows about a session's future. It removes no
 // page, and does not wait for any to load.
 func (s *Service) Hint(ctx context.Context, req *kvtierv1.HintSessionRequest) (*kvtierv1.HintSessionResponse, error) {
-	fullName, _, err := s.parseRequest(req.GetTenant(), req.GetSession(), nil)
-	if err != nil {
-		return nil, err
-	}
-
 	// The owner has the blocks, and serves the next request.
-	owner, err := s.records.findOwner(ctx, fullName)
+	fullName, owner, err := s.findOwner(ctx, req.GetTenant(), req.GetSession())
 	if err != nil {
 		return nil, err
 	}
@@ -76,4 +72,14 @@ func (s *Service) Hint(ctx context.Context, req *kvtierv1.HintSessionRequest) (*
 	}
 	resp.AffectedBlocks = uint64(prefetch.ResidentBlocks + prefetch.AdmittedBlocks)
 	return resp, nil
+}
+
+// findOwner validates a session's name, and returns its full name and its owner.
+func (s *Service) findOwner(ctx context.Context, tenant, session string) (string, ids.NodeID, error) {
+	fullName, _, err := s.parseRequest(tenant, session, nil)
+	if err != nil {
+		return "", ids.NodeID{}, err
+	}
+	owner, err := s.records.findOwner(ctx, fullName)
+	return fullName, owner, err
 }

@@ -104,13 +104,8 @@ func (s *Service) Retain(
 	ctx context.Context,
 	req *kvtierv1.RetainSessionRequest,
 ) (*kvtierv1.RetainSessionResponse, error) {
-	fullName, _, err := s.parseRequest(req.GetTenant(), req.GetSession(), nil)
-	if err != nil {
-		return nil, err
-	}
-
 	// The owner has the blocks, so it applies the change.
-	owner, err := s.records.findOwner(ctx, fullName)
+	fullName, owner, err := s.findOwner(ctx, req.GetTenant(), req.GetSession())
 	if err != nil {
 		return nil, err
 	}
