@@ -306,8 +306,8 @@ func TestTenantCannotTakeAllRouterSlots(t *testing.T) {
 		status, _ := n.post(t, "/query", query, tokenA)
 		return status == http.StatusServiceUnavailable
 	})
-	if status, reply := n.post(t, "/query", query, tokenB); status != http.StatusOK {
-		t.Errorf("query by tenant b: got %d %s, want 200", status, reply)
+	if status, reply := n.post(t, "/query", query, tokenB); status != http.StatusBadRequest {
+		t.Errorf("query by tenant b: got %d %s, want 400 for the unknown model", status, reply)
 	}
 }
 

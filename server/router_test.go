@@ -204,9 +204,8 @@ func TestRouterAPI(t *testing.T) {
 		return !strings.Contains(reply, "first") && strings.Contains(reply, `"vllm-1":{"longest_matched":64`)
 	})
 
-	// Another model, block size or salt matches nothing.
+	// Another block size or salt matches nothing.
 	for _, other := range []map[string]any{
-		{"model": "other", "token_ids": tokens},
 		{"model": "m", "token_ids": tokens, "block_size": 32},
 		{"model": "m", "token_ids": tokens, "cache_salt": "s"},
 	} {
@@ -365,7 +364,7 @@ func TestRouterAgreesOrFails(t *testing.T) {
 
 	for field, value := range map[string]any{
 		"lora_name": "a", "lora_path": "a", "image_data": []string{"a.png"}, "token_ids": []int{1, 8},
-		"model": "m:adapter",
+		"model": "adapter", "model_name": "m:adapter",
 	} {
 		if status, reply := query(map[string]any{field: value}); status != http.StatusBadRequest {
 			t.Errorf("%s: status %d, want 400: %s", field, status, reply)
@@ -411,6 +410,11 @@ func TestRouterRequiresToken(t *testing.T) {
 	secret := "a-secret-of-sixteen-or-more"
 	cfg.Tenants = []config.Tenant{{Name: "a", Tokens: []config.Token{{Secret: secret}}}, {Name: "b"}}
 	n := startNode(t, cfg)
+	engine := map[string]any{"modelname": "m", "instance_id": "i", "endpoint": "e", "type": "vLLM"}
+	if status, reply := n.post(t, "/register", engine, secret); status != http.StatusOK {
+		t.Fatalf("register: %s", reply)
+	}
+
 	query := map[string]any{"model": "m", "tenant_id": "a", "token_ids": []int{1}}
 	if status, _ := n.post(t, "/query", query, noToken); status != http.StatusForbidden {
 		t.Errorf("query without a token: got status %d, want 403", status)
@@ -475,7 +479,7 @@ func TestRouterReadOnlyCannotRegister(t *testing.T) {
 		}
 
 		for path, want := range map[string]int{
-			"/query": http.StatusOK, "/register": http.StatusForbidden, "/unregister": http.StatusForbidden,
+			"/query_by_hash": http.StatusOK, "/register": http.StatusForbidden, "/unregister": http.StatusForbidden,
 		} {
 			if status, reply := n.post(t, path, body, tokenReadOnly); status != want {
 				t.Errorf("%s of tenant %s: got %d %s, want %d", path, tenant, status, reply, want)

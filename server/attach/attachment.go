@@ -64,6 +64,7 @@ type Attachment struct {
 
 	instance      *kvtierv1.EngineInstance // how request routers find the engine, or nil
 	wantsPresence bool                     // the engine maps its tenant's presence table
+	privateHashes atomic.Bool              // see SetPrivateHashes
 
 	ended  chan struct{}   // closed when the node ends the stream
 	ctx    context.Context // cancelled when the attachment is gone or the manager closes
@@ -288,15 +289,22 @@ func (a *Attachment) resolveLayout(id paging.NamespaceID) (*paging.Layout, error
 	return layout, err
 }
 
+// SetPrivateHashes records that the engine's block hashes no longer follow from its tokens.
+func (a *Attachment) SetPrivateHashes() { a.privateHashes.Store(true) }
+
 // describeInstance returns the attachment's engine with the namespaces that it uses.
 func (a *Attachment) describeInstance() *kvtierv1.EngineInstance {
 	inst := proto.CloneOf(a.instance)
-	inst.NamespaceIds = nil
+	inst.NamespaceIds = a.recentNamespaces()
+	return inst
+}
 
+// recentNamespaces returns the IDs of the namespaces that the attachment registered last.
+func (a *Attachment) recentNamespaces() (ids [][]byte) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, id := range a.namespaces[max(len(a.namespaces)-maxInstanceNamespaces, 0):] {
-		inst.NamespaceIds = append(inst.NamespaceIds, id[:])
+		ids = append(ids, id[:])
 	}
-	return inst
+	return ids
 }

@@ -1,6 +1,7 @@
 package attach
 
 import (
+	"bytes"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -267,6 +268,17 @@ func (m *Manager) Instances(tenant string) (out []*kvtierv1.EngineInstance) {
 		}
 	}
 	return out
+}
+
+// PrivateNamespaces returns the IDs of the namespaces of a tenant's engines that have private hashes.
+func (m *Manager) PrivateNamespaces(tenant string) (ids [][]byte) {
+	for _, a := range m.attachments.all() {
+		if a.privateHashes.Load() && a.caller.Tenant == tenant && a.Err() == nil {
+			ids = append(ids, a.recentNamespaces()...)
+		}
+	}
+	slices.SortFunc(ids, bytes.Compare)
+	return slices.CompactFunc(ids, bytes.Equal)
 }
 
 // ChargeStaging charges a receive buffer to the tenant's staging budget until release is called.

@@ -12,6 +12,7 @@ import signal
 import subprocess
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -287,6 +288,18 @@ def token_counts(node: Node, model: str) -> tuple[int, int]:
         return sum(map(int, re.findall(pattern, text, re.MULTILINE)))
 
     return total("hit"), total("requested")
+
+
+def query_errors(node: Node, model: str) -> str:
+    """Return the errors that a token query reports for a model's engines."""
+    body = json.dumps({"model": model, "token_ids": [1] * 64}).encode()
+    url = f"http://127.0.0.1:{node.http_port}/query"
+    try:
+        with urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"})) as reply:
+            return "".join(match.get("error", "") for match in json.load(reply)["default"].values())
+    except urllib.error.HTTPError as refused:
+        with refused:
+            return refused.read().decode()
 
 
 def chain(number: int, blocks: int) -> list[bytes]:

@@ -16,7 +16,7 @@ from typing import Any
 import prometheus_client
 import pytest
 import torch
-from conftest import ROOT, Node, Nodes, chain_lengths, eventually, lease_count, local_client, token_counts
+from conftest import ROOT, Node, Nodes, chain_lengths, eventually, lease_count, local_client, query_errors, token_counts
 from sglang.srt import runtime_context
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 from sglang.srt.server_args import ServerArgs
@@ -244,15 +244,17 @@ def test_prefix_on_disk_is_loaded(engines: Any, nodes: Nodes) -> None:
     assert engines(node, "window", fetch_timeout=60).restore(tokens) == 8 * PAGE
 
 
-def test_weight_update_hides_old_pages(engines: Any, node: Node) -> None:
+def test_weight_update_hides_old_pages(engines: Any, node: Node, model: str) -> None:
     tokens = prompt(2)
     engine = engines(node)
     engine.compute(tokens)
     engine.flush()
     assert engine.restore(tokens) == 2 * PAGE, "a plain flush keeps the pages"
+    assert not query_errors(node, model)
 
     runtime_context.get_context().override("test", weight_version="2")
     engine.flush()
+    eventually("token queries to fail", lambda: "updated its weights" in query_errors(node, model))
     assert engine.restore(tokens) == 0
     engine.compute(tokens)
     engine.flush()

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pytest
 import transformers as hf
-from conftest import Node, Nodes, chain_lengths, eventually, lease_count, token_counts
+from conftest import Node, Nodes, chain_lengths, eventually, lease_count, query_errors, token_counts
 from engine_vllm_child import BLOCK, transfer_config
 from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError
 from test_session_tracker import find_session, start_two_nodes
@@ -745,12 +745,14 @@ def test_weight_update_drops_the_backlog(start: Start, node: Node) -> None:
     assert set(client.lookup(ns, old_hashes, mode=kvtier.Mode.SET, ask_node=True).tiers) == {kvtier.Tier.NONE}
 
 
-def test_reset_hides_blocks_of_old_weights(start: Start, node: Node) -> None:
-    engine = start(node)
+def test_reset_hides_blocks_of_old_weights(start: Start, node: Node, weights: str) -> None:
+    engine = start(node, engine={"prefix_caching_hash_algo": "sha256_cbor"})
     engine.run(prompt(100))
     running = engine.add(prompt(60, seed=1), new=40)
     engine.step_until(lambda: running.num_output_tokens)
+    assert not query_errors(node, weights)
     assert engine.scheduler.reset_connector_cache()
+    eventually("token queries to fail", lambda: "updated its weights" in query_errors(node, weights))
     assert engine.run(prompt(100), prompt(60, seed=1)) == [0, 0]
     assert engine.run(prompt(100)) == [96]
 

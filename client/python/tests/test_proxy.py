@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import BINARY, LAYOUT, ROOT, Node, Nodes, assert_pages, eventually, local_client
+from conftest import BINARY, LAYOUT, ROOT, Node, Nodes, assert_pages, eventually, local_client, query_errors
 from test_session_tracker import Engine, migrate_session, start_mtls_nodes, start_two_nodes
 
 import kvtier
@@ -181,6 +181,24 @@ def test_hints_reach_the_owner(engines: list[EchoEngine]) -> None:
     for name in ("returns_soon", "ended"):
         assert hint(hint=name) == {"blocks": 4, "affected_blocks": 4}
     assert hint(hint="returns_soon") == 404
+
+
+def test_private_hashes_fail_token_queries_while_the_engine_lives(nodes: Nodes) -> None:
+    first, second = start_two_nodes(nodes, http_listen="127.0.0.1:0")
+    layout = VLLM_LAYOUT
+    with local_client(first) as other, local_client(second) as engine:
+        other.register(layout)
+        engine.register(layout)
+        assert not query_errors(first, layout.model)
+
+        engine.declare_private_hashes()
+        eventually("the query to fail", lambda: "updated its weights" in query_errors(first, layout.model))
+        second.stop()
+        second.start()
+        eventually("the restarted node to know", lambda: "updated its weights" in query_errors(second, layout.model))
+
+        engine.close()
+        eventually("the query to work", lambda: not query_errors(first, layout.model))
 
 
 def test_standalone_node_refuses_hints(nodes: Nodes) -> None:

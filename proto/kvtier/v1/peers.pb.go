@@ -1927,9 +1927,11 @@ func (x *ListInstancesRequest) GetModel() string {
 type ListInstancesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The registered instances.
-	Instances     []*EngineInstance `protobuf:"bytes,1,rep,name=instances,proto3" json:"instances,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Instances []*EngineInstance `protobuf:"bytes,1,rep,name=instances,proto3" json:"instances,omitempty"`
+	// Namespaces, 32 bytes each, of the tenant's engines that have sent PrivateHashes.
+	PrivateNamespaceIds [][]byte `protobuf:"bytes,2,rep,name=private_namespace_ids,json=privateNamespaceIds,proto3" json:"private_namespace_ids,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ListInstancesResponse) Reset() {
@@ -1965,6 +1967,13 @@ func (*ListInstancesResponse) Descriptor() ([]byte, []int) {
 func (x *ListInstancesResponse) GetInstances() []*EngineInstance {
 	if x != nil {
 		return x.Instances
+	}
+	return nil
+}
+
+func (x *ListInstancesResponse) GetPrivateNamespaceIds() [][]byte {
+	if x != nil {
+		return x.PrivateNamespaceIds
 	}
 	return nil
 }
@@ -2713,9 +2722,10 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x14GetNodeStatusRequest\"D\n" +
 	"\x14ListInstancesRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
-	"\x05model\x18\x02 \x01(\tR\x05model\"P\n" +
+	"\x05model\x18\x02 \x01(\tR\x05model\"\x84\x01\n" +
 	"\x15ListInstancesResponse\x127\n" +
-	"\tinstances\x18\x01 \x03(\v2\x19.kvtier.v1.EngineInstanceR\tinstances\"a\n" +
+	"\tinstances\x18\x01 \x03(\v2\x19.kvtier.v1.EngineInstanceR\tinstances\x122\n" +
+	"\x15private_namespace_ids\x18\x02 \x03(\fR\x13privateNamespaceIds\"a\n" +
 	"\x19ResolveEventHashesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fevent_hashes\x18\x02 \x03(\x06R\veventHashes\"?\n" +

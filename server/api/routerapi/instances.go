@@ -186,34 +186,41 @@ func (api *API) ListInstances(req *kvtierv1.ListInstancesRequest) *kvtierv1.List
 		return inst.GetModel() != req.GetModel() && !slices.Contains(inst.GetAliases(), req.GetModel())
 	})
 	slices.SortFunc(all, func(a, b *instance) int { return cmp.Compare(a.GetId(), b.GetId()) })
-	return &kvtierv1.ListInstancesResponse{Instances: all[:min(len(all), maxInstances)]}
+	return &kvtierv1.ListInstancesResponse{
+		Instances:           all[:min(len(all), maxInstances)],
+		PrivateNamespaceIds: api.attachments.PrivateNamespaces(req.GetTenant()),
+	}
 }
 
-// instancesByNode lists the instances on the nodes for which include returns true. It omits nodes
-// that do not respond in time.
+// instancesByNode lists the instances on the nodes for which include returns true, and the namespaces
+// in which an engine there has private hashes. It omits nodes that do not respond in time.
 func (api *API) instancesByNode(
 	ctx context.Context,
 	tenant, model string,
 	include func(ids.NodeID) bool,
-) map[ids.NodeID][]*instance {
+) (instances map[ids.NodeID][]*instance, private map[ids.NodeID][][]byte) {
 	req := &kvtierv1.ListInstancesRequest{Tenant: tenant, Model: model}
-	out := map[ids.NodeID][]*instance{}
-	if include(api.locator.NodeID) {
-		out[api.locator.NodeID] = api.ListInstances(req).GetInstances()
-	}
+	instances, private = map[ids.NodeID][]*instance{}, map[ids.NodeID][][]byte{}
 
 	var mu sync.Mutex
+	add := func(id ids.NodeID, resp *kvtierv1.ListInstancesResponse) {
+		mu.Lock()
+		defer mu.Unlock()
+		instances[id], private[id] = resp.GetInstances(), resp.GetPrivateNamespaceIds()
+	}
+
+	if include(api.locator.NodeID) {
+		add(api.locator.NodeID, api.ListInstances(req))
+	}
 	api.locator.QueryPeers(ctx, func(ctx context.Context, id ids.NodeID, peer kvtierv1.PeerServiceClient) {
 		if !include(id) {
 			return
 		}
 		if resp, err := peer.ListInstances(ctx, req); err == nil {
-			mu.Lock()
-			defer mu.Unlock()
-			out[id] = resp.GetInstances()
+			add(id, resp)
 		}
 	})
-	return out
+	return instances, private
 }
 
 // registration is the body of /register and /unregister.

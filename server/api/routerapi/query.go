@@ -63,12 +63,8 @@ func (s *isSet) UnmarshalJSON(b []byte) error {
 
 // checkHashable returns paging.ErrInvalid if engines hash the prompt with more than the node knows.
 func (api *API) checkHashable(q *routerQuery) error {
-	// SGLang's OpenAI API selects an adapter with the model name "base:adapter".
-	base, _, hasColon := strings.Cut(q.Model, ":")
-	namesAdapter := hasColon && !api.hasModel(q.Tenant, q.Model) && api.hasModel(q.Tenant, base)
-
 	switch {
-	case q.LoRA != "" || bool(q.LoRAPath) || namesAdapter:
+	case q.LoRA != "" || bool(q.LoRAPath):
 		return invalid("cannot hash tokens for a LoRA adapter, because the hashes depend on its files or ID")
 	case bool(q.Images || q.Videos || q.Audio || q.Media || q.MediaHashes || q.MediaBlocks):
 		return invalid("cannot hash a prompt with media, because the hashes depend on the processed media")
@@ -175,16 +171,27 @@ func (api *API) query(
 	}
 
 	// List the instances that can serve the query.
-	engines := api.instancesByNode(ctx, q.Tenant, q.Model, func(ids.NodeID) bool { return true })
+	engines, private := api.instancesByNode(ctx, q.Tenant, q.Model, func(ids.NodeID) bool { return true })
+	isKnown := api.hasModel(q.Tenant, q.Model)
 	for id := range engines {
+		isKnown = isKnown || len(engines[id]) > 0
 		engines[id] = slices.DeleteFunc(engines[id], func(inst *instance) bool { return !q.isServedBy(inst) })
+	}
+
+	if !byHash {
+		// A request selects a LoRA adapter by its model name, and engines do not register those names.
+		if !isKnown {
+			return nil, invalid("no engine has registered model %q; if it is a LoRA adapter, "+
+				"the node cannot hash its tokens", q.Model)
+		}
+		results.markPrivate(private)
 	}
 
 	// Nodes without a registered instance are reported under their own name.
 	for _, r := range results {
-		for id, prefix := range r.prefixes {
+		for _, id := range slices.AppendSeq(slices.Clone(r.privateOn), maps.Keys(r.prefixes)) {
 			if len(engines[id]) == 0 {
-				engines[id] = []*instance{{Id: prefix.GetName()}}
+				engines[id] = []*instance{{Id: cmp.Or(r.prefixes[id].GetName(), api.nodeRecord(id).Name)}}
 			}
 		}
 	}
@@ -254,13 +261,24 @@ type namespaceResult struct {
 	ns       *paging.Namespace
 	prefixes map[ids.NodeID]*kvtierv1.NodePrefix // the nonempty ones
 	err      error                               // why the prompt's blocks are unknown
+
+	privateOn []ids.NodeID // the nodes where an engine's hashes do not follow from its tokens
+}
+
+// errPrivateHashes is the error of a token query for an engine that has sent PrivateHashes.
+var errPrivateHashes = invalid("cannot hash tokens, because an engine on this node has updated its weights " +
+	"or reset its cache; use KV events")
+
+// isIn reports whether a list of namespace IDs has the result's namespace.
+func (r *namespaceResult) isIn(namespaces [][]byte) bool {
+	return slices.ContainsFunc(namespaces, func(id []byte) bool { return bytes.Equal(id, r.id[:]) })
 }
 
 // loadableBy reports whether inst can load pages of the namespace. Unless inst names its
 // namespaces, it is assumed to load all that fit its description.
 func (r *namespaceResult) loadableBy(inst *instance) bool {
 	if used := inst.GetNamespaceIds(); len(used) > 0 {
-		return slices.ContainsFunc(used, func(id []byte) bool { return bytes.Equal(id, r.id[:]) })
+		return r.isIn(used)
 	}
 	if size := inst.GetBlockSize(); size != 0 && size != r.ns.Layout.BlockTokens {
 		return false
@@ -282,13 +300,28 @@ func (r *namespaceResult) loadableBy(inst *instance) bool {
 // queryResults holds the results for the namespaces of a model, ordered by ID.
 type queryResults []*namespaceResult
 
+// markPrivate records which namespaces have private hashes on each node.
+func (results queryResults) markPrivate(byNode map[ids.NodeID][][]byte) {
+	for node, namespaces := range byNode {
+		for _, r := range results {
+			if r.isIn(namespaces) {
+				r.privateOn = append(r.privateOn, node)
+			}
+		}
+	}
+}
+
 // longestFor returns the longest prefix on a node that inst, which may be nil, can load. It returns
-// nil if there is none, and an error if the query failed in all of the instance's namespaces.
+// nil if there is none, and an error if the query failed in all of the instance's namespaces, or if
+// one of them has private hashes on the node.
 func (results queryResults) longestFor(node ids.NodeID, inst *instance) (longest *kvtierv1.NodePrefix, err error) {
 	queried := false
 	for _, r := range results {
 		if !r.loadableBy(inst) {
 			continue
+		}
+		if slices.Contains(r.privateOn, node) {
+			return nil, errPrivateHashes
 		}
 		queried, err = queried || r.err == nil, cmp.Or(err, r.err)
 		if prefix := r.prefixes[node]; prefix.GetUsableTokens() > longest.GetUsableTokens() {

@@ -100,7 +100,7 @@ func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*
 		isDown,
 	}
 	for _, include := range preferences {
-		engines := api.instancesByNode(ctx, tenant, model, include)
+		engines, _ := api.instancesByNode(ctx, tenant, model, include)
 		if node, inst := chooseEngine(engines, cmp.Or(session, rand.Text())); inst != nil {
 			return &route{
 				URL:      inst.GetUrl(),

@@ -247,6 +247,9 @@ func (s *attachStream) dispatch(m *kvtierv1.AttachRequest) error {
 	case *kvtierv1.AttachRequest_Lookups:
 		s.serveLookups(msg.Lookups)
 		return nil
+	case *kvtierv1.AttachRequest_PrivateHashes:
+		s.att.SetPrivateHashes()
+		return nil
 	case *kvtierv1.AttachRequest_Hello:
 		return invalid("duplicate hello on the attach stream")
 	}

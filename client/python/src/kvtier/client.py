@@ -373,6 +373,14 @@ class Client:
             self._namespaces[ns.id] = ns
         return ns
 
+    def declare_private_hashes(self) -> None:
+        """Tell the node that this engine's block hashes no longer follow from its tokens.
+
+        Call it when a weight update changes their salt. Routers' token queries then report an error
+        for the engine. It never waits or fails, and lasts until the client is closed.
+        """
+        self._reconnector.declare_private_hashes()
+
     def sibling_sizes(self, ns: Namespace) -> tuple[tuple[int, ...], tuple[bytes, int]]:
         """Ask the node for the tensor-parallel sizes of a namespace's siblings in the cluster.
 

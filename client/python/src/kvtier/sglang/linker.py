@@ -92,6 +92,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._client = settings.connect(
             "sglang", engine_version=sglang.__version__[:64], ranks=(pools.rank,), instance=instance
         )
+        weights.report_updates_to(self._client)
         link = NodeLink(self._client, settings.salt, layout)
         self.pools = dict.fromkeys(pools.names)
         self._transfers = Transfers(link, pools, register_memory)

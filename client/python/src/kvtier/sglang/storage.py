@@ -81,10 +81,6 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             )
 
         weights.watch()
-        if callers.is_attaching_at_runtime():
-            log.warning("kvtier: the weights may have changed before the backend was attached, so it shares no pages")
-            clear()
-
         self._fetch_timeout = settings.fetch_timeout
         self._salt = settings.salt
         self._engine = identify(revision, str(storage_config.model_name))
@@ -96,6 +92,11 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         self._purges = PageFence(self._client)
         self._lock = threading.Lock()
         self._namespaces: dict[str, Namespace] = {}
+
+        weights.report_updates_to(self._client)
+        if callers.is_attaching_at_runtime():
+            log.warning("kvtier: the weights may have changed before the backend was attached, so it shares no pages")
+            self.clear()
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Register the primary host pool. Raises IncompatibleError for an unknown layout."""
@@ -307,6 +308,8 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     def clear(self) -> None:
         """Change this engine's hash salt, so that stored pages no longer match. Other engines still find them."""
         clear()
+        if self._enabled:
+            self._client.declare_private_hashes()
 
     def close(self) -> None:
         if self._enabled:

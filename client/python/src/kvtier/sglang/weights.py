@@ -7,9 +7,11 @@ All ranks of a tensor-parallel group count the same updates. The state is proces
 from __future__ import annotations
 
 import logging
+import weakref
 from dataclasses import dataclass
 from typing import Any
 
+from kvtier.client import Client
 from kvtier.errors import UnavailableError
 from kvtier.sglang.hooks import observe
 
@@ -27,6 +29,7 @@ class _State:
 
 
 _state = _State()
+_clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
 def watch() -> None:
@@ -39,6 +42,17 @@ def watch() -> None:
     observe("model_executor.weight_checker.WeightChecker._reset_tensors", _on_update)
 
 
+def report_updates_to(client: Client) -> None:
+    """Make client declare its hashes private once the weights have changed."""
+    _clients.add(client)
+
+
+def _report(count: int) -> None:
+    if count:
+        for client in _clients:
+            client.declare_private_hashes()
+
+
 def update_count() -> int:
     """Return the number of updates so far.
 
@@ -48,6 +62,7 @@ def update_count() -> int:
     if _state.is_open:
         _state.flushed_at = None  # a request is running on unfinished weights
     count = _count()
+    _report(count)
     if count != _state.flushed_at:
         raise UnavailableError("SGLang has not flushed its cache since its weights were updated: call /flush_cache")
     return count
@@ -56,6 +71,7 @@ def update_count() -> int:
 def record_flush() -> None:
     """Note that SGLang's own cache is empty."""
     _state.flushed_at = _count()
+    _report(_state.flushed_at)
 
 
 def _count() -> int:
@@ -69,6 +85,7 @@ def _on_update(*_: Any, **__: Any) -> None:
     if _count() == _state.flushed_at:
         log.warning("kvtier: the weights are changing; caching resumes after a flush, without the older pages")
     _state.observed += 1
+    _report(_state.observed)
 
 
 def _on_begin(*_: Any, **__: Any) -> None:

@@ -337,6 +337,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         """
         self._cancel_or_await_jobs()
         self._hash_salt = os.urandom(16)
+        self._client.declare_private_hashes()
         for key, lookup in self._lookups.items():
             self._last_sequence += 1
             self._lookups[key] = _Lookup(self._last_sequence, lookup.requests, found=False)

@@ -585,6 +585,7 @@ class Scheduler:
     def reset(self) -> bool:
         """Change the hash salt after a weight update. Returns False if a request has loaded old blocks."""
         self._salts.reset()
+        self.link.client.declare_private_hashes()
         self._saves.reset()
         for tracked in self._requests.values():
             state = tracked.save_state
