@@ -149,6 +149,7 @@ linters:
             - "!${base-path}/paging/shm/**"
             - "!${base-path}/paging/streamcopy_amd64.go"
             - "!${base-path}/server/presence/table.go"
+            - "!${base-path}/server/cluster/rdma/**"
           deny:
             - pkg: unsafe
               desc: raw memory access belongs in gpu and paging/shm
@@ -184,9 +185,10 @@ linters:
             - "$all"
             - "!$test"
             - "!${base-path}/gpu/cuda/**"
+            - "!${base-path}/server/cluster/rdma/library.go"
           deny:
             - pkg: github.com/ebitengine/purego
-              desc: use gpu/cuda
+              desc: use gpu/cuda or server/cluster/rdma
         cobra:
           files:
             - "$all"

@@ -44,7 +44,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 build: ## Build bin/kvtier, which loads the CUDA driver at run time if there is one
 	$(GO) build -ldflags '$(LDFLAGS)' -o bin/kvtier ./cmd/kvtier
 
-static: ## Build bin/kvtier-static, a static binary without CUDA support
+static: ## Build bin/kvtier-static, a static binary without CUDA or RDMA support
 	$(GO) build -tags nocuda -ldflags '$(LDFLAGS)' -o bin/kvtier-static ./cmd/kvtier
 
 demo: build ## Replay generated agent traffic through a local node and kill the node halfway
@@ -226,6 +226,8 @@ test-deploy: build dist $(K8S)/ready ## Test the Helm chart's templates and the 
 
 # Needs root, micromamba and cgroup v1.
 test-kubernetes: build $(K8S)/ready $(K8S_ROOTS)/ready ## Test the images and the Helm chart under three kubelets
+	dpkg -s ibverbs-providers >/dev/null 2>&1 || \
+		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends ibverbs-providers; }
 	PATH="$(CURDIR)/bin:$(CURDIR)/$(K8S)/bin:$$PATH:/usr/sbin" $(WITH_DAEMON) \
 		$(GO_TEST) -tags kubernetes -count=1 -timeout 0 -v $(TESTFLAGS) ./deploy
 

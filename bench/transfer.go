@@ -60,13 +60,6 @@ func Remote(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
 // openPair starts a two-node cluster and connects the reader to the second node.
 func (b *transferBench) openPair(ctx context.Context, dir string) error {
 	node := b.cfg.Node
-	node.RAM = ramWithoutWriteBack(b.cfg.Bytes)
-
-	// Cluster nodes need a disk tier. The source commits durably up front and the reader's node
-	// never flushes, so no write-back runs during the measurement.
-	node.NVMe = b.cfg.Bytes*5/4 + 64<<20
-	node.HBM = 0
-
 	credentials, err := harness.NewCredentials()
 	if err != nil {
 		return err
@@ -74,10 +67,7 @@ func (b *transferBench) openPair(ctx context.Context, dir string) error {
 
 	// Start the source and then the reader's node, which joins it.
 	for i, name := range []string{"a", "b"} {
-		args := append([]string{"--http-listen", "off", "--flush-after", "24h"}, b.pairArgs...)
-		if b.cfg.Connections != 0 {
-			args = append(args, "--peer-connections", strconv.Itoa(b.cfg.Connections))
-		}
+		args := slices.Clone(b.pairArgs)
 		if b.cfg.TLS {
 			tlsArgs, err := credentials.NodeArgs(dir, name)
 			if err != nil {
@@ -96,19 +86,11 @@ func (b *transferBench) openPair(ctx context.Context, dir string) error {
 			args = append(args, "--insecure-listener", "peer,gossip")
 		}
 
-		args = append(args, "--peer-listen", host+":0", "--gossip-listen", host+":0")
-		if i == 0 {
-			// The first node's port is not known yet, so it gets an unreachable join address, which
-			// InitCluster is forced to ignore.
-			args = append(args, "--join", host+":1")
-		} else {
-			args = append(args, "--join", b.daemons[0].ReadyField("peers"))
-			node.NVMe = 64 << 20
+		source := ""
+		if i > 0 {
+			source = b.daemons[0].ReadyField("peers")
 		}
-		if err := b.startDaemon(ctx, node, filepath.Join(dir, name), args); err != nil {
-			return err
-		}
-		if err := harness.InitCluster(ctx, b.daemons[i].Socket(), 1, i == 0 /* force */); err != nil {
+		if err := b.startMember(ctx, node, filepath.Join(dir, name), host, source, args); err != nil {
 			return err
 		}
 	}
@@ -116,6 +98,32 @@ func (b *transferBench) openPair(ctx context.Context, dir string) error {
 	b.reader, err = workload.OpenClient(ctx, client.Config{Socket: b.daemons[1].Socket(), Engine: "bench"})
 	b.readsFromPeer, b.durable = true, true
 	return err
+}
+
+// startMember starts a node at the IP address host. It joins source or, if that is empty, creates a cluster.
+func (b *transferBench) startMember(
+	ctx context.Context,
+	node harness.NodeConfig,
+	dir, host, source string,
+	args []string,
+) error {
+	// Cluster nodes need a disk tier. The source commits durably up front and the reader's node
+	// never flushes, so no write-back runs during the measurement.
+	node.RAM, node.NVMe, node.HBM = ramWithoutWriteBack(b.cfg.Bytes), 64<<20, 0
+	if source == "" {
+		node.NVMe += b.cfg.Bytes * 5 / 4
+	}
+
+	// The first node's port is not known yet, so it gets an unreachable join address, which InitCluster is
+	// forced to ignore.
+	listen := net.JoinHostPort(host, "0")
+	args = append(args, "--http-listen", "off", "--flush-after", "24h", "--peer-listen", listen,
+		"--gossip-listen", listen, "--join", cmp.Or(source, net.JoinHostPort(host, "1")),
+		"--peer-connections", strconv.Itoa(b.cfg.Connections))
+	if err := b.startDaemon(ctx, node, dir, args); err != nil {
+		return err
+	}
+	return harness.InitCluster(ctx, b.daemons[len(b.daemons)-1].Socket(), 1, source == "" /* force */)
 }
 
 // Stream compares fetching pages over a gRPC stream with a checksummed TCP copy.
@@ -275,11 +283,10 @@ func (b *transferBench) close(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// fill writes the data set and waits until the reader can locate all of it.
-func (b *transferBench) fill(ctx context.Context) error {
+// define registers the data set's namespace with the given clients, and lists its blocks.
+func (b *transferBench) define(ctx context.Context, clients ...*client.Client) (err error) {
 	layout := workload.NewNamespace("transfer", 16, b.cfg.PageBytes)
-	for _, c := range []*client.Client{b.writer, b.reader} {
-		var err error
+	for _, c := range clients {
 		if b.ns, err = c.RegisterNamespace(ctx, layout); err != nil {
 			return err
 		}
@@ -287,6 +294,14 @@ func (b *transferBench) fill(ctx context.Context) error {
 
 	for i := range b.cfg.Bytes / b.cfg.PageBytes {
 		b.hashes = append(b.hashes, workload.TraceBlock(uint64(i)))
+	}
+	return nil
+}
+
+// fill writes the data set and waits until the reader can locate all of it.
+func (b *transferBench) fill(ctx context.Context) error {
+	if err := b.define(ctx, b.writer, b.reader); err != nil {
+		return err
 	}
 
 	outcomes, err := b.writer.WriteBlocks(
@@ -310,9 +325,12 @@ func (b *transferBench) fill(ctx context.Context) error {
 			return fmt.Errorf("block %d: %v: %w", i, o, paging.ErrNoSpace)
 		}
 	}
+	return b.awaitLocated(ctx)
+}
 
-	// The directory learns of the blocks asynchronously. Wait until it has them all, or the first
-	// round would measure misses.
+// awaitLocated waits until the reader can locate the data set. The directory learns of the blocks
+// asynchronously, so the first round would otherwise measure misses.
+func (b *transferBench) awaitLocated(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, convergeTimeout)
 	defer cancel()
 

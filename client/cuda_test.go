@@ -52,7 +52,10 @@ func cudaDrivers(library string) server.Drivers {
 
 	d.RAM = func(ctx context.Context, cfg config.Config, log *slog.Logger, changed func(string)) (attach.RAM, error) {
 		return ram.Open(ctx,
-			ram.Config{BudgetBytes: int64(cfg.RAMBytes), Changed: changed, Logger: log, Mapped: pool.Register})
+			ram.Config{
+				BudgetBytes: int64(cfg.RAMBytes), Changed: changed, Logger: log,
+				Mapped: func(extent []byte, _ int) func() { return pool.Register(extent) },
+			})
 	}
 	return d
 }

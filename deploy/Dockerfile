@@ -2,6 +2,7 @@
 #   docker build -f deploy/Dockerfile --build-arg VERSION=$(git describe --always) -t kvtier .
 
 FROM docker.io/library/golang:1.26-bookworm AS build
+RUN apt-get update && apt-get install -y --no-install-recommends libibverbs1 ibverbs-providers
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download

@@ -29,6 +29,8 @@ func TestChartTemplates(t *testing.T) {
 		{"hostNetwork=true", "dnsPolicy: ClusterFirstWithHostNet"},
 		{"secondaryNetworks={a,b}", `k8s.v1.cni.cncf.io/networks: "a,b"`},
 		{"peerLinks={net1,net2}", "- net2"},
+		{"rdma=true,hostNetwork=true,devices.rdma/hca=1", "rdma: true"},
+		{"rdma=true,hostNetwork=true,devices.rdma/hca=1", `"add":["IPC_LOCK"]`},
 		{"resources=null", "kind: DaemonSet"},
 	} {
 		if !strings.Contains(mustRun(t, "helm", "template", "kvtier", chart, "--set", test.values), test.want) {
@@ -52,7 +54,7 @@ func TestChartTemplates(t *testing.T) {
 		for _, value := range []string{
 			"rma=1Gi", "ram=lots", "init.expect=0", "disks.paths={nvme}", "config.bootstrap=true", "gpus.hbm=2Gi",
 			"vllmExample.enabled=true,vllmExample.image=vllm", "disks.size=0", "disks.size=0Gi",
-			"hostNetwork=true,secondaryNetworks={a}",
+			"hostNetwork=true,secondaryNetworks={a}", "rdma=true,hostNetwork=true", "rdma=true,devices.rdma/hca=1",
 		} {
 			if exec.Command("helm", "template", chart, "--set", value).Run() == nil {
 				t.Errorf("helm accepted the invalid value %s", value)

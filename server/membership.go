@@ -147,6 +147,7 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcAddr net.
 		PeerLinks:          j.links,
 		TLS:                j.tls,
 		Insecure:           j.cfg.AllowsInsecure(config.PeerListener),
+		RDMA:               tiers.rdma,
 		Capacity:           tiers.capacity(),
 		MaxClaims:          int64(j.cfg.MaxClaims),
 		Aliases:            tiers.aliases,

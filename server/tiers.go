@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/cluster/rdma"
 	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/changefeed"
 	"github.com/kvtier/kvtier/server/node/config"
@@ -40,6 +41,9 @@ type Drivers struct {
 	) (attach.HBM, error)
 	// NVMe is used if Config.NVMeBytes is set.
 	NVMe disks.OpenFunc
+	// RDMA is used by a cluster member if Config.RDMA is set. It is opened before RAM, whose memory the
+	// driver must register.
+	RDMA func(cfg config.Config, log *slog.Logger) (rdma.Network, error)
 }
 
 // tierSet owns the tier drivers and the hierarchy over them. It does not change after startup.
@@ -51,6 +55,7 @@ type tierSet struct {
 	ram     attach.RAM
 	devices attach.Devices
 	disks   *disks.Manager
+	rdma    rdma.Network // nil without RDMA
 
 	changes  *changefeed.Feed // distributes the block changes of hier
 	presence *presence.Index  // set by Server.buildServices
@@ -63,6 +68,15 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged fun
 	devices, err := t.openDevices(ctx, extentsChanged)
 	if err != nil {
 		return err
+	}
+
+	if t.cfg.RDMA && peers != nil {
+		if t.opts.Drivers.RDMA == nil {
+			return fmt.Errorf("rdma: no driver is available; turn it off: %w", paging.ErrInvalid)
+		}
+		if t.rdma, err = t.opts.Drivers.RDMA(t.cfg, t.opts.Logger); err != nil {
+			return err
+		}
 	}
 
 	ram, err := t.opts.Drivers.RAM(ctx, t.cfg, t.opts.Logger, extentsChanged)

@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"context"
+	"errors"
 	"os"
 	"testing"
 
@@ -82,5 +83,28 @@ func TestLinks(t *testing.T) {
 	})
 	if err != nil || r.LinkLossBytesPerSecond <= 0 {
 		t.Errorf("got %+v, %v", r, err)
+	}
+}
+
+// The two halves of "bench remote --host" find each other, and the source serves one reader after another.
+func TestRemoteBetweenHosts(t *testing.T) {
+	skipIfShort(t)
+	cfg := bench.TransferConfig{
+		PageBytes: 256 << 10, Bytes: 16 << 20, Rounds: 1,
+		Node: harness.NodeConfig{Program: daemonBinary(t)}, TempDir: t.TempDir(),
+	}
+
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	err := bench.ServeRemote(ctx, cfg, "127.0.0.1", func(address string) {
+		defer stop()
+		for range 2 {
+			if r, err := bench.FetchRemote(ctx, cfg, "127.0.0.2", address); err != nil || r.BytesPerSecond <= 0 {
+				t.Errorf("got %+v, %v", r, err)
+			}
+		}
+	})
+	if !errors.Is(err, context.Canceled) {
+		t.Error(err)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/cluster/rdma"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/tier/hbm"
@@ -22,15 +23,20 @@ const (
 	hostMarginBytes  = 256 << 20
 )
 
-// drivers opens the production tiers. It remembers the HBM arenas (the GPU memory of each device),
-// so that the RAM tier's memory can be registered with those devices.
-type drivers struct{ hbm hbm.Arenas }
+// drivers opens the production tiers. It remembers the HBM arenas (the GPU memory of each device)
+// and the RDMA devices, so that the RAM tier's memory can be registered with them.
+type drivers struct {
+	hbm  hbm.Arenas
+	rdma *rdma.Host // nil without RDMA
+}
 
 // nodeDrivers returns the functions with which a production node finds its devices and opens its
 // tiers.
 func nodeDrivers() server.Drivers {
 	d := new(drivers)
-	return server.Drivers{Devices: doctor.LocalHost().FindDevices, HBM: d.openHBM, RAM: d.openRAM, NVMe: disks.OpenNVMe}
+	return server.Drivers{
+		Devices: doctor.LocalHost().FindDevices, HBM: d.openHBM, RAM: d.openRAM, NVMe: disks.OpenNVMe, RDMA: d.openRDMA,
+	}
 }
 
 // deviceTier is an HBM arena that owns its device.
@@ -89,8 +95,31 @@ func spareMemory(device gpu.Device) (int64, error) {
 	return free - hostMarginBytes, err
 }
 
-// openRAM opens the RAM arena. Its memory is registered with the devices of the HBM arenas opened
-// so far.
+// openRDMA opens the RDMA devices that serve the node's addresses.
+func (d *drivers) openRDMA(c config.Config, log *slog.Logger) (rdma.Network, error) {
+	addresses, err := c.PageAddresses()
+	if err != nil {
+		return nil, err
+	}
+	d.rdma = rdma.Open(os.DirFS("/"), addresses, log)
+	return d.rdma, nil
+}
+
+// register registers an extent of the RAM tier with the GPUs and RDMA devices opened so far.
+func (d *drivers) register(extent []byte, numaNode int) (release func()) {
+	releaseGPUs := d.hbm.Register(extent)
+	if d.rdma == nil {
+		return releaseGPUs
+	}
+
+	releaseRDMA := d.rdma.Register(extent, numaNode)
+	return func() {
+		releaseRDMA()
+		releaseGPUs()
+	}
+}
+
+// openRAM opens the RAM arena.
 func (d *drivers) openRAM(
 	ctx context.Context,
 	c config.Config,
@@ -100,11 +129,7 @@ func (d *drivers) openRAM(
 	cfg := ram.Config{
 		BudgetBytes: int64(c.RAMBytes), Quotas: map[string]int64{}, HugePages: c.HugePages,
 		NUMANodes: c.NUMANodes, Topology: os.DirFS("/"),
-		FreeMemory: doctor.LocalHost().FreeMemory, Changed: changed, Logger: log,
-	}
-
-	if d.hbm != nil {
-		cfg.Mapped = d.hbm.Register
+		FreeMemory: doctor.LocalHost().FreeMemory, Mapped: d.register, Changed: changed, Logger: log,
 	}
 
 	for _, t := range c.Tenants {

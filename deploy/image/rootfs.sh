@@ -17,6 +17,13 @@ for file in $libraries "$libdir/libm.so.6" "$libdir/librt.so.1"; do
 	install -D "$file" "$system$file"
 done
 
+# For RDMA it loads libibverbs, which loads the providers that /etc/libibverbs.d names. This machine
+# needs the packages libibverbs1 and ibverbs-providers.
+providers=$(ls "/usr${libdir#/usr}"/libibverbs/*.so)
+for file in $providers $(ldd $providers | grep -o '=> /[^ ]*' | cut -c4- | sort -u) /etc/libibverbs.d/*; do
+	install -D "$file" "$system$file"
+done
+
 install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$system/etc/ssl/certs/ca-certificates.crt"
 printf 'root:x:0:0::/:\nkvtier:x:65532:65532::/:\n' >"$system/etc/passwd"
 printf 'root:x:0:\nkvtier:x:65532:\n' >"$system/etc/group"

@@ -18,6 +18,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/cluster/rdma"
 	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/changefeed"
@@ -69,6 +70,7 @@ type Config struct {
 	TLS           *peer.TLS
 	Insecure      bool
 	Network       peer.Network // nil means TCP
+	RDMA          rdma.Network // nil means that all pages use TCP
 
 	// Mux, if set, is a peer port that was opened without a cluster. The Node takes it over.
 	Mux *peer.Mux
@@ -206,6 +208,7 @@ func New(cfg Config) (_ *Node, err error) {
 	transportConfig := transport.Config{
 		Mux:          n.mux,
 		Source:       (*pageSource)(n),
+		RDMA:         cfg.RDMA,
 		BulkConns:    cfg.PeerConnections,
 		StallTimeout: cfg.PeerTimeout,
 		Logger:       n.log,

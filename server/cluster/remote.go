@@ -72,6 +72,12 @@ func (n *Node) SlowPeers() (problems []string) {
 
 // TransferProblems describes what slows down transfers from reachable peers, one line each.
 func (n *Node) TransferProblems() (problems []string) {
+	if n.cfg.RDMA != nil {
+		for _, problem := range n.cfg.RDMA.Problems() {
+			problems = append(problems, "RDMA: "+problem)
+		}
+	}
+
 	for _, p := range n.pages.Peers() {
 		if !n.Reachable(p.Node) {
 			continue
@@ -82,6 +88,9 @@ func (n *Node) TransferProblems() (problems []string) {
 			if l.Err != nil {
 				problems = append(problems,
 					fmt.Sprintf("link %s to %s is down, so pages use the others: %v", l.Name, name, l.Err))
+			} else if l.RDMAErr != nil {
+				problems = append(problems,
+					fmt.Sprintf("RDMA failed on link %s to %s, so pages use TCP: %v", l.Name, name, l.RDMAErr))
 			}
 		}
 	}

@@ -123,7 +123,7 @@ func (d *drivers) openRAM(
 	}
 
 	if d.hbm != nil {
-		c.Mapped = d.hbm.Register
+		c.Mapped = func(extent []byte, _ int) func() { return d.hbm.Register(extent) }
 	}
 
 	arena, err := ram.Open(ctx, c)

@@ -127,7 +127,7 @@ func (c *Config) create(ctx context.Context, bytes int64, numaNode int) (*memory
 
 	m := &memory{Memory: mem, release: func() {}}
 	if c.Mapped != nil {
-		m.release = c.Mapped(mem.Bytes())
+		m.release = c.Mapped(mem.Bytes(), numaNode)
 	}
 	return m, nil
 }

@@ -43,9 +43,9 @@ type Config struct {
 	// overhead that kvtier doctor asks for is what the process itself uses.
 	MarginBytes int64
 
-	// Mapped, if set, is called with each new extent before it is used. release is called before
-	// the extent is unmapped.
-	Mapped func(extent []byte) (release func())
+	// Mapped, if set, is called with each new extent and its NUMA node, which may be tier.AnyNUMANode,
+	// before it is used. release is called before the extent is unmapped.
+	Mapped func(extent []byte, numaNode int) (release func())
 	// Changed, if set, is called without locks held when a tenant gains or loses an extent.
 	Changed func(tenant string)
 	// Logger, if set, receives state changes.

@@ -157,7 +157,7 @@ func TestOpenWhileOldMemoryIsMapped(t *testing.T) {
 				a := openArena(t, Config{
 					BudgetBytes: 64 << 20, MarginBytes: 1 << 20, MaxPageBytes: 1 << 20,
 					FreeMemory: func() (int64, error) { return free.Load() - created.Load(), nil },
-					Mapped:     func(b []byte) func() { created.Add(int64(len(b))); return func() {} },
+					Mapped:     func(b []byte, _ int) func() { created.Add(int64(len(b))); return func() {} },
 				})
 				synctest.Wait()
 				if u := a.Usage(); u.AllocatedBytes != test.wantBytes || !u.Degraded {

@@ -6,9 +6,11 @@ set -euo pipefail
 dir=$(realpath -m "$1") suite=$2 arch=$3 kernel=$4
 PATH=$PATH:/usr/sbin
 
-# Dependencies are resolved for modules, but not for packages. The file systems need crc32c.
-packages="busybox-static libc6"
-modules="virtio_pci virtio_blk virtio_rng crc32c_generic ext4 xfs"
+# Dependencies are resolved for modules, but not for packages. The file systems need crc32c, and
+# Soft-RoCE needs crc32. Of iproute2, the guests use only rdma.
+packages="busybox-static libc6 libibverbs1 ibverbs-providers libnl-3-200 libnl-route-3-200 libgcc-s1"
+packages+=" iproute2 libmnl0 libcap2 libbsd0 libmd0"
+modules="virtio_pci virtio_blk virtio_rng crc32c_generic ext4 xfs crc32_generic dummy rdma_rxe"
 
 rm -rf "$dir"
 mkdir -p "$dir"/apt/lists/partial "$dir"/root/{modules,usr/{bin,sbin,lib,lib64}}
@@ -30,6 +32,7 @@ unpack() { dpkg-deb --fsys-tarfile "$1" | tar -x --keep-directory-symlink -C "$2
 for package in $packages; do
 	unpack "$package"_*.deb ../root --exclude=./usr/share --exclude=gconv
 done
+(cd ../root/usr/bin && rm -f ip ../sbin/ip) # busybox has one that needs no libraries
 unpack "$image"_*.deb kernel
 cp kernel/boot/vmlinuz-* ../vmlinuz
 

@@ -87,6 +87,9 @@ peerLinks: []
 hostNetwork: false
 # NetworkAttachmentDefinitions for Multus, which names the pod's interfaces net1, net2 and so on.
 secondaryNetworks: []
+# Move pages by RDMA, which is neither encrypted nor authenticated. Request the cards in devices. This
+# adds IPC_LOCK, which needs runAsRoot unless the container runtime's memlock limit is unlimited.
+rdma: false
 
 # Tenants, in the format of the configuration file. They need tokens, because a pod can choose any
 # UID. Adding the first tenant or removing the last restarts the pods. After the last is removed, no

@@ -186,6 +186,10 @@ var clusterSeries = []series[Snapshot]{
 
 	scalar("transport_received_bytes_total", "Bytes of pages received and verified.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Transport.BytesReceived) }),
+	scalar("transport_rdma_received_bytes_total", "The part of the received bytes that was read by RDMA.",
+		func(m *Snapshot) float64 { return float64(m.Cluster.Transport.RDMABytesReceived) }),
+	scalar("transport_rdma_failures_total", "Times that RDMA failed and a link fell back to TCP.",
+		func(m *Snapshot) float64 { return float64(m.Cluster.Transport.RDMAFailures) }),
 	scalar("transport_corrupt_pages_total", "Received pages discarded for a checksum mismatch.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Transport.PagesCorrupt) }),
 	scalar("transport_source_failovers_total", "Page reads retried on another peer.",

@@ -14,10 +14,14 @@ import (
 
 // carrier moves pages from one source. It must be safe for concurrent use.
 type carrier interface {
+	// split returns the batches in which to send the pages of b, which is usually b alone.
+	split(b *pageBatch) []*pageBatch
 	// reserve returns a stream with room for b. The caller must then call send or unreserve on it.
 	reserve(ctx context.Context, b *pageBatch) (stream, error)
 	// isUnhealthy reports whether the source cannot be reached at present.
 	isUnhealthy() bool
+	// medium names how pages travel. A source's speed is judged only against sources of the same medium.
+	medium() string
 	// check is called periodically to test the source. It must not block.
 	check(now time.Time)
 	// describe fills in the carrier's fields of s.
@@ -45,10 +49,11 @@ type pageBatch struct {
 	req   *PageRequest
 	pages []batchPage
 
-	stream    stream
-	cancelled atomic.Bool
-	id        uint64    // chosen by the stream
-	sentAt    time.Time // constant once the request is open
+	stream     stream
+	cancelled  atomic.Bool
+	id         uint64    // chosen by the stream
+	sentAt     time.Time // constant once the request is open
+	allowsRDMA bool      // likewise
 
 	unreleasedBytes int64 // in-flight bytes of finished pages; see budgetReleaseBytes
 }
@@ -68,6 +73,17 @@ type batchPage struct {
 // in-flight budgets. Returning them page by page would not help, because a waiting fetch needs room
 // for a whole request.
 const budgetReleaseBytes = maxBatchBytes / 4
+
+func newBatch(c *fetchCall, q *sourceQueue) *pageBatch {
+	return &pageBatch{call: c, queue: q, req: &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation}}
+}
+
+// add appends page i of the call, which must fit the request.
+func (b *pageBatch) add(i int, slot []byte) {
+	w := &b.call.req.Pages[i]
+	b.req.add(w.Hash, w.Part, w.Bytes)
+	b.pages = append(b.pages, batchPage{index: i, slot: slot})
+}
 
 // cost returns how much the batch counts against the in-flight budgets.
 func (b *pageBatch) cost() (bytes int64) {

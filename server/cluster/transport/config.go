@@ -9,13 +9,15 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/cluster/rdma"
 	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // Config configures a Transport. Zero values select the defaults.
 type Config struct {
-	Mux    *peer.Mux // the peer port; required
-	Source Source    // provides the pages that this node serves; required
+	Mux    *peer.Mux    // the peer port; required
+	Source Source       // provides the pages that this node serves; required
+	RDMA   rdma.Network // nil means that all pages use TCP
 
 	PeerBytes  int64 // bytes in flight from one peer; default 64 MiB, or 16 MiB per connection if more
 	TotalBytes int64 // bytes in flight from all peers; default 4 times the default PeerBytes
@@ -97,3 +99,6 @@ func (c *Config) pingInterval() time.Duration {
 func (c *Config) probeInterval() time.Duration {
 	return min(c.StallTimeout, config.DefaultPeerTimeout) / 6
 }
+
+// rdmaTimeout is how long RDMA may make no progress. It leaves a fetch time to continue over TCP.
+func (c *Config) rdmaTimeout() time.Duration { return c.StallTimeout / 2 }

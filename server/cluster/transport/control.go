@@ -149,6 +149,7 @@ func (ls *peerLinks) dialControl(ctx context.Context, l *link) (*control, error)
 	// A successful dial counts as a probe, which makes a failed link eligible again. The first pong
 	// brings the peer's other addresses.
 	l.control, l.health = c, l.health.AfterProbe()
+	l.rdma.port = ls.t.rdmaPortOf(conn)
 	c.ping(time.Now())
 	return c, nil
 }

@@ -28,8 +28,18 @@
 //
 // Without TLS, large pages are sent with vmsplice (splice.go). The kernel may read that memory long
 // after the write returns, so the pages stay pinned until the receiver acknowledges the request
-// with a cancel frame. A receiver that does not do so within three IOTimeouts is disconnected. Data
+// with a release frame. A receiver that does not do so within three IOTimeouts is disconnected. Data
 // still in its socket may then change, which the checksum detects.
+//
+// # RDMA
+//
+// RDMA replaces only the page frames of a bulk connection (rdmaread.go, rdmaserve.go). The fetching node
+// offers a queue pair, and the source answers with its own. For a page in registered RAM, the source then
+// sends a grant: an address, a key and the checksum. The reader fetches the page with one-sided reads.
+//
+// Memory is never reused under a read. The source unpins granted pages only after a release frame, or
+// after destroying its queue pair. The reader gives up a slot only after its reads have completed, or after
+// destroying its queue pair. Any failure closes the connection, and the pages are requested again over TCP.
 //
 // # Backpressure
 //

@@ -36,6 +36,8 @@ type download struct {
 	permits *budget // one permit per open request
 
 	openBytes atomic.Int64 // size of the batches that are reserved or open
+	abandoned atomic.Bool  // the link has closed the connection
+	rdma      rdmaReader
 
 	mu struct {
 		sync.Mutex
@@ -53,7 +55,7 @@ type download struct {
 	in           *scatterReader
 	scratch      [headerBytes]byte // the next header
 	headerRead   int               // bytes of it that were read along with the previous frame
-	payload      []byte            // reused for the payload of frameMissing
+	payload      []byte            // reused for the payloads of other frames than framePage
 	discard      []byte            // receives the data of cancelled batches
 	freeHashers  []*paging.Hasher
 	lastBatchEnd time.Time  // when the previous batch ended
@@ -116,7 +118,11 @@ func (d *download) send(b *pageBatch, timeout time.Duration) bool {
 	if first {
 		d.resetDeadlineLocked(b.sentAt)
 	}
-	if err := d.out.send(header{kind: frameRequest, request: b.id}, request); err != nil {
+	h := header{kind: frameRequest, request: b.id}
+	if b.allowsRDMA {
+		h.flags = requestAllowsRDMA
+	}
+	if err := d.out.send(h, request); err != nil {
 		closeQuietly(d.conn) // the reader then fails all open batches
 	}
 	return true
@@ -204,6 +210,10 @@ func (d *download) resumeAfterInterrupt(err error) bool {
 // run reads until the connection ends.
 func (d *download) run() {
 	err := d.readFrames()
+	d.rdma.close()
+	if errors.As(err, new(rdmaError)) {
+		d.links.failRDMA(d, err)
+	}
 	closeQuietly(d.conn)
 	d.out.close()
 	d.failOpenBatches(err)
@@ -235,6 +245,10 @@ func (d *download) readFrames() error {
 			err = d.handlePageFrame(&h)
 		case frameMissing:
 			err = d.handleMissingFrame(&h)
+		case frameAnswer:
+			err = d.handleAnswerFrame(&h)
+		case frameGrant:
+			err = d.handleGrantFrame(&h)
 		case frameEnd:
 			err = d.handleEndFrame(&h)
 		case frameHeartbeat: // only keeps the read deadline from expiring
@@ -438,9 +452,9 @@ func (d *download) handleEndFrame(h *header) error {
 	cancelled := b.cancelled.Load()
 	sentAt := b.sentAt
 
-	// A source that sent pages with vmsplice keeps them pinned until they are acknowledged.
-	if wantsAck := h.index != 0; wantsAck && !cancelled {
-		if err := d.out.send(header{kind: frameCancel, request: b.id}, nil); err != nil {
+	// A source that spliced or granted pages keeps them pinned until they are released.
+	if wantsRelease := h.index != 0; wantsRelease {
+		if err := d.out.send(header{kind: frameRelease, request: b.id}, nil); err != nil {
 			closeQuietly(d.conn)
 		}
 	}

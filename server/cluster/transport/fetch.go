@@ -408,13 +408,15 @@ func (c *fetchCall) runQueue(q *sourceQueue) {
 		if b == nil {
 			return
 		}
-		c.sendBatch(q.source, b)
+		for _, part := range q.source.carrier.split(b) {
+			c.sendBatch(q.source, part)
+		}
 	}
 }
 
 // nextBatch builds the next request from a queue. It returns nil when the queue is empty.
 func (c *fetchCall) nextBatch(q *sourceQueue) *pageBatch {
-	b := &pageBatch{call: c, queue: q, req: &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation}}
+	b := newBatch(c, q)
 	for {
 		i, slot, popped := c.popPage(q, b.req)
 		if !popped {
@@ -430,8 +432,7 @@ func (c *fetchCall) nextBatch(q *sourceQueue) *pageBatch {
 				continue
 			}
 		}
-		b.req.add(w.Hash, w.Part, w.Bytes)
-		b.pages = append(b.pages, batchPage{index: i, slot: slot})
+		b.add(i, slot)
 	}
 
 	if len(b.pages) == 0 {

@@ -7,6 +7,7 @@ import (
 	"io"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/rdma"
 	"github.com/kvtier/kvtier/server/node/config"
 )
 
@@ -19,16 +20,29 @@ import (
 // frameKind is a frame's type.
 type frameKind uint8
 
-// Bulk frames. The fetching node sends requests and cancellations; the source sends the rest.
+// Bulk frames. The fetching node sends requests, cancellations, releases and offers; the source sends
+// the rest.
 const (
-	frameRequest frameKind = 1 // payload: PageRequest
-	frameCancel  frameKind = 2 // cancels a request, or acknowledges its spliced pages
+	frameRequest frameKind = 1 // payload: PageRequest; flags: requestAllowsRDMA or 0
+	frameCancel  frameKind = 2 // cancels a request
 	framePage    frameKind = 3 // payload: a page fragment; value: the whole page's checksum
 	frameMissing frameKind = 4 // payload: unavailable pages with reasons
 	// frameEnd ends a request. flags is the reason for unanswered pages, index is 1 if the source
-	// wants an acknowledgement, and value is the source's backlog in bytes.
+	// wants a frameRelease, and value is the source's backlog in bytes.
 	frameEnd       frameKind = 5
 	frameHeartbeat frameKind = 6 // the source is still working
+	frameRelease   frameKind = 7 // answers frameEnd: the request's pages are no longer being read
+	frameOffer     frameKind = 8 // payload: the endpoint of a queue pair; at most once per connection
+	// frameAnswer answers frameOffer. The payload is the source's endpoint, nothing if it has no RDMA, or
+	// an error message if flags is answerFailed.
+	frameAnswer frameKind = 9
+	frameGrant  frameKind = 10 // payload: pages to read by RDMA
+)
+
+// Flags.
+const (
+	requestAllowsRDMA = 1
+	answerFailed      = 1
 )
 
 // Control frames.
@@ -47,6 +61,8 @@ const (
 	maxRequestPages       = 4096
 	maxRequestBytes       = 68 << 10 // encoded size; fits maxRequestBlocks of the widest layout
 	maxMissingBytes       = 8 * maxRequestPages
+	maxAnswerBytes        = 512
+	grantBytes            = 24
 	maxPongBytes          = 8 + 64*config.MaxPeerLinks
 	corruptionReportBytes = 32 + 32 + 8 // namespace, block hash and part
 )
@@ -121,7 +137,9 @@ func (r role) maxPayload(k frameKind) (bytes uint32, ok bool) {
 		switch k {
 		case frameRequest:
 			return maxRequestBytes, true
-		case frameCancel:
+		case frameOffer:
+			return rdma.EndpointBytes, true
+		case frameCancel, frameRelease:
 			return 0, true
 		}
 	case bulkFetcher:
@@ -130,6 +148,10 @@ func (r role) maxPayload(k frameKind) (bytes uint32, ok bool) {
 			return framePageBytes, true
 		case frameMissing:
 			return maxMissingBytes, true
+		case frameAnswer:
+			return maxAnswerBytes, true
+		case frameGrant:
+			return grantBytes * maxRequestPages, true
 		case frameEnd, frameHeartbeat:
 			return 0, true
 		}

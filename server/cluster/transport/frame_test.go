@@ -44,8 +44,8 @@ func TestHeader(t *testing.T) {
 // each kind's payload limit.
 func TestFrameBounds(t *testing.T) {
 	accepts := map[role][]frameKind{
-		bulkSource:    {frameRequest, frameCancel},
-		bulkFetcher:   {framePage, frameMissing, frameEnd, frameHeartbeat},
+		bulkSource:    {frameRequest, frameCancel, frameRelease, frameOffer},
+		bulkFetcher:   {framePage, frameMissing, frameEnd, frameHeartbeat, frameAnswer, frameGrant},
 		controlServer: {framePing, frameCorruptionReport},
 		controlDialer: {framePong},
 	}

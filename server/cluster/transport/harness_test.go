@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"net"
+	"net/netip"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -45,6 +46,11 @@ type faultyConn struct {
 	kind       peer.Kind    // from the hello
 	bytesRead  atomic.Int64 // including the handshake's welcome message
 	dropInput  bool         // drop incoming data; set by readHook
+}
+
+// LocalAddr returns an address on the link that was dialed.
+func (conn *faultyConn) LocalAddr() net.Addr {
+	return net.TCPAddrFromAddrPort(netip.MustParseAddrPort(conn.address))
 }
 
 func (conn *faultyConn) Write(b []byte) (int, error) {
@@ -306,6 +312,7 @@ type fakeSource struct {
 	pins              atomic.Int64 // number of Pages that are open now
 	opened            atomic.Int64 // number of Pages ever opened
 	corruptionReports chan paging.PageID
+	afterUnpin        func() // optional; set before the first request
 
 	mu         sync.Mutex
 	pages      map[pageKey]*storedPage
@@ -448,6 +455,9 @@ func (p *fakePages) Close() {
 	defer p.mu.Unlock()
 	p.closed = true
 	p.source.pins.Add(-1)
+	if p.source.afterUnpin != nil {
+		p.source.afterUnpin()
+	}
 }
 
 // testSink is a Sink that records results and checks the Sink contract.

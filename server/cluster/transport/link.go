@@ -49,6 +49,7 @@ type link struct {
 	bulk      []*download
 	dialStart time.Time // of the bulk connection that is being dialed, if any
 	refusedAt time.Time // when the peer last refused an additional bulk connection
+	rdma      linkRDMA
 }
 
 func newLink(address string) *link {
@@ -86,6 +87,7 @@ func (l *link) closeLocked() {
 
 func (l *link) closeBulkLocked() {
 	for _, d := range l.bulk {
+		d.abandoned.Store(true)
 		closeQuietly(d.conn)
 	}
 	l.bulk = nil
@@ -144,6 +146,7 @@ func (ls *peerLinks) fail(l *link, err error) {
 	ls.mu.Lock()
 	isRepeated, peerWasUnhealthy := l.health.Unhealthy(), ls.isUnhealthyLocked()
 	l.health, l.lastErr = l.health.AfterFailure(time.Now()), err
+	l.rdma = linkRDMA{} // the fault may explain an earlier failure of RDMA
 	l.closeLocked()
 	peerIsUnhealthy := ls.isUnhealthyLocked()
 	ls.notifyLocked()
@@ -200,6 +203,17 @@ func (ls *peerLinks) reserve(ctx context.Context, b *pageBatch) (stream, error) 
 		d.openBytes.Add(-b.req.bytes)
 		return nil, err
 	}
+
+	ls.mu.Lock()
+	state := d.link.rdma
+	ls.mu.Unlock()
+
+	// After a failure d is closed, so sending fails and the pages are requested again.
+	if state.mayTry(time.Now()) {
+		if b.allowsRDMA, err = d.offerRDMA(b, state.port); err != nil {
+			ls.failRDMA(d, err)
+		}
+	}
 	return d, nil
 }
 
@@ -207,7 +221,7 @@ func (ls *peerLinks) reserve(ctx context.Context, b *pageBatch) (stream, error) 
 func (ls *peerLinks) bulkConn(ctx context.Context, b *pageBatch) (*download, error) {
 	for ls.t.ctx.Err() == nil {
 		ls.mu.Lock()
-		links, changed := ls.linksForLocked(), ls.mu.changed
+		links, changed := ls.preferNearLocked(ls.pageLinksLocked(), b), ls.mu.changed
 		d := ls.chooseConnLocked(links, time.Now())
 		if d != nil {
 			d.openBytes.Add(b.req.bytes)
@@ -231,8 +245,8 @@ func (ls *peerLinks) bulkConn(ctx context.Context, b *pageBatch) (*download, err
 	return nil, fmt.Errorf("node %s: %w", ls.remote.id.Short(), paging.ErrClosed)
 }
 
-// linksForLocked returns the links that may carry a batch.
-func (ls *peerLinks) linksForLocked() (links []*link) {
+// pageLinksLocked returns the links that may carry pages.
+func (ls *peerLinks) pageLinksLocked() (links []*link) {
 	for _, l := range ls.mu.advertised {
 		if l.worksLocked() {
 			links = append(links, l)
@@ -301,6 +315,7 @@ func (ls *peerLinks) dialBulk(l *link) {
 	case !l.worksLocked():
 		closeQuietly(conn)
 	default:
+		l.rdma.port = ls.t.rdmaPortOf(conn)
 		d := newDownload(ls, l, conn)
 		if ls.t.startConn(conn, func() { _ = d.out.run(); closeQuietly(conn) }, d.run) {
 			l.bulk = append(l.bulk, d)
@@ -324,6 +339,7 @@ type LinkState struct {
 	Up          bool
 	Err         error // why the link is down; nil if it has not been tried yet
 	Connections int   // for pages
+	RDMAErr     error // why pages use TCP although both ends have RDMA
 }
 
 // describe implements carrier.
@@ -333,7 +349,7 @@ func (ls *peerLinks) describe(s *PeerState) {
 
 	s.Unhealthy, s.Failures = ls.isUnhealthyLocked(), ls.main.health.Failures
 	for _, l := range ls.allLocked() {
-		state := LinkState{Name: l.name(), Up: l.worksLocked(), Connections: len(l.bulk)}
+		state := LinkState{Name: l.name(), Up: l.worksLocked(), Connections: len(l.bulk), RDMAErr: l.rdma.err}
 		if l.health.Unhealthy() {
 			state.Err = l.lastErr
 		}

@@ -16,6 +16,9 @@ type counters struct {
 	outcomes        [256]atomic.Int64 // pages by Reason
 	peerFailures    atomic.Int64
 
+	rdmaBytesReceived atomic.Int64
+	rdmaFailures      atomic.Int64
+
 	pagesSent         atomic.Int64
 	bytesSent         atomic.Int64
 	pagesMissing      atomic.Int64
@@ -69,6 +72,9 @@ type Metrics struct {
 	PeerFailures    int64            // times a peer was marked unhealthy
 	UnhealthyPeers  int64            // peers currently marked unhealthy
 
+	RDMABytesReceived int64 // the part of BytesReceived that was read by RDMA
+	RDMAFailures      int64 // times a link fell back to TCP
+
 	// Serving.
 	PagesSent         int64 // complete pages
 	BytesSent         int64 // including partial pages
@@ -98,6 +104,8 @@ func (t *Transport) Metrics() Metrics {
 		PagesFailed:        map[string]int64{},
 		InFlightBytes:      t.inflight.inUse(),
 		PeerFailures:       counters.peerFailures.Load(),
+		RDMABytesReceived:  counters.rdmaBytesReceived.Load(),
+		RDMAFailures:       counters.rdmaFailures.Load(),
 		PagesSent:          counters.pagesSent.Load(),
 		BytesSent:          counters.bytesSent.Load(),
 		PagesMissing:       counters.pagesMissing.Load(),

@@ -58,12 +58,22 @@ func (p *remote) load(r *PageRequest, backlog int64) float64 {
 
 // judgePeers updates the verdicts on the peers that work, and starts their probes.
 func (t *Transport) judgePeers(now time.Time) {
-	var equals []*remote
-	var meters []*speed.Meter
+	byMedium := map[string][]*remote{}
 	for _, p := range t.peers() {
-		if !p.carrier.isUnhealthy() {
-			equals, meters = append(equals, p), append(meters, &p.speed)
+		if medium := p.carrier.medium(); !p.carrier.isUnhealthy() {
+			byMedium[medium] = append(byMedium[medium], p)
 		}
+	}
+	for _, equals := range byMedium {
+		t.judgeEquals(now, equals)
+	}
+}
+
+// judgeEquals is judgePeers for the sources of one medium.
+func (t *Transport) judgeEquals(now time.Time, equals []*remote) {
+	var meters []*speed.Meter
+	for _, p := range equals {
+		meters = append(meters, &p.speed)
 	}
 
 	t.speedMu.Lock()

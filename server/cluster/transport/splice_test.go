@@ -52,7 +52,7 @@ func TestSplicedPagesStayPinnedUntilAcked(t *testing.T) {
 		t.Fatalf("got header %+v, %v, pinned=%v; want an end frame with index 1 and a pinned page", h, err, !unpinned())
 	}
 
-	if _, err := conn.Write(appendFrame(nil, header{kind: frameCancel, request: 7}, nil)); err != nil {
+	if _, err := conn.Write(appendFrame(nil, header{kind: frameRelease, request: 7}, nil)); err != nil {
 		t.Fatal(err)
 	}
 

@@ -21,10 +21,10 @@ import (
 // A request goes through these states:
 //
 //  1. Queued: it waits for room in Transport.serving, the budget of pinned bytes.
-//  2. Active: it is admitted and its pages are pinned. Pages in RAM are sent in place, and the
-//     others once the Source has loaded them. An end frame completes the request.
-//  3. Awaiting acknowledgement: if pages were sent with vmsplice, the kernel still references
-//     them, so they stay pinned until the peer confirms that it has read them.
+//  2. Active: it is admitted and its pages are pinned. Pages in RAM are granted or sent in place,
+//     and the others are sent once the Source has loaded them. An end frame completes the request.
+//  3. Awaiting acknowledgement: if pages were spliced or granted, the kernel or the peer may still
+//     read them, so they stay pinned until the peer releases them.
 type upload struct {
 	// Immutable.
 	t      *Transport
@@ -33,11 +33,12 @@ type upload struct {
 	cancel context.CancelFunc
 	wake   chan struct{}    // capacity 1: there may be something to write
 	cork   *peer.CorkedConn // nil without TLS
+	rdma   rdmaServer
 
 	mu struct {
 		sync.Mutex
 		queue []*servedRequest          // waiting for admission
-		open  map[uint64]*servedRequest // queued, active, or awaiting the acknowledgement of spliced pages
+		open  map[uint64]*servedRequest // queued, active, or awaiting acknowledgement
 	}
 
 	// Owned by the writer.
@@ -49,13 +50,14 @@ type upload struct {
 // servedRequest is the state of one incoming request.
 type servedRequest struct {
 	// Immutable after admission.
-	id     uint64
-	req    *PageRequest
-	ctx    context.Context
-	cancel context.CancelFunc
-	pages  Pages // nil if Source.Open failed
+	id         uint64
+	req        *PageRequest
+	allowsRDMA bool
+	ctx        context.Context
+	cancel     context.CancelFunc
+	pages      Pages // nil if Source.Open failed
 
-	cancelled atomic.Bool // by the peer
+	released atomic.Bool // by the peer
 
 	// Guarded by upload.mu.
 	loaded []loadedPage       // read from disk and not yet written
@@ -67,6 +69,9 @@ type servedRequest struct {
 	endReason    paging.Reason // why the whole request failed
 	unsentInRAM  []uint16      // indexes of the unsent pages that are in RAM
 	missing      []byte        // unsent frameMissing payload
+	grants       []byte        // unsent frameGrant payload
+	grantedBytes int64         // size of the pages in it
+	granted      bool          // the peer may read this request's pages
 	pendingLoads int           // outstanding loads
 	loadsInBatch int           // loaded pages whose last fragment is in the current batch
 	current      outgoingPage
@@ -95,6 +100,7 @@ func (t *Transport) serveBulk(conn *peer.Conn) {
 	u := &upload{t: t, conn: conn, wake: make(chan struct{}, 1), cork: peer.CorkedConnOf(conn.Conn)}
 	u.ctx, u.cancel = context.WithCancel(t.ctx)
 	u.mu.open = map[uint64]*servedRequest{}
+	u.rdma.port = t.rdmaPortOf(conn)
 	defer u.cancel()
 
 	if !t.trackConn(conn) {
@@ -115,9 +121,10 @@ func (t *Transport) serveBulk(conn *peer.Conn) {
 	u.cancel()
 	closeQuietly(conn)
 	writer.Wait()
+	u.rdma.close()
 }
 
-// readRequests reads requests and cancellations until the connection ends.
+// readRequests reads the peer's frames until the connection ends.
 func (u *upload) readRequests() error {
 	var scratch [headerBytes]byte
 	var payload []byte
@@ -130,8 +137,8 @@ func (u *upload) readRequests() error {
 		if err != nil {
 			return err
 		}
-		if h.kind == frameCancel {
-			u.handleCancel(h.request)
+		if h.kind == frameCancel || h.kind == frameRelease {
+			u.handleCancelOrRelease(&h)
 			continue
 		}
 
@@ -143,11 +150,21 @@ func (u *upload) readRequests() error {
 			return err
 		}
 
+		if h.kind == frameOffer {
+			if err := u.rdma.accept(payload, u.t.cfg.rdmaTimeout()); err != nil {
+				return err
+			}
+			wake(u.wake)
+			continue
+		}
+
 		req, err := decodeRequest(payload)
 		if err != nil {
 			return err
 		}
-		if err := u.enqueue(h.request, req); err != nil {
+		if err := u.enqueue(
+			&servedRequest{id: h.request, req: req, allowsRDMA: h.flags == requestAllowsRDMA},
+		); err != nil {
 			return err
 		}
 	}
@@ -155,8 +172,8 @@ func (u *upload) readRequests() error {
 
 // enqueue queues a request for admission. A duplicate ID or too many open requests is a protocol
 // error.
-func (u *upload) enqueue(id uint64, req *PageRequest) error {
-	s := &servedRequest{id: id, req: req}
+func (u *upload) enqueue(s *servedRequest) error {
+	id, req := s.id, s.req
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
@@ -176,24 +193,21 @@ func (u *upload) enqueue(id uint64, req *PageRequest) error {
 	return nil
 }
 
-// handleCancel cancels a request or acknowledges its spliced pages. An unknown ID is not an error:
-// the peer may have sent the cancellation before it received the end frame.
-func (u *upload) handleCancel(id uint64) {
+// handleCancelOrRelease cancels a request that has not ended, or releases one that has. A cancellation may
+// cross the end frame. It then has no effect, because the peer may still be reading the pages.
+func (u *upload) handleCancelOrRelease(h *header) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
-	if s := u.mu.open[id]; s != nil {
-		s.cancelled.Store(true)
+	switch s := u.mu.open[h.request]; {
+	case s == nil:
+	case h.kind == frameCancel:
 		s.cancel()
-
-		// After the end frame, a cancel frame is the acknowledgement. Before it, the writer must
-		// send the end frame.
-		if s.ack != nil {
-			s.ack()
-			delete(u.mu.open, id)
-			return
-		}
 		wake(u.wake)
+	case s.ack != nil:
+		s.released.Store(true)
+		s.ack()
+		delete(u.mu.open, s.id)
 	}
 }
 
@@ -218,6 +232,11 @@ func (u *upload) startLoads(s *servedRequest, indexes []int) {
 
 // unpin ends the loads of a request and releases its pages.
 func (u *upload) unpin(s *servedRequest) {
+	// A slot may be reused at once, so a peer that has not confirmed the end of its reads must first lose
+	// its queue pair.
+	if s.granted && !s.released.Load() {
+		u.rdma.close()
+	}
 	if s.pages != nil {
 		s.pages.Close()
 		u.t.serveBudget.release(s.budgetBytes)
@@ -232,7 +251,9 @@ func (u *upload) writeLoop() {
 	defer heartbeat.Stop()
 
 	for u.ctx.Err() == nil {
+		// The answer to an offer must precede the grants of the requests that were just admitted.
 		waiting := u.admitRequests()
+		u.rdma.addAnswer(&u.batch)
 		u.fillBatch()
 
 		// With nothing to send, wait for work. The wait may itself add a heartbeat to the batch.
@@ -338,7 +359,7 @@ func (u *upload) pinPages(s *servedRequest) {
 		case len(c.Bytes) != int(length):
 			s.missing = appendMissing(s.missing, missingPage{uint32(i), ReasonMismatch})
 		default:
-			s.unsentInRAM = append(s.unsentInRAM, uint16(i))
+			u.queuePageInRAM(s, i, &c)
 			bytesInRAM += int64(length)
 		}
 	}
@@ -352,6 +373,18 @@ func (u *upload) pinPages(s *servedRequest) {
 	if len(toLoad) > 0 {
 		u.startLoads(s, toLoad)
 	}
+}
+
+// queuePageInRAM grants a page if the peer can read it by RDMA, and otherwise queues it to be sent.
+func (u *upload) queuePageInRAM(s *servedRequest, i int, c *Content) {
+	if s.allowsRDMA {
+		if region, ok := u.rdma.locate(c.Bytes); ok {
+			s.grants = appendGrant(s.grants, grant{index: uint32(i), region: region, sum: c.Checksum})
+			s.grantedBytes += int64(len(c.Bytes))
+			return
+		}
+	}
+	s.unsentInRAM = append(s.unsentInRAM, uint16(i))
 }
 
 // fillBatch adds frames from the active requests, round-robin, until the batch is full or no
@@ -400,6 +433,11 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 	case len(s.missing) > 0:
 		u.batch.addFrame(header{kind: frameMissing, request: s.id}, s.missing)
 		s.missing = nil
+	case len(s.grants) > 0:
+		u.batch.addFrame(header{kind: frameGrant, request: s.id}, s.grants)
+		u.t.metrics.pagesSent.Add(int64(len(s.grants) / grantBytes))
+		u.t.metrics.bytesSent.Add(s.grantedBytes)
+		s.grants, s.granted = nil, true
 	case s.sending:
 		u.batch.addPageFragment(s)
 	case s.pendingLoads > 0: // wait for the Source
@@ -417,8 +455,8 @@ func (u *upload) addEndFrame(s *servedRequest) {
 	end := header{kind: frameEnd, flags: uint8(s.endReason), request: s.id}
 	u.mu.Lock()
 
-	// Spliced pages must stay pinned until the peer has read them. Ask for an acknowledgement.
-	if s.spliced && !s.cancelled.Load() {
+	// Spliced and granted pages must stay pinned until the peer has read them. Ask for an acknowledgement.
+	if s.spliced || s.granted {
 		s.awaitAck, s.ack = context.WithTimeout(u.ctx, ackTimeoutFactor*u.t.cfg.IOTimeout)
 		end.index = 1 // see frameEnd
 	} else {
@@ -534,7 +572,7 @@ func (u *upload) abortAll() {
 	u.active = nil
 }
 
-// ackTimeoutFactor is the time, in IOTimeouts, that a peer has to acknowledge spliced pages: one
+// ackTimeoutFactor is the time, in IOTimeouts, that a peer has to release pages: one
 // for the last write and two for data in the socket buffers.
 const ackTimeoutFactor = 3
 

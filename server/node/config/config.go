@@ -75,6 +75,7 @@ type Config struct {
 	PeerListen         string        `yaml:"peer-listen"`
 	PeerAdvertise      string        `yaml:"peer-advertise"`
 	PeerLinks          []string      `yaml:"peer-links"` // see LinkAddresses
+	RDMA               bool          `yaml:"rdma"`
 	GossipListen       string        `yaml:"gossip-listen"`
 	GossipAdvertise    string        `yaml:"gossip-advertise"`
 	GossipKey          string        `yaml:"gossip-key"` // file path

@@ -46,6 +46,15 @@ func (c *Config) LinkAddresses() ([]netip.Addr, error) {
 	return selectLinks(c.PeerLinks, local)
 }
 
+// PageAddresses returns the local IP addresses that carry pages: those of LinkAddresses, or else that of
+// PeerListen. It returns none if that is a wildcard or a name.
+func (c *Config) PageAddresses() ([]netip.Addr, error) {
+	if ip, _ := netip.ParseAddr(hostOf(c.PeerListen)); len(c.PeerLinks) == 0 && ip.IsValid() && !ip.IsUnspecified() {
+		return []netip.Addr{ip}, nil
+	}
+	return c.LinkAddresses()
+}
+
 // selectLinks resolves items, each of which is an IP address, a subnet or the name of an interface. A name
 // stands for the interface's first address.
 func selectLinks(items []string, local []interfaceAddress) (links []netip.Addr, _ error) {

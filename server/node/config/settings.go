@@ -105,6 +105,8 @@ func (c *Config) Settings() (all []Setting) {
 		"peer `host:port` advertised to other nodes (default: --peer-listen, with a wildcard host resolved)")
 	f.Var(stringList(&c.PeerLinks), "peer-links",
 		"interfaces, IP addresses or subnets over which other nodes fetch pages (default: the peer address)")
+	f.BoolVar(&c.RDMA, "rdma", c.RDMA,
+		"move pages in RAM between nodes by RDMA, which is neither encrypted nor authenticated")
 	f.StringVar(&c.GossipListen, "gossip-listen", c.GossipListen, "`ip:port` for membership gossip")
 	f.StringVar(&c.GossipAdvertise, "gossip-advertise", c.GossipAdvertise,
 		"advertised gossip `ip:port` (default: --gossip-listen, or its port on the --peer-advertise host)")

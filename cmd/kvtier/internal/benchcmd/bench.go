@@ -63,7 +63,7 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 		deviceBenchmark(),
 		nvmeBenchmark(tempDir), diskBenchmark(nodeConfig, tempDir), indexBenchmark(tempDir),
 		crashBenchmark(nodeConfig, tempDir), directoryBenchmark(program, tempDir),
-	}, transferBenchmarks(nodeConfig, tempDir)...) {
+	}, transferBenchmarks(nodeConfig, tempDir, stderr)...) {
 		sub := &cobra.Command{Use: b.use, Short: b.short, Long: b.long, Args: cli.NoArgs}
 		if b.bind != nil {
 			b.bind(sub)

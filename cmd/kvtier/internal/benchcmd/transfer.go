@@ -2,6 +2,9 @@ package benchcmd
 
 import (
 	"context"
+	"fmt"
+	"io"
+	"strconv"
 
 	"github.com/spf13/cobra"
 
@@ -14,27 +17,12 @@ import (
 )
 
 // transferBenchmarks returns the benchmarks that send pages over the network.
-func transferBenchmarks(nodeConfig func() harness.NodeConfig, tempDir *string) []benchmark {
-	var remote, stream bench.TransferConfig
+func transferBenchmarks(nodeConfig func() harness.NodeConfig, tempDir *string, stderr io.Writer) []benchmark {
+	var stream bench.TransferConfig
 	return []benchmark{
 		migrateBenchmark(nodeConfig, tempDir),
 		drainBenchmark(nodeConfig, tempDir),
-		{
-			use: "remote", short: "Compare fetching from a peer with a TCP or TLS copy",
-			bind: func(cmd *cobra.Command) {
-				bindPageBytes(cmd, &remote.PageBytes, 256<<10)
-				cmd.Flags().BoolVar(&remote.TLS, "tls", false, "use TLS, and compare with a raw crypto/tls transfer")
-				cmd.Flags().IntVar(&remote.Connections, "connections", 0,
-					"number of connections between the nodes; the baseline uses the same number (default: as a node)")
-			},
-			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-				if remote.Connections < 0 || remote.Connections > config.MaxPeerConnections {
-					return nil, cli.Usagef("--connections: want 1 to %d", config.MaxPeerConnections)
-				}
-				remote.Node, remote.TempDir, remote.Progress = nodeConfig(), *tempDir, onProgress
-				return runTransfer(ctx, bench.Remote, remote, full)
-			},
-		},
+		remoteBenchmark(nodeConfig, tempDir, stderr),
 		{
 			use: "links", short: "Compare fetching from a peer over four rate-limited links and over one",
 			long: `Join two network namespaces with four veth links, which needs root and iproute2. Fetch pages
@@ -55,8 +43,59 @@ over one link, over all four, and while one of the four is cut.`,
 			bind: func(cmd *cobra.Command) { bindPageBytes(cmd, &stream.PageBytes, 256<<10) },
 			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 				stream.Node, stream.TempDir, stream.Progress = nodeConfig(), *tempDir, onProgress
-				return runTransfer(ctx, bench.Stream, stream, full)
+				if err := setTransferSize(&stream, full); err != nil {
+					return nil, err
+				}
+				return bench.Stream(ctx, stream)
 			},
+		},
+	}
+}
+
+// remoteBenchmark fetches from a peer on this machine or on another.
+func remoteBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string, stderr io.Writer) benchmark {
+	var cfg bench.TransferConfig
+	var host, from, links string
+	var rdma bool
+	return benchmark{
+		use: "remote", short: "Compare fetching from a peer with a TCP or TLS copy",
+		long: `Start two nodes on this machine, and compare fetching pages with a copy over loopback.
+
+To measure a real network instead, run it with --host on one machine, which then serves pages
+until it is interrupted, and with --host and --from on another. These nodes use no TLS and
+arbitrary ports, and there is no baseline.`,
+		bind: func(cmd *cobra.Command) {
+			flags := cmd.Flags()
+			bindPageBytes(cmd, &cfg.PageBytes, 256<<10)
+			flags.BoolVar(&cfg.TLS, "tls", false, "use TLS, and compare with a raw crypto/tls transfer")
+			flags.IntVar(&cfg.Connections, "connections", 0,
+				"number of connections between the nodes; the baseline uses the same number (default: as a node)")
+			flags.StringVar(&host, "host", "", "`ip` of this machine, to measure between two machines")
+			flags.StringVar(&from, "from", "", "with --host: the `address` that the serving machine has printed")
+			flags.StringVar(&links, "peer-links", "", "with --host: the node's `links`, as for kvtier serve")
+			flags.BoolVar(&rdma, "rdma", false, "with --host: use RDMA, as for kvtier serve")
+		},
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+			cfg.Node, cfg.TempDir, cfg.Progress = nodeConfig(), *tempDir, onProgress
+			cfg.Node.Args = []string{"--peer-links=" + links, "--rdma=" + strconv.FormatBool(rdma)}
+			switch err := setTransferSize(&cfg, full); {
+			case err != nil:
+				return nil, err
+			case cfg.Connections < 0 || cfg.Connections > config.MaxPeerConnections:
+				return nil, cli.Usagef("--connections: want 1 to %d", config.MaxPeerConnections)
+			case host == "" && (from != "" || links != "" || rdma):
+				return nil, cli.Usagef("--from, --peer-links and --rdma need --host")
+			case host == "":
+				return bench.Remote(ctx, cfg)
+			case cfg.TLS:
+				return nil, cli.Usagef("--tls cannot be combined with --host")
+			case from != "":
+				return bench.FetchRemote(ctx, cfg, host, from)
+			}
+
+			return nil, bench.ServeRemote(ctx, cfg, host, func(address string) {
+				fmt.Fprintf(stderr, "serving; on the other machine, add: --host ITS_IP --from %s\n", address)
+			})
 		},
 	}
 }
@@ -67,22 +106,17 @@ func bindPageBytes(cmd *cobra.Command, pageBytes *int64, defaultBytes int64) {
 	cmd.Flags().Var((*units.Size)(pageBytes), "page-bytes", "page size")
 }
 
-// runTransfer sets the size of a transfer benchmark and runs it.
-func runTransfer(
-	ctx context.Context,
-	measure func(context.Context, bench.TransferConfig) (*bench.TransferReport, error),
-	cfg bench.TransferConfig,
-	full bool,
-) (report.Report, error) {
+// setTransferSize checks the page size of a transfer benchmark, and sets its size.
+func setTransferSize(cfg *bench.TransferConfig, full bool) error {
 	if cfg.PageBytes < 4<<10 || cfg.PageBytes > 64<<20 {
-		return nil, cli.Usagef("--page-bytes: want 4KiB to 64MiB")
+		return cli.Usagef("--page-bytes: want 4KiB to 64MiB")
 	}
 
 	cfg.Bytes, cfg.Rounds = 512<<20, 12
 	if full {
 		cfg.Bytes, cfg.Rounds = 2<<30, 20
 	}
-	return measure(ctx, cfg)
+	return nil
 }
 
 // migrateBenchmark measures throughput by migrating one large session repeatedly, and the pause in

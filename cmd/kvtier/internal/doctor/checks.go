@@ -76,6 +76,7 @@ func allChecks(c *config.Config) []check {
 		{name: "socket group", run: checkSocketGroup},
 		{name: "data directory", run: checkDataDir},
 		{name: "advertised addresses", run: checkAdvertised},
+		{name: "RDMA", run: checkRDMA},
 		{name: "disk paths", run: checkDiskPaths, atStartup: true},
 		// Skipped at startup with nvme-dir, so that a hung disk cannot keep the node from starting.
 		{name: diskSpaceCheck, run: onEachDisk(checkDiskSpace), atStartup: len(c.NVMeDirs) == 0},

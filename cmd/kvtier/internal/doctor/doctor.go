@@ -21,7 +21,7 @@ func Command(out *cli.Output) *cobra.Command {
 		Use:   "doctor",
 		Short: "Check this machine's setup and suggest fixes",
 		Long: `Check this machine against the configuration that serve would use: kernel features, memory
-and cgroup limits, huge pages, file limits, directories, disk space and speed, and GPUs.
+and cgroup limits, huge pages, file limits, directories, disk space and speed, GPUs and RDMA.
 
 Each check reports ok, warn or fail, with a suggested fix. The exit code is 1 if any fails.`,
 		Example: "  kvtier doctor\n  kvtier doctor --ram 64GiB --nvme 1TiB",

@@ -19,6 +19,7 @@ import (
 
 	"github.com/kvtier/kvtier/gpu/cuda"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/server/cluster/rdma"
 )
 
 // Host gives the checks access to a machine's memory, limits, disks and GPUs. LocalHost returns the
@@ -36,6 +37,7 @@ type Host struct {
 	pageBytes     int64       // size of an ordinary page
 	canCollapse   func() bool // whether MADV_COLLAPSE works
 	probeCUDA     func() (cuda.Report, error)
+	loadVerbs     func() error // loads libibverbs
 
 	// nodeRunning means that the node under inspection has already taken its memory. The checks then
 	// compare its needs with the limits, not with what is left.
@@ -76,6 +78,7 @@ func LocalHost() *Host {
 		pageBytes:   int64(os.Getpagesize()),
 		canCollapse: shm.CanCollapseHugePages,
 		probeCUDA:   probeCUDA,
+		loadVerbs:   rdma.Load,
 	}
 }
 

@@ -47,6 +47,9 @@ capabilities: {drop: [ALL]}
 {{- if .Values.numaPlacement }}
 {{- $add = append $add "SYS_NICE" }}
 {{- end }}
+{{- if .Values.rdma }}
+{{- $add = append $add "IPC_LOCK" }}
+{{- end }}
 {{- if .Values.runAsRoot }}
 {{- $add = append $add "DAC_OVERRIDE" }}
 {{- $_ := set (set $context "runAsNonRoot" false) "runAsUser" 0 }}
@@ -90,6 +93,12 @@ hbm: {{ .Values.gpus.hbm | quote }}
 peer-connections: {{ .Values.peerConnections | int64 }}
 {{- with .Values.peerLinks }}
 peer-links: {{ toJson . }}
+{{- end }}
+{{- if .Values.rdma }}
+{{- if not (and .Values.devices (or .Values.hostNetwork .Values.secondaryNetworks)) }}
+{{- fail "rdma needs the cards in devices, and hostNetwork or secondaryNetworks" }}
+{{- end }}
+rdma: true
 {{- end }}
 http-listen: "off"
 https-listen: 127.0.0.1:7447

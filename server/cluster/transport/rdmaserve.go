@@ -1,0 +1,118 @@
+package transport
+
+import (
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/rdma"
+)
+
+// rdmaServer is the queue pair of an upload, through which the peer reads granted pages. It is safe for
+// concurrent use.
+type rdmaServer struct {
+	port rdma.Port // nil if the connection's address has no RDMA; immutable
+
+	mu          sync.Mutex
+	offered     bool
+	closed      bool
+	pair        rdma.QueuePair // nil unless the peer can read
+	answerDue   bool
+	answerFlags uint8
+	answer      []byte
+}
+
+// accept handles the peer's offer, and prepares the answer for addAnswer.
+func (s *rdmaServer) accept(endpoint []byte, timeout time.Duration) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.offered {
+		return fmt.Errorf("second offer of a queue pair: %w", paging.ErrInvalid)
+	}
+
+	s.offered, s.answerDue = true, true
+	if s.port == nil || s.closed {
+		return nil
+	}
+
+	pair, err := s.port.NewQueuePair(rdma.Source)
+	if err == nil {
+		if err = pair.Connect(endpoint, timeout); err == nil {
+			s.pair, s.answer = pair, pair.Endpoint()
+			return nil
+		}
+		pair.Close()
+	}
+
+	text := err.Error()
+	s.answerFlags, s.answer = answerFailed, []byte(text[:min(len(text), maxAnswerBytes)])
+	return nil
+}
+
+// addAnswer adds the answer to an offer, if one is due.
+func (s *rdmaServer) addAnswer(b *writeBatch) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.answerDue {
+		s.answerDue = false
+		b.addFrame(header{kind: frameAnswer, flags: s.answerFlags}, s.answer)
+	}
+}
+
+// locate returns the region from which the peer can read a page, if it can.
+func (s *rdmaServer) locate(page []byte) (rdma.Region, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.pair == nil {
+		return rdma.Region{}, false
+	}
+	return s.port.Locate(page)
+}
+
+// close destroys the queue pair. When it returns, the peer can read nothing any more.
+func (s *rdmaServer) close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.pair != nil {
+		s.pair.Close()
+	}
+	s.pair, s.closed = nil, true
+}
+
+// grant allows the peer to read one page until it releases the request.
+type grant struct {
+	index  uint32
+	region rdma.Region
+	sum    uint64
+}
+
+// appendGrant appends one entry of a frameGrant payload: the page index, key, address and checksum.
+func appendGrant(b []byte, g grant) []byte {
+	b = binary.LittleEndian.AppendUint32(b, g.index)
+	b = binary.LittleEndian.AppendUint32(b, g.region.Key)
+	b = binary.LittleEndian.AppendUint64(b, g.region.Address)
+	return binary.LittleEndian.AppendUint64(b, g.sum)
+}
+
+// decodeGrants is the inverse of appendGrant.
+func decodeGrants(b []byte) ([]grant, error) {
+	if len(b) == 0 || len(b)%grantBytes != 0 {
+		return nil, fmt.Errorf("list of grants of %d bytes: %w", len(b), paging.ErrInvalid)
+	}
+
+	grants := make([]grant, 0, len(b)/grantBytes)
+	for entry := range slices.Chunk(b, grantBytes) {
+		grants = append(grants, grant{
+			index: binary.LittleEndian.Uint32(entry),
+			region: rdma.Region{
+				Key:     binary.LittleEndian.Uint32(entry[4:]),
+				Address: binary.LittleEndian.Uint64(entry[8:]),
+			},
+			sum: binary.LittleEndian.Uint64(entry[16:]),
+		})
+	}
+	return grants, nil
+}
