@@ -120,28 +120,59 @@ func TestPromptIsEvictedFromItsEnd(t *testing.T) {
 	}
 }
 
-// On a disk, the end of the prompt cannot be evicted while it waits for write-back.
 func TestPromptLargerThanTheCacheKeepsItsHead(t *testing.T) {
-	for _, c := range []struct{ disks, capacity int }{{0, 256}, {1, 1024}, {2, 1024}} {
-		t.Run(fmt.Sprint(c.disks, " disks"), func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				var disks []tier.Durable
-				for range c.disks {
-					disks = append(disks, limitWrites(newFakeDisk(int64(c.capacity/c.disks)*4*kib), 256*mib))
-				}
-
-				cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, disks...)
-				prompt := promptHashes(1, 16*c.capacity)
-				for first := 0; first < len(prompt); first += 16 {
-					cache.putStep(prompt, first)
-				}
-				if usable, _ := cache.usableAndKept(prompt); usable < c.capacity*7/8 {
-					t.Errorf("%d usable blocks in a cache of %d", usable, c.capacity)
-				}
-			})
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{})
+		prompt := promptHashes(1, 1024)
+		for first := 0; first < len(prompt); first += 16 {
+			cache.putStep(prompt, first)
+		}
+		if usable, _ := cache.usableAndKept(prompt); usable < 256-2*16 {
+			t.Errorf("%d usable blocks in a cache of 256", usable)
+		}
+	})
 }
+
+// A prompt whose end is pinned can only be cut in the middle.
+func TestTailBehindAGapGoesBeforeTheHead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{})
+		prompt := promptHashes(1, 256)
+		cache.putAfter(paging.BlockHash{}, prompt, 0)
+		end, err := cache.Fetch(t.Context(), tier.FetchRequest{
+			Namespace: cache.nsID, Hashes: prompt[240:], FirstBlock: 240, Mode: tier.ModeSet,
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		cache.putAfter(paging.BlockHash{}, promptHashes(2, 8), 0)
+		end.Release()
+		head, _ := cache.usableAndKept(prompt)
+
+		cache.putAfter(paging.BlockHash{}, promptHashes(3, 8), 0)
+		if usable, _ := cache.usableAndKept(prompt); usable != head {
+			t.Errorf("%d usable blocks, want %d", usable, head)
+		}
+	})
+}
+
+func TestDiskKeepsTheHeadOfAPromptThatContinuesInRAM(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := tiertest.NewMap(paging.TierNVMe, 64*4*kib)
+		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, disk)
+		prompt := promptHashes(1, 32)
+		cache.putDurable(prompt)
+		cache.demoteFromRAM(prompt[:16])
+
+		for other := range 32 {
+			cache.putAndDemote(promptHashes(2+other, 8))
+		}
+		if usable, kept := cache.usableAndKept(prompt); usable != 32 {
+			t.Errorf("%d of %d remaining blocks are usable, want all of 32", usable, kept)
+		}
+	})
+}
+
 
 // The tail was written later than the head, so the order of last use alone would evict the head first.
 func TestParentsSurviveARestart(t *testing.T) {
