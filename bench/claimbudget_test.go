@@ -3,104 +3,127 @@ package bench
 import (
 	"encoding/binary"
 	"fmt"
-	"math"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/claimset"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
 const (
-	simulatedNodes      = 64
-	llamaBlockBytes     = 8 * 640 << 10           // Llama-70B: 8 ranks with pages of 640 KiB
-	blocksPerNode       = 30e12 / llamaBlockBytes // 30 TB
-	blocksPerTraceBlock = 512 / 16                // a block of the trace has 512 tokens, and a real one 16
+	referenceServers = 64
+	llamaBlockBytes  = 8 * 640 << 10                        // Llama-70B: 8 ranks with pages of 640 KiB
+	blocksPerServer  = 30_000_000_000_000 / llamaBlockBytes // 30 TB
+
+	claimsPerServer = config.DefaultMaxClaims * 31 / 32 / referenceServers // nodes leave some slack
 )
 
-// BenchmarkClaimBudget simulates the hit rate of a large cluster under several claim budgets. A
-// claim is a directory record that a node holds a block; peers cannot find unclaimed blocks.
-//
-// The trace is too small to load 64 nodes. The cluster's traffic is modeled as independent copies
-// of it, so one copy is replayed against its fraction of the storage and of the budget.
+// BenchmarkClaimBudget reports the fraction of the blocks of 64 full servers that the default claim
+// budget lists. Their shares are equal, so it simulates either all of them, scaled down, or one.
 func BenchmarkClaimBudget(b *testing.B) {
-	trace, err := OpenTrace(testutil.PublicTrace(b, "conversation_trace.jsonl"), 0, 0)
-	if err != nil {
-		b.Fatal(err)
-	}
-
-	requests := trace.Requests
-	var tokens int64
-	for _, r := range requests {
-		tokens += r.InputTokens
-	}
-	traceRate := float64(tokens) * 1000 / (requests[len(requests)-1].Timestamp - requests[0].Timestamp)
-
-	for _, routing := range []string{"random", "sticky"} {
-		for _, nodeRate := range []float64{2500, 10_000, 40_000} {
-			b.Run(fmt.Sprintf("routing=%s/tokens_per_second=%.0f", routing, nodeRate), func(b *testing.B) {
-				// nodeRate is in tokens per second. scale is the number of real blocks that one block
-				// of the replayed copy stands for.
-				scale := nodeRate * simulatedNodes / traceRate * blocksPerTraceBlock
+	for name, workload := range map[string]sim.Workload{"agent": sim.Agent(), "chat": sim.Chat()} {
+		for _, servers := range []int{referenceServers, 1} {
+			b.Run(fmt.Sprintf("traffic=%s/servers=%d", name, servers), func(b *testing.B) {
 				for b.Loop() {
-					for name, budget := range map[string]float64{
-						"none":      0,
-						"default":   config.DefaultMaxClaims,
-						"4x":        4 * config.DefaultMaxClaims,
-						"unlimited": math.MaxInt32,
-					} {
-						claimsPerNode := budget * 31 / 32 / simulatedNodes // nodes leave some slack
-						capacity, maxClaims := int64(blocksPerNode/scale), int64(claimsPerNode/scale)
-						rate := simulateClaims(requests, routing == "sticky", capacity, maxClaims)
-						b.ReportMetric(rate, "hit-rate-"+name)
-					}
+					stored, listed, claims := simulateClaims(workload, servers, servers)
+					b.ReportMetric(float64(listed)/float64(stored), "listed")
+					b.ReportMetric(float64(listed)/float64(claims), "blocks/claim")
 				}
 			})
 		}
 	}
 }
 
-// simulateClaims returns the prefix hit rate. A block is available if the serving node stores it or
-// any node claims it. Each node stores up to capacity blocks and claims up to maxClaims of them,
-// keeping the most recently used. If sticky is set, all requests of a conversation go to one node.
-func simulateClaims(requests []sim.Request, sticky bool, capacity, maxClaims int64) float64 {
-	claimants := map[ids.BlockKey]int{}
-	var stored, claimed [simulatedNodes]*claimset.Set
-	for node := range simulatedNodes {
-		claimed[node] = claimset.New(maxClaims, func(k ids.BlockKey) { claimants[k]-- })
-		stored[node] = claimset.New(capacity, claimed[node].Remove)
+func TestDefaultClaimBudgetListsFullServers(t *testing.T) {
+	const servers, scale = 4, 64
+	stored, listed, _ := simulateClaims(sim.Agent(), servers, scale)
+	if stored != servers*(blocksPerServer/scale) || listed < stored*9/10 {
+		t.Errorf("%d of %d blocks are listed, want 90%% of %d full servers", listed, stored, servers)
+	}
+}
+
+// simulatedServer stores blocks in the order of their writes, and claims them as the daemon does.
+type simulatedServer struct {
+	stored   *runs.Table
+	claimed  *claimset.Set
+	oldest   []ids.BlockKey // the stored blocks
+	evicted  int
+	capacity int
+}
+
+// write stores the blocks of a prompt that follow its last stored one.
+func (s *simulatedServer) write(trace uint64, blocks []uint64, now uint32) {
+	keyAt := func(position int) (k ids.BlockKey) {
+		if position >= 0 {
+			binary.LittleEndian.PutUint64(k[:], blocks[position])
+			binary.LittleEndian.PutUint64(k[8:], trace)
+		}
+		return k
+	}
+
+	first := len(blocks)
+	for ; first > 0; first-- {
+		if _, isStored := s.stored.Anchor(keyAt(first - 1)); isStored {
+			break
+		}
+	}
+
+	for i := first; i < len(blocks); i++ {
+		rank := claimset.Rank{LastUsed: now, Position: uint32(i)}
+		s.stored.Put(runs.Block{Key: keyAt(i), Parent: keyAt(i - 1), Parts: paging.AllParts(8), Rank: rank})
+		if s.oldest = append(s.oldest, keyAt(i)); len(s.oldest) > s.capacity {
+			s.stored.Put(runs.Block{Key: s.oldest[0]})
+			s.oldest = s.oldest[1:]
+			s.evicted++
+		}
+	}
+
+	s.stored.TakeChanged(func(k ids.BlockKey) {
+		if claim, rank := s.stored.Claim(k); claim.Parts.IsEmpty() {
+			s.claimed.Remove(k)
+		} else {
+			s.claimed.Offer(k, rank, 1)
+		}
+	})
+}
+
+// simulateClaims sends requests to random servers, whose capacity and claims are 1/scale of the
+// reference, until each has replaced half of its blocks.
+func simulateClaims(workload sim.Workload, count, scale int) (stored, listed, claims int) {
+	servers := make([]*simulatedServer, count)
+	for i := range servers {
+		servers[i] = &simulatedServer{
+			stored:   runs.NewTable(),
+			claimed:  claimset.New(int64(claimsPerServer/scale), func(ids.BlockKey) {}),
+			capacity: blocksPerServer / scale,
+		}
 	}
 
 	random := rand.New(rand.NewPCG(1, 2))
-	var hits, blocks int
-	for now, r := range requests {
-		// The first block is a common system prompt, so the second identifies the conversation.
-		node := random.IntN(simulatedNodes)
-		if sticky && len(r.Blocks) > 1 {
-			node = int(r.Blocks[1] % simulatedNodes)
-		}
-
-		// A block hits only if all earlier blocks of the request hit. Hit or not, the serving
-		// node then stores it.
-		inPrefix := true
-		for position, id := range r.Blocks {
-			var key ids.BlockKey
-			binary.LittleEndian.PutUint64(key[:], id)
-			inPrefix = inPrefix && (stored[node].Has(key) || claimants[key] > 0)
-			if inPrefix {
-				hits++
-			}
-			blocks++
-
-			rank := claimset.Rank{LastUsed: uint32(now), Position: uint32(position)}
-			wasClaimed := claimed[node].Has(key)
-			if stored[node].Offer(key, rank, 1) && claimed[node].Offer(key, rank, 1) && !wasClaimed {
-				claimants[key]++
+	isFresh := func(s *simulatedServer) bool { return s.evicted < s.capacity/2 }
+	var now uint32
+	for trace := uint64(1); slices.ContainsFunc(servers, isFresh); trace++ {
+		for _, r := range workload.Generate(trace, 16).Requests {
+			if s := servers[random.IntN(count)]; isFresh(s) {
+				now++
+				s.write(trace, r.Blocks, now)
 			}
 		}
 	}
-	return float64(hits) / float64(blocks)
+
+	for _, s := range servers {
+		stored += s.stored.Len()
+		claims += s.claimed.Len()
+		for k := range s.stored.Anchors() {
+			if claim, _ := s.stored.Claim(k); s.claimed.Has(k) {
+				listed += claim.Run.Len()
+			}
+		}
+	}
+	return stored, listed, claims
 }

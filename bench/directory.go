@@ -688,7 +688,7 @@ func (r *DirectoryReport) Rows() []report.Row {
 			"64 blocks, from one running node to another",
 		),
 		report.NewRow("  in a full directory", formatMillis(r.FullPromptVisibleMS),
-			fmt.Sprintf("1.5 times as many blocks as its budget of %d claims", r.FullBudget)),
+			fmt.Sprintf("1.5 times as many runs as its budget of %d claims", r.FullBudget)),
 		report.NewRow("wrong claims", fmt.Sprint(r.WrongClaims), "must be 0"),
 	}
 }

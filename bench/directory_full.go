@@ -35,7 +35,7 @@ func (b *directoryRun) measureFullDirectory(ctx context.Context) (err error) {
 	budget := int(b.cfg.FullBudget)
 	node := harness.NodeConfig{
 		Program: b.cfg.Program,
-		RAM:     max(localRAM, 4*b.cfg.FullBudget*promptPageBytes),
+		RAM:     max(localRAM, 4*b.cfg.FullBudget*paging.RunBlocks*promptPageBytes),
 		NVMe:    64 << 20,
 		Args:    []string{"--http-listen", "off", "--flush-after", "24h", "--max-claims", strconv.Itoa(budget)},
 	}
@@ -69,7 +69,7 @@ func (b *directoryRun) measureFullDirectory(ctx context.Context) (err error) {
 	}
 
 	// Store 1.5 times as many blocks as the directory can list.
-	for range budget * 3 / 2 / promptBlocks {
+	for range budget * paging.RunBlocks * 3 / 2 / promptBlocks {
 		if _, err := probe.writePrompt(ctx); err != nil {
 			return err
 		}

@@ -28,6 +28,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
@@ -251,11 +252,11 @@ func (r *replica) Members() []placement.Member {
 }
 
 // ForEachStored implements directory.Inventory.
-func (r *replica) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, paging.PartSet)) {
+func (r *replica) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, runs.Claim)) {
 	for i := range r.claimCount.Load() {
 		k := claimKey(r.cfg.Node, i)
-		if b, _ := dirstate.ClaimDigest(k, paging.PartsOf(0)); buckets[b] {
-			f(k, paging.PartsOf(0))
+		if b, _ := dirstate.ClaimDigest(k, runs.Claim{Parts: paging.PartsOf(0)}); buckets[b] {
+			f(k, runs.Claim{Parts: paging.PartsOf(0)})
 		}
 	}
 }
@@ -358,7 +359,7 @@ func (r *replica) changeClaims(ctx context.Context, n int64) (resp replicaRespon
 		if !parts.IsEmpty() {
 			r.claimCount.Store(i + 1)
 		}
-		r.claimer.Set(claimKey(r.cfg.Node, i), parts)
+		r.claimer.Set(claimKey(r.cfg.Node, i), runs.Claim{Parts: parts})
 
 		// Apply backpressure, so that the claimer's queue does not grow without bound.
 		if i%4096 == 0 {
@@ -387,7 +388,7 @@ func (r *replica) runPacedLoad(ctx context.Context, rate int64) (resp replicaRes
 	perStep := max(1, rate*int64(paceStep)/int64(2*time.Second))
 	setStepClaims := func(step int64, parts paging.PartSet) {
 		for i := range perStep {
-			r.claimer.Set(claimKey(r.cfg.Node, r.claimCount.Load()+step*perStep+i), parts)
+			r.claimer.Set(claimKey(r.cfg.Node, r.claimCount.Load()+step*perStep+i), runs.Claim{Parts: parts})
 		}
 	}
 
@@ -463,7 +464,7 @@ func (r *replica) claimOne(ctx context.Context) (resp replicaResponse, err error
 	i := r.claimCount.Add(1) - 1
 	before := r.claimer.Metrics().Changes
 	resp.StartNanos = time.Now().UnixNano()
-	r.claimer.Set(claimKey(r.cfg.Node, i), paging.PartsOf(0))
+	r.claimer.Set(claimKey(r.cfg.Node, i), runs.Claim{Parts: paging.PartsOf(0)})
 	err = r.waitFor(ctx, "commit of a claim", func() bool { return r.claimer.Metrics().Changes > before })
 	resp.EndNanos = time.Now().UnixNano()
 	resp.Count = i
@@ -472,11 +473,9 @@ func (r *replica) claimOne(ctx context.Context) (resp replicaResponse, err error
 
 // awaitClaim waits until another node's claim is visible locally.
 func (r *replica) awaitClaim(ctx context.Context, node int, key int64) (replicaResponse, error) {
-	k := []ids.BlockKey{claimKey(node, key)}
-	var counts []int
 	var holders []dirstate.Holder
 	err := r.waitFor(ctx, "a remote claim", func() bool {
-		counts, holders = r.dir.Locate(k, counts[:0], holders[:0])
+		r.dir.Read(func(s *dirstate.State) { holders = s.Locate(claimKey(node, key), holders[:0]) })
 		return len(holders) > 0
 	})
 	return replicaResponse{EndNanos: time.Now().UnixNano()}, err
@@ -495,8 +494,6 @@ func (r *replica) measureLookups(claimsByNode []int64) (replicaResponse, error) 
 
 	random := rand.New(rand.NewPCG(1, uint64(r.cfg.Node)))
 	keys := make([]ids.BlockKey, lookupKeys)
-	var counts []int
-	var holders []dirstate.Holder
 	var elapsed report.Latency
 	missing := int64(0)
 	for range lookupRounds {
@@ -510,11 +507,14 @@ func (r *replica) measureLookups(claimsByNode []int64) (replicaResponse, error) 
 			keys[i] = claimKey(node, index)
 		}
 
+		found := make([]bool, len(keys))
 		start := time.Now()
-		counts, holders = r.dir.Locate(keys, counts[:0], holders[:0])
+		r.dir.Read(func(s *dirstate.State) {
+			s.Find(keys, 0, len(keys), func(i int, _ runs.Place, _ dirstate.Holder, _ bool) { found[i] = true })
+		})
 		elapsed.Add(time.Since(start))
-		for _, n := range counts {
-			if n == 0 {
+		for _, isFound := range found {
+			if !isFound {
 				missing++
 			}
 		}

@@ -73,7 +73,7 @@ class Node:
         self.http = fields["http"]
 
     def claims_of(self, other: Node) -> int:
-        """Return how many blocks this node's directory replica lists for another node, or 0 if unknown."""
+        """Return how many runs of blocks this node's directory replica lists for another node, or 0 if unknown."""
         command = [self._args[0], "nodes", f"--socket={self.socket}", "--output=json"]
         process = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS)
         nodes = json.loads(process.stdout)["nodes"] if process.returncode == 0 else []

@@ -22,7 +22,7 @@ func benchmarkClaimVisibility(b *testing.B, storedBlocks int) {
 	const promptBlocks = 64
 
 	cfg := clusterConfig(b, "")
-	cfg.MaxClaims = 50_000
+	cfg.MaxClaims = 1500
 	cfg.RAMBytes = 512 << 20
 	first := startNode(b, cfg)
 	writer := first.client(b, client.Config{})

@@ -318,7 +318,7 @@ func TestExplainNamespaceOnOneNode(t *testing.T) {
 func TestExplainUnclaimedBlock(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
-	cfg.MaxClaims = 20
+	cfg.MaxClaims = 2
 	first := startNode(t, cfg)
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
 	firstClient := first.client(t, client.Config{Engine: "test"})
@@ -332,7 +332,7 @@ func TestExplainUnclaimedBlock(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	hashes := blockHashes(0, 60)
+	hashes := blockHashes(0, 120)
 	write(t, secondClient, ns, hashes)
 	adminClient := first.adminClient(t)
 	testutil.Eventually(t, "the directory is full, and every block is explained", func() bool {
@@ -694,7 +694,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 			return serving && x.Incarnation == incarnation && x.Claims == claims
 		})
 	}
-	testutil.Eventually(t, "the original is back", func() bool { return isListed(original, 2, 20) })
+	testutil.Eventually(t, "the original is back", func() bool { return isListed(original, 2, 2) })
 
 	// The copy is refused with no join address, with that of the original and with that of a third
 	// node.
@@ -721,7 +721,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	}
 
 	// Retry, because a busy node can briefly drop out of gossip.
-	testutil.Eventually(t, "the original's record is unchanged", func() bool { return isListed(original, 2, 20) })
+	testutil.Eventually(t, "the original's record is unchanged", func() bool { return isListed(original, 2, 2) })
 
 	// Nodes do not fetch from a restarted peer until a health probe has reached it. The list of
 	// nodes does not show that state, so retry.

@@ -161,7 +161,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		var out bytes.Buffer
 		for _, info := range nodes {
 			fmt.Fprintln(&out, info.Name, string(info.Node), info.State, info.Incarnation,
-				info.InGossip, info.PeerAddress, info.Claims)
+				info.InGossip, info.PeerAddress, info.Claims, "claims")
 		}
 		stats := node.Metrics()
 		fmt.Fprintln(&out, stats.Attachments, stats.Leases, stats.Reservations,
@@ -169,11 +169,11 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		return out.String()
 	}
 
-	// Wait until the summary shows both nodes up, each listed as the holder of 20 blocks.
+	// Wait until the summary shows both nodes up, each with the two claims of its 20 blocks.
 	var before string
 	testutil.Eventually(t, "both nodes have claimed their blocks", func() bool {
 		before = describeCluster()
-		return strings.Count(before, " up 1 true ") == 2 && strings.Count(before, " 20\n") == 2
+		return strings.Count(before, " up 1 true ") == 2 && strings.Count(before, " 2 claims\n") == 2
 	})
 
 	bytesBefore := runtimeMappedBytes()

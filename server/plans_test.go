@@ -54,7 +54,7 @@ func TestDrainByAnOperator(t *testing.T) {
 	testutil.Eventually(t, "both nodes are up", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" &&
-			nodes[0].Claims+nodes[1].Claims >= 200
+			nodes[0].Claims+nodes[1].Claims > 200/paging.RunBlocks
 	})
 
 	// A migration dry run estimates the time to recompute the session from the engine's prefill

@@ -41,6 +41,7 @@ type catalog struct {
 func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 	c := &catalog{index: newIndex(), disks: newDiskSet(cfg.Disks), metrics: metrics}
 	c.changes = changeLog{enabled: cfg.TrackChanges, signal: make(chan struct{}, 1)}
+	c.index.onLink = c.blockLinked
 
 	newMemoryLevel := func(kind paging.Tier, a Arena) *level {
 		budget := a.Usage().BudgetBytes

@@ -14,7 +14,7 @@ import (
 // overflow.
 const maxChanges = 1 << 17
 
-// changeLog records blocks that were added, changed or removed. Guarded by the indexLock.
+// changeLog records blocks that were added, changed, linked or removed. Guarded by the indexLock.
 type changeLog struct {
 	enabled    bool
 	signal     chan struct{} // holds a token while items is not empty
@@ -32,11 +32,13 @@ type changedBlock struct {
 // BlockState describes which parts of a block this node stores.
 type BlockState struct {
 	ID       paging.BlockID
-	Parts    paging.PartSet // parts in any tier; empty if the block was removed
-	Disk     paging.PartSet // parts on disk
-	LastUsed uint32         // last use, Unix seconds
-	Position uint32         // position in its chain
-	Tenant   uint32         // tenant number, assigned by this Hierarchy from 0
+	Parts    paging.PartSet   // parts in any tier; empty if the block was removed
+	Disk     paging.PartSet   // parts on disk
+	Pageless paging.PartSet   // parts that have no page at its position
+	Parent   paging.BlockHash // zero if the parent is unknown or not on this node
+	LastUsed uint32           // last use, Unix seconds
+	Position uint32           // position in its chain
+	Tenant   uint32           // tenant number, assigned by this Hierarchy from 0
 }
 
 // record adds a block to the change feed.
@@ -139,12 +141,25 @@ func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 
 // blockState returns the current state of b.
 func (c *catalog) blockState(b *block) BlockState {
-	return BlockState{
-		ID:       paging.BlockID{Namespace: c.index.namespaceOf(b).id, Hash: b.hash},
+	n := c.index.namespaceOf(b)
+	state := BlockState{
+		ID:       paging.BlockID{Namespace: n.id, Hash: b.hash},
 		Parts:    c.servedParts(b),
 		Disk:     c.servedFromDisks(b),
+		Pageless: n.allParts.Minus(n.pagesAt(int(b.position), n.allParts)),
 		LastUsed: b.lastUsed,
 		Position: b.position,
-		Tenant:   uint32(c.index.namespaceOf(b).tenant.num),
+		Tenant:   uint32(n.tenant.num),
+	}
+	if parent := c.index.resolve(b.parent); parent != nil {
+		state.Parent = parent.hash
+	}
+	return state
+}
+
+// blockLinked reports a stored block again, because its state now names a parent.
+func (c *catalog) blockLinked(b *block) {
+	if c.changes.enabled && !c.storedParts(b).IsEmpty() {
+		c.changes.record(c.index.namespaceOf(b), &b.hash)
 	}
 }

@@ -24,9 +24,13 @@ import (
 // paging.ErrClosed.
 func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	hashes := req.Hashes
-	f := h.newFetch(
-		FetchRequest{Namespace: req.Namespace, Hashes: hashes, FirstBlock: req.FirstBlock, Parts: req.Parts},
-	)
+	f := h.newFetch(FetchRequest{
+		Namespace:  req.Namespace,
+		Hashes:     hashes,
+		FirstBlock: req.FirstBlock,
+		Preceding:  req.Preceding,
+		Parts:      req.Parts,
+	})
 	defer h.recycleFetch(f)
 	h.observePrompt(&f.req)
 

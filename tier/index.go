@@ -99,6 +99,7 @@ type index struct {
 	reserved map[blockID]reservedParts
 
 	awaitedParents map[uint64]blockRef // by policyKey, the child that arrived first
+	onLink         func(*block)        // the block has got a parent
 }
 
 // shard is an open-addressing table with linear probing. An entry packs the upper 32 bits of the

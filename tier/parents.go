@@ -32,6 +32,7 @@ func (idx *index) link(b, parent *block) {
 			parent.flags |= forked
 		}
 		parent.flags |= hadChild
+		idx.onLink(b)
 	}
 }
 

@@ -2,6 +2,7 @@ package tier
 
 import (
 	"context"
+	"slices"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -14,10 +15,11 @@ import (
 // the Hierarchy's lock held.
 type Peers interface {
 	// Locate sets peerParts[i] to the parts of hashes[i] that reachable peers claim to have. It
-	// does no I/O.
+	// does no I/O. Peers list their blocks by run, so it may find a block only among its neighbors. It
+	// remembers for a while where it found them, for its later calls and for FetchRemote.
 	Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet)
-	// HasUnreachableHolder reports whether an unreachable peer claims part of a block. It does no
-	// I/O.
+	// HasUnreachableHolder reports whether an unreachable peer claims part of a block that was just
+	// passed to Locate. It does no I/O.
 	HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash) bool
 	// FetchRemote reads each page from a peer into its Dst. It calls done exactly once per page,
 	// from any goroutine, with the verified checksum or an error, and does not touch that Dst
@@ -62,7 +64,7 @@ func (f *fetch) locateOnPeersLocked() {
 
 		f.h.mu.Unlock()
 		remote := f.peerParts[start : start+len(hashes)]
-		peers.Locate(f.req.Namespace, hashes, remote)
+		f.locateRows(start, remote)
 		for i := range hashes {
 			availableParts := local[i].Union(remote[i])
 			prefixEnded = prefixEnded || (stopAtGap && !availableParts.Contains(f.parts))
@@ -79,6 +81,21 @@ func (f *fetch) locateOnPeersLocked() {
 		f.h.mu.Lock()
 	}
 	f.plannedRows = f.planLocked(f.maxRows)
+}
+
+// locateRows fills peerParts for the rows from start on. It passes Locate the rest of their runs too.
+func (f *fetch) locateRows(start int, peerParts []paging.PartSet) {
+	from := max(start-paging.RunBlocks+1, 0)
+	to := min(start+len(peerParts)+paging.RunBlocks-1, len(f.req.Hashes))
+	var before []paging.BlockHash
+	if from == 0 {
+		before = f.req.Preceding
+	}
+
+	hashes := slices.Concat(before, f.req.Hashes[from:to])
+	found := make([]paging.PartSet, len(hashes))
+	f.h.cfg.Peers.Locate(f.req.Namespace, hashes, found)
+	copy(peerParts, found[len(before)+start-from:])
 }
 
 // allLocalLocked reports whether this node stores every requested block.
@@ -108,7 +125,7 @@ func (f *fetch) retryOnPeersLocked(i int) bool {
 		if f.peerParts == nil {
 			f.peerParts = make([]paging.PartSet, len(f.rows))
 		}
-		f.h.cfg.Peers.Locate(f.req.Namespace, f.req.Hashes[i:i+1], f.peerParts[i:i+1])
+		f.locateRows(i, f.peerParts[i:i+1])
 		f.h.mu.Lock()
 	}
 	return f.peerParts[i].Overlaps(f.parts)

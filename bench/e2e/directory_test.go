@@ -18,7 +18,7 @@ func TestDirectoryWorkload(t *testing.T) {
 			ExtraClaims:        10_000,
 			PropagationSamples: 6,
 			Failovers:          1,
-			FullBudget:         4000,
+			FullBudget:         125,
 			Program:            daemonBinary(t),
 			TempDir:            t.TempDir(),
 		},

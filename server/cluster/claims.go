@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"log/slog"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -14,11 +15,12 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/claimset"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/node/changefeed"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// This file publishes claims: directory records that this node stores a block.
+// This file publishes claims: directory records that this node stores a run of blocks.
 
 const (
 	// slackDivisor keeps a fraction of the claim budget out of all shares. It absorbs the lag between
@@ -28,18 +30,21 @@ const (
 	// rescanDutyCycle limits rescans to 1/rescanDutyCycle of one core.
 	rescanDutyCycle   = 50
 	maxRescanInterval = 2 * time.Minute
+
+	// stepsPerHold limits the blocks or runs that are handled per hold of the lock, which lookups need.
+	stepsPerHold = 256
 )
 
-// claimPublisher decides which local blocks this node claims, and passes the changes to a Claimer.
-// A claim is a directory record that lets peers find a block on this node.
+// claimPublisher decides which local runs this node claims, and passes the changes to a Claimer.
+// A claim is a directory record that lets peers find a run of blocks on this node.
 //
-// A large cluster stores more blocks than the directory can list, so each node claims only its most
-// recently used blocks, within a fair share that its tenants divide equally. A new block displaces
+// A cluster may store more runs than the directory can list, so each node claims only its most
+// recently used runs, within a fair share that its tenants divide equally. A new run displaces
 // the largest tenant's coldest claim in the same batch, and so becomes visible as quickly as in an
 // empty directory.
 //
 // The change feed does not report hits. While the share is nearly full, a periodic rescan therefore
-// updates the ranks, claims blocks that became hot again and fills any room that has appeared.
+// updates the ranks, claims runs that became hot again and fills any room that has appeared.
 type claimPublisher struct {
 	self      ids.NodeID
 	hier      *tier.Hierarchy
@@ -48,15 +53,27 @@ type claimPublisher struct {
 
 	unclaimed atomic.Int64 // blocks beyond the share, as of the last rescan
 	verifying atomic.Bool  // VerifyClaims is running
+	batch     uint32       // counts reads of the change feed; owned by publishChanges
 	scanMu    sync.Mutex   // serializes rescans; acquired before mu
 
 	// mu also orders the calls of claimer.Set.
 	mu         sync.Mutex
 	claimer    *directory.Claimer
-	claimed    *claimset.Set
-	batch      uint32 // counts reads of the change feed
-	drained    bool   // a drained node claims nothing
-	overflowed bool   // a block may have been left out since the last rescan
+	stored     *runs.Table
+	claimed    *claimset.Set // anchors in stored
+	drained    bool          // a drained node claims nothing
+	overflowed bool          // a run may have been left out since the last rescan
+
+	scans         uint32                // counts rescans; marks the blocks that were seen since the last one began
+	changedInScan map[ids.BlockKey]bool // blocks that the feed has reported during a rescan; nil otherwise
+	quiet         bool                  // changes are not sent, because a reconciliation follows; false whenever mu is free
+}
+
+// newClaimPublisher returns a publisher without blocks. Set hier and directory before calling start.
+func newClaimPublisher(self ids.NodeID, log *slog.Logger) *claimPublisher {
+	p := &claimPublisher{self: self, log: log, stored: runs.NewTable()}
+	p.claimed = claimset.New(0, func(k ids.BlockKey) { p.sendLocked(k, runs.Claim{}) })
+	return p
 }
 
 // start joins the directory. It returns a function that stops publishing.
@@ -65,8 +82,6 @@ func (p *claimPublisher) start(
 	predecessors func(context.Context) ([]*kvtierv1.Predecessor, error),
 	feed *changefeed.Feed,
 ) (stop func(), err error) {
-	p.claimed = claimset.New(0, func(k ids.BlockKey) { p.claimer.Set(k, paging.PartSet{}) })
-
 	// Holding scanMu delays the claimer's first scan until the feed is subscribed. Otherwise a
 	// change between the scan and the subscription would be lost.
 	p.scanMu.Lock()
@@ -90,34 +105,68 @@ func rankOf(b *tier.BlockState) claimset.Rank {
 	return claimset.Rank{Tenant: b.Tenant, LastUsed: b.LastUsed, Position: b.Position}
 }
 
-// publishChanges is the changefeed.Handler. It claims new blocks that fit this node's share and
-// releases the claims of removed blocks. missed reports that the feed has dropped changes.
+// runBlock converts a block for the table of runs.
+func runBlock(b *tier.BlockState) runs.Block {
+	block := runs.Block{Key: ids.KeyOfBlock(b.ID), Rank: rankOf(b)}
+	if b.Parent != (paging.BlockHash{}) {
+		block.Parent = ClaimKey(b.ID.Namespace, b.Parent)
+	}
+
+	// A part that has a page only in every nth block would otherwise end the run each time.
+	if !b.Parts.IsEmpty() {
+		block.Parts = b.Parts.Union(b.Pageless)
+	}
+	return block
+}
+
+// publishChanges is the changefeed.Handler. It updates the claims of the blocks' runs, within this
+// node's share. missed reports that the feed has dropped changes.
 func (p *claimPublisher) publishChanges(changes []tier.BlockState, missed bool) {
 	p.updateLimit()
 
-	p.mu.Lock()
-	defer p.mu.Unlock()
-
 	// The batch number ranks these blocks above earlier ones with the same last-use time.
 	p.batch++
-	for i := range changes {
-		b := &changes[i]
-		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
-		rank := rankOf(b)
-		rank.Batch = p.batch
-
-		switch {
-		case b.Parts.IsEmpty():
-			p.claimed.Remove(key)
-		case p.claimed.Offer(key, rank, dirstate.ClaimCost(b.Parts)):
-			p.claimer.Set(key, b.Parts)
+	for chunk := range slices.Chunk(changes, stepsPerHold) {
+		blocks := make([]runs.Block, len(chunk))
+		for i := range chunk {
+			blocks[i] = runBlock(&chunk[i])
+			blocks[i].Rank.Batch = p.batch
 		}
-		p.checkOverflowLocked()
+
+		p.mu.Lock()
+		for _, b := range blocks {
+			if p.changedInScan != nil {
+				p.changedInScan[b.Key] = true
+			}
+			b.Mark = p.scans
+			p.stored.Put(b)
+		}
+		p.stored.TakeChanged(p.publishLocked)
+		p.mu.Unlock()
 	}
 
 	// The feed overflowed, so only a reconciliation can find what changed.
 	if missed {
 		p.claimer.RequestReconcile()
+	}
+}
+
+// publishLocked brings the claim under block k up to date, if it fits this node's share.
+func (p *claimPublisher) publishLocked(k ids.BlockKey) {
+	switch claim, rank := p.stored.Claim(k); {
+	case claim.Parts.IsEmpty():
+		p.claimed.Remove(k)
+	case p.claimed.Offer(k, rank, dirstate.ClaimCost(claim.Parts)):
+		p.sendLocked(k, claim)
+	}
+	p.checkOverflowLocked()
+}
+
+func (p *claimPublisher) sendLocked(k ids.BlockKey, claim runs.Claim) {
+	if p.quiet {
+		p.claimer.Revise(k, claim) // an older change would be sent after the reconciliation
+	} else {
+		p.claimer.Set(k, claim)
 	}
 }
 
@@ -182,117 +231,159 @@ func (p *claimPublisher) maintain(ctx context.Context) {
 
 		// A rescan reads every block, so the pause after one grows with its duration.
 		if start := time.Now(); needsRescan && !start.Before(nextScan) {
-			p.rescan(p.claimLocked)
+			p.rescan(false /* quiet */)
 			nextScan = start.Add(min(rescanDutyCycle*time.Since(start), maxRescanInterval))
 		}
 	}
 }
 
-// rescan makes the claimed set equal to the hottest stored blocks. It calls onAdded, with p.mu
-// held, for each block that it adds.
-func (p *claimPublisher) rescan(onAdded func(ids.BlockKey, paging.BlockID)) {
+// rescan makes the claimed set equal to the hottest stored runs. With quiet, it leaves the directory to
+// the reconciliation that follows.
+func (p *claimPublisher) rescan(quiet bool) {
 	p.scanMu.Lock()
 	defer p.scanMu.Unlock()
 
-	// Mark every claim as stale. The scan refreshes those of blocks that are still stored and hot,
-	// and the rest are released at the end.
 	limit := p.updateLimit()
-	p.mu.Lock()
-	p.claimed.MarkStale()
-	p.overflowed = false
-	p.mu.Unlock()
+	p.refreshStored(quiet)
 
-	// Blocks are listed in any order. Without a cutoff, many cold blocks would be claimed only to
-	// be displaced a moment later.
-	cutoffs, storedBlocks := p.findCutoffs(limit)
-	p.hier.ScanBlocks(func(b tier.BlockState) {
-		if b.LastUsed < cutoffs[b.Tenant] {
-			return
-		}
-		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
-
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		wasClaimed := p.claimed.Has(key)
-		if p.claimed.Offer(key, rankOf(&b), dirstate.ClaimCost(b.Parts)) && !wasClaimed {
-			onAdded(key, b.ID)
-		}
-	})
-
+	// Update the ranks of the claimed runs first, so that the others displace only colder ones.
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.overflowed = false
+	step := p.stepperLocked(quiet)
+	for k := range p.stored.Anchors() {
+		step(func() {
+			claim, rank := p.stored.Claim(k)
+			if !claim.Parts.IsEmpty() && p.claimed.Has(k) {
+				p.claimed.Offer(k, rank, dirstate.ClaimCost(claim.Parts))
+			}
+		})
+	}
+	for k := range p.stored.Anchors() {
+		step(func() {
+			if !p.claimed.Has(k) {
+				p.publishLocked(k)
+			}
+		})
+	}
 	p.checkOverflowLocked()
-	p.claimed.RemoveStale()
 
 	// Count the blocks that did not fit, and warn when that count rises from zero.
 	var unclaimed int64
-	if len(cutoffs) > 0 && !p.drained {
-		unclaimed = max(0, storedBlocks-int64(p.claimed.Len()))
+	for k := range p.stored.Anchors() {
+		step(func() {
+			if claim, _ := p.stored.Claim(k); !claim.Parts.IsEmpty() && !p.claimed.Has(k) && !p.drained {
+				unclaimed += int64(claim.Run.Len())
+			}
+		})
 	}
 	if p.unclaimed.Swap(unclaimed) == 0 && unclaimed > 0 {
 		p.log.Warn("claim budget exceeded; the coldest blocks are not visible to peers",
-			"blocks", storedBlocks, "share", limit)
+			"blocks", p.stored.Len(), "unclaimed", unclaimed, "share", limit)
 	}
 }
 
-// findCutoffs counts the stored blocks, and returns for each tenant the last-use time below which
-// its blocks do not fit within limit.
-func (p *claimPublisher) findCutoffs(limit int64) (cutoffs claimset.Cutoffs, storedBlocks int64) {
-	histogram := claimset.Histogram{}
-	p.hier.ScanBlocks(func(b tier.BlockState) {
-		histogram.Add(rankOf(&b), dirstate.ClaimCost(b.Parts))
-		storedBlocks++
+// refreshStored makes the table of runs equal to the tiers, which also updates its ranks.
+func (p *claimPublisher) refreshStored(quiet bool) {
+	p.mu.Lock()
+	p.scans++
+	p.changedInScan = map[ids.BlockKey]bool{}
+	step := p.stepperLocked(quiet)
+	p.mu.Unlock()
+
+	p.hier.ScanBlocks(func(state tier.BlockState) {
+		b := runBlock(&state)
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		step(func() {
+			// The feed may have reported a later state than the one that the scan saw.
+			if !p.changedInScan[b.Key] {
+				b.Mark = p.scans
+				p.stored.Put(b)
+			}
+		})
 	})
-	return histogram.Cutoffs(limit), storedBlocks
+
+	// Remove the blocks that neither the scan nor the feed has reported.
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.changedInScan = nil
+	for k, mark := range p.stored.Blocks() {
+		step(func() {
+			if mark != p.scans {
+				p.stored.Put(runs.Block{Key: k})
+			}
+		})
+	}
 }
 
-// claimLocked publishes a block that a rescan found. It reads the parts again, because the change
-// feed may already have reported a later state than the one that the scan saw.
-func (p *claimPublisher) claimLocked(key ids.BlockKey, id paging.BlockID) {
-	parts, _, err := p.hier.StoredParts(id.Namespace, []paging.BlockHash{id.Hash}, paging.PartSet{})
-	if err != nil || parts[0].IsEmpty() {
-		p.claimed.Remove(key)
-		return
+// stepperLocked returns a function that runs one step of a long loop under p.mu. It publishes the
+// step's changes unless quiet is set, and now and then releases the lock for a moment afterwards.
+func (p *claimPublisher) stepperLocked(quiet bool) func(step func()) {
+	steps := 0
+	return func(step func()) {
+		p.quiet = quiet
+		step()
+		p.stored.TakeChanged(p.publishLocked)
+		p.quiet = false
+
+		if steps++; steps%stepsPerHold == 0 {
+			p.mu.Unlock()
+			runtime.Gosched()
+			p.mu.Lock()
+		}
 	}
-	p.claimer.Set(key, parts[0])
 }
 
 // ForEachStored implements directory.Inventory.
-func (p *claimPublisher) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, paging.PartSet)) {
-	// A request for every bucket starts a reconciliation, so refresh the claimed set first. The
-	// rescan need not publish new claims, because the reconciliation sends them.
+func (p *claimPublisher) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, runs.Claim)) {
+	// A request for every bucket starts a reconciliation, so refresh the claimed set first.
 	if !slices.Contains(buckets[:], false) {
-		p.rescan(func(ids.BlockKey, paging.BlockID) {})
+		p.rescan(true /* quiet */)
 	}
 
-	// Computing a key is the main cost of the scan, so skip blocks that are too cold to be claimed.
-	p.mu.Lock()
-	cutoffs := p.claimed.Coldest()
-	p.mu.Unlock()
-
-	p.hier.ScanBlocks(func(b tier.BlockState) {
-		if b.LastUsed < cutoffs[b.Tenant] {
-			return
+	for _, k := range p.anchors() {
+		if bucket, _ := dirstate.ClaimDigest(k, runs.Claim{}); buckets[bucket] {
+			if claim, isClaimed := p.claimUnder(k); isClaimed {
+				f(k, claim)
+			}
 		}
-		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
-		if bucket, _ := dirstate.ClaimDigest(key, b.Parts); buckets[bucket] && p.isClaimed(key) {
-			f(key, b.Parts)
-		}
-	})
+	}
 }
 
-func (p *claimPublisher) isClaimed(key ids.BlockKey) bool {
+// anchors returns the anchors of all stored runs.
+func (p *claimPublisher) anchors() (anchors []ids.BlockKey) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.claimed.Has(key)
+
+	step := p.stepperLocked(false /* quiet */)
+	for k := range p.stored.Anchors() {
+		step(func() { anchors = append(anchors, k) })
+	}
+	return anchors
 }
 
-// wouldClaim reports whether a block is claimed, or is about to be.
+// claimUnder returns the claim that describes the run at anchor k, and whether this node makes it.
+func (p *claimPublisher) claimUnder(k ids.BlockKey) (claim runs.Claim, isClaimed bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	claim, _ = p.stored.Claim(k)
+	return claim, p.claimed.Has(k)
+}
+
+// placesOf appends where peers may list a local block to out.
+func (p *claimPublisher) placesOf(k ids.BlockKey, out []runs.Place) []runs.Place {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.stored.Places(k, out)
+}
+
+// wouldClaim reports whether a block's run is claimed, or is about to be.
 func (p *claimPublisher) wouldClaim(b *tier.BlockState) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.claimed.Has(ClaimKey(b.ID.Namespace, b.ID.Hash)) ||
-		p.claimed.Admits(rankOf(b), dirstate.ClaimCost(b.Parts))
+	anchor, _ := p.stored.Anchor(ids.KeyOfBlock(b.ID))
+	return p.claimed.Has(anchor) || p.claimed.Admits(rankOf(b), dirstate.ClaimCost(b.Parts))
 }
 
 // headroomDivisor reserves a fraction of an equal share for each node that is below its share, so

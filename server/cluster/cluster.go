@@ -147,6 +147,7 @@ type Node struct {
 	hints              *hints
 	links              *linkMonitor
 	pullSources        pullSources
+	places             placeCache
 	limiter            *RateLimiter
 	migrationBandwidth atomic.Int64 // bytes per second
 
@@ -166,6 +167,7 @@ type Node struct {
 func New(cfg Config) (_ *Node, err error) {
 	cfg = cfg.withDefaults()
 	n := &Node{cfg: cfg, log: cfg.Logger, opened: time.Now(), suspectPages: make(chan paging.PageID, maxSuspectPages)}
+	n.claims = newClaimPublisher(cfg.ID, cfg.Logger)
 	n.migrationBandwidth.Store(cfg.MigrationBandwidth)
 	n.limiter = NewDynamicLimiter(n.migrationRate)
 	n.announcer.pending = make(chan *paging.Namespace, maxPendingNamespaces)
@@ -260,7 +262,7 @@ func Advertised(advertise string, at net.Addr) string {
 // its Peers. feed must report the changes of h. Call Start once, before any Fetch on h.
 func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 	n.tier.Store(h)
-	n.claims = &claimPublisher{self: n.cfg.ID, hier: h, directory: n.Directory(), log: n.log}
+	n.claims.hier, n.claims.directory = h, n.Directory()
 	stopPublishing, err := n.claims.start(n.registration(), n.findPredecessors, feed)
 	if err != nil {
 		return err
@@ -314,12 +316,6 @@ func (n *Node) Mux() *peer.Mux { return n.mux }
 
 // ClaimMetrics returns the claimer's metrics.
 func (n *Node) ClaimMetrics() directory.ClaimerMetrics { return n.claimer.Load().Metrics() }
-
-// Holders calls f with the nodes that claim each block in the local replica, including unreachable
-// ones.
-func (n *Node) Holders(ns paging.NamespaceID, hashes []paging.BlockHash, f func(i int, holders []dirstate.Holder)) {
-	n.visitHolders(ns, hashes, func(i int, _ ids.BlockKey, holders []dirstate.Holder) { f(i, holders) })
-}
 
 // Members returns the gossip layer.
 func (n *Node) Members() Members { return n.members }

@@ -114,7 +114,8 @@ func TestBrokenDataPort(t *testing.T) {
 				other.put(tc.NamespaceID, replicated, 0, onePart)
 				tc.waitForClaims()
 
-				// Open a connection, break the link, and keep fetching with short deadlines.
+				// Locate the blocks, open a connection, break the link, and keep fetching with short deadlines.
+				local.Cluster.Locate(tc.NamespaceID, unreplicated, make([]paging.PartSet, len(unreplicated)))
 				local.fetchablePrefix(tc.NamespaceID, unreplicated[:1])
 				tc.Gossip.Freeze(true)
 				tc.Net.SetCut(local.Index, broken.Index, direction.cutToBroken)
@@ -338,7 +339,7 @@ func TestGracePeriod(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		victim.Start()
 		checkNever("claims were dropped despite a timely restart", 20*time.Second,
-			func() bool { n, _ := victimClaims(); return n != 50 })
+			func() bool { n, _ := victimClaims(); return n != 3 })
 		if metrics := victim.Cluster.Claimer().Metrics(); metrics.DigestComparisons == 0 ||
 			metrics.RepairedBuckets > 0 {
 			t.Errorf("after a restart: got claimer metrics %+v, want a comparison and no repairs", metrics)
@@ -358,7 +359,7 @@ func TestGracePeriod(t *testing.T) {
 		})
 
 		checkNever("claims were dropped before the grace period ended", 55*time.Second,
-			func() bool { n, _ := victimClaims(); return n != 50 })
+			func() bool { n, _ := victimClaims(); return n != 3 })
 		tc.Eventually(
 			15*time.Second,
 			"the node's claims to be dropped",

@@ -12,7 +12,7 @@ import (
 // most recently used blocks, and the nodes share the budget equally. A claim is a directory record
 // that a node stores a block.
 func TestFullDirectoryListsTheHottestBlocks(t *testing.T) {
-	withCluster(t, 2, func(tc *testCluster) { tc.MaxClaims = 64 }, func(t *testing.T, tc *testCluster) {
+	withCluster(t, 2, func(tc *testCluster) { tc.MaxClaims = 26 }, func(t *testing.T, tc *testCluster) {
 		first, second := tc.Nodes[0], tc.Nodes[1]
 
 		// canLocate reports whether a node finds all five blocks of a prompt, locally or on a peer.
@@ -32,7 +32,7 @@ func TestFullDirectoryListsTheHottestBlocks(t *testing.T) {
 			}
 		}
 
-		// The first node stores 150 blocks, so its oldest prompts lose their claims.
+		// The first node stores 30 prompts of two claims each, so its oldest prompts lose their claims.
 		writePrompts(first, second, 0, 30)
 		if canLocate(second, 0) || !canLocate(second, 22) || first.Cluster.UnclaimedBlocks() == 0 {
 			t.Fatal("the claims are not those of the newest prompts")

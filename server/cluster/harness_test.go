@@ -4,18 +4,20 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 
 	"go.uber.org/goleak"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -75,45 +77,49 @@ func withCluster(t *testing.T, nodes int, configure func(*testCluster), test fun
 	})
 }
 
-// claimDiff compares the blocks that holder stores with holder's claims (block location records) in
-// this node's directory replica. It describes the first difference, or returns "".
-func (node *testNode) claimDiff(holder *testNode) (difference string) {
-	var held []tier.BlockState
-	holder.Tiers.ScanBlocks(func(b tier.BlockState) { held = append(held, b) })
-	node.Cluster.Directory().Read(func(s *dirstate.State) {
-		var rec dirstate.Node
-		for _, x := range s.Nodes() {
-			if x.ID == holder.ID {
-				rec = x
-			}
-		}
-
-		if rec.Claims != int64(len(held)) || rec.Incarnation != holder.Incarnation {
-			difference = fmt.Sprintf(
-				"node %d's replica lists %d claims of node %d in incarnation %d, want %d in incarnation %d",
-				node.Index, rec.Claims, holder.Index, rec.Incarnation, len(held), holder.Incarnation)
-			return
-		}
-
-		for _, b := range held {
-			if claimed := claimOf(s, cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holder.ID); claimed != b.Parts {
-				difference = fmt.Sprintf("node %d's replica lists parts %v of block %s for node %d, want %v",
-					node.Index, claimed, b.ID.Hash.Short(), holder.Index, b.Parts)
-				return
-			}
+// countListed returns how many blocks the node stores, and how many of those its replica lists for it.
+func (node *testNode) countListed() (stored, listed int) {
+	node.Tiers.ScanBlocks(func(b tier.BlockState) {
+		stored++
+		holders := node.Cluster.FindClaimants([]ids.BlockKey{ids.KeyOfBlock(b.ID)})[0].Up
+		if slices.Contains(holders, dirstate.Holder{Node: node.ID, Parts: b.Parts.Union(b.Pageless)}) {
+			listed++
 		}
 	})
-	return difference
+	return stored, listed
 }
 
-// claimOf returns the parts of block k that a node claims.
-func claimOf(s *dirstate.State, k ids.BlockKey, node ids.NodeID) paging.PartSet {
-	for _, h := range s.Locate(k, nil) {
-		if h.Node == node {
-			return h.Parts
+// claimsOf returns a holder's claims in this node's directory replica, and the incarnation there.
+func (node *testNode) claimsOf(holder *testNode) (claims map[ids.BlockKey]runs.Claim, incarnation ids.Incarnation) {
+	claims = map[ids.BlockKey]runs.Claim{}
+	node.Cluster.Directory().Read(func(s *dirstate.State) {
+		record, _ := s.Node(holder.ID)
+		incarnation = record.Incarnation
+		for shard := range dirstate.Shards {
+			s.ClaimsOf(holder.ID, shard, func(k ids.BlockKey) { claims[k] = s.ClaimOf(holder.ID, k) })
 		}
+	})
+	return claims, incarnation
+}
+
+// claimDiff compares the blocks that holder stores with holder's claims (block location records) in
+// this node's directory replica. It describes the first difference, or returns "".
+func (node *testNode) claimDiff(holder *testNode) string {
+	claims, incarnation := node.claimsOf(holder)
+	claimed := 0
+	for _, c := range claims {
+		claimed += c.Run.Len()
 	}
-	return paging.PartSet{}
+
+	// Only the holder knows its blocks' neighbors, so it looks them up in its own replica.
+	own, _ := holder.claimsOf(holder)
+	stored, listed := holder.countListed()
+	if claimed != stored || listed != stored || incarnation != holder.Incarnation || !maps.Equal(claims, own) {
+		return fmt.Sprintf("node %d's replica lists %d blocks of node %d in incarnation %d; "+
+			"that node finds %d of its %d in incarnation %d",
+			node.Index, claimed, holder.Index, incarnation, listed, stored, holder.Incarnation)
+	}
+	return ""
 }
 
 // repairPeriod bounds the directory's convergence time: an election, gossip and a reconciliation.

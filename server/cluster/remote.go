@@ -17,11 +17,6 @@ import (
 // This file implements tier.Peers, through which the local tiers find and fetch blocks on other
 // nodes. The holders of a block are the nodes that claim it in the directory.
 
-// ClaimKey returns a block's key in the directory.
-func ClaimKey(ns paging.NamespaceID, hash paging.BlockHash) ids.BlockKey {
-	return ids.KeyOfBlock(paging.BlockID{Namespace: ns, Hash: hash})
-}
-
 // reachabilityCache memoizes the state of peers for the duration of one call.
 type reachabilityCache struct {
 	n     *Node
@@ -113,43 +108,21 @@ func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerPart
 }
 
 // HasUnreachableHolder implements tier.Peers.
-func (n *Node) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash) (found bool) {
-	k := ClaimKey(ns, hash)
-	var holders []dirstate.Holder
-	n.Directory().Read(func(s *dirstate.State) {
-		s.ForEachDownHolder(k, func(ids.NodeID) { found = true })
-		holders = s.Locate(k, nil)
-	})
-	for _, h := range holders {
-		found = found || (h.Node != n.cfg.ID && !n.ServesPages(h.Node))
-	}
-	return found
+func (n *Node) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash) bool {
+	c := n.FindClaimants([]ids.BlockKey{ClaimKey(ns, hash)})[0]
+	return len(c.Down) > 0 || slices.ContainsFunc(c.Up,
+		func(h dirstate.Holder) bool { return h.Node != n.cfg.ID && !n.ServesPages(h.Node) })
 }
 
-// locateChunk limits the lookups per hold of the directory lock.
-const locateChunk = 512
-
-// visitHolders calls f with the holders of each block.
+// visitHolders calls f with the holders of each block that is about to be fetched.
 func (n *Node) visitHolders(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	f func(i int, k ids.BlockKey, holders []dirstate.Holder),
 ) {
-	keys := make([]ids.BlockKey, len(hashes))
-	for i := range hashes {
-		keys[i] = ClaimKey(ns, hashes[i])
-	}
-
-	var holderCounts []int
-	var chunkHolders []dirstate.Holder
-	for first := 0; first < len(keys); first += locateChunk {
-		chunk := keys[first:min(first+locateChunk, len(keys))]
-		holderCounts, chunkHolders = n.Directory().Locate(chunk, holderCounts[:0], chunkHolders[:0])
-		rest := chunkHolders
-		for i, count := range holderCounts {
-			f(first+i, chunk[i], n.pullSources.prepend(chunk[i], rest[:count]))
-			rest = rest[count:]
-		}
+	keys := ClaimKeys(ns, hashes)
+	for i, c := range n.findToFetch(keys) {
+		f(i, keys[i], n.pullSources.prepend(keys[i], c.Up))
 	}
 }
 

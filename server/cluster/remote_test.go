@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -34,7 +35,7 @@ func TestStaleClaimIsWithdrawn(t *testing.T) {
 		time.Sleep(10 * time.Second) // let the last reconciliation finish
 
 		// Claim a block that the owner does not store, and request it until the claim disappears.
-		owner.Cluster.Claimer().Set(cluster.ClaimKey(tc.NamespaceID, hashes[0]), onePart)
+		owner.Cluster.Claimer().Set(cluster.ClaimKey(tc.NamespaceID, hashes[0]), runs.Claim{Parts: onePart})
 		tc.Eventually(time.Second, "the claim to appear", func() bool { return local.claimDiff(owner) != "" })
 		for start := time.Now(); local.claimDiff(owner) != ""; time.Sleep(100 * time.Millisecond) {
 			if time.Since(start) > 20*time.Second {

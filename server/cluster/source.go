@@ -50,6 +50,7 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 	}
 
 	now := time.Now()
+	var claimants []Claimants
 
 	// Look at each missing block once, although it may have several pages in the request.
 	for i, lastBlock := 0, -1; i < r.Len(); i++ {
@@ -66,8 +67,14 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 
 		// The requests may stem from a peer's lagging replica, so reconcile only if the local
 		// replica still reflects the claim.
-		_, holders := n.Directory().Locate([]ids.BlockKey{k}, nil, nil)
-		for _, h := range holders {
+		if claimants == nil {
+			keys := make([]ids.BlockKey, len(r.Blocks))
+			for j := range keys {
+				keys[j] = ClaimKey(r.Namespace, r.Blocks[j].Hash)
+			}
+			claimants = n.FindClaimants(keys)
+		}
+		for _, h := range claimants[block].Up {
 			if h.Node == n.cfg.ID {
 				claimer.RequestReconcile()
 				return

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"encoding/binary"
 	"fmt"
 	"maps"
 	"slices"
@@ -11,11 +10,12 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// This file checks this node's claims, the directory's records that it stores a block, against its
-// tiers.
+// This file checks this node's claims, the directory's records that it stores a run of blocks,
+// against its tiers.
 
 const (
 	// maxDiscrepancies limits the memory of a comparison. Further discrepancies are not reported,
@@ -29,16 +29,19 @@ const (
 	claimFlushTimeout = 20 * time.Second
 )
 
-// Discrepancy is a block whose claim in the directory differs from what the node stores.
+// Discrepancy is a run whose claim in the directory differs from what the node stores.
 type Discrepancy struct {
-	Key     ids.BlockKey
-	ID      paging.BlockID // zero if nothing is stored, because a Key cannot be reversed
-	Stored  paging.PartSet
-	Claimed paging.PartSet
+	Key     ids.BlockKey // the run's anchor
+	Stored  runs.Claim
+	Claimed runs.Claim
 }
 
 // Stale reports whether the claim names a page that is not stored. Otherwise a claim is missing.
-func (d *Discrepancy) Stale() bool { return !d.Claimed.Minus(d.Stored).IsEmpty() }
+func (d *Discrepancy) Stale() bool {
+	listed := d.Claimed.Run.Len() - 1
+	listsOthers := !slices.Equal(d.Claimed.Run.Next[:listed], d.Stored.Run.Next[:listed])
+	return listsOthers || !d.Stored.Parts.Contains(d.Claimed.Parts)
+}
 
 // ClaimReport is the result of VerifyClaims.
 type ClaimReport struct {
@@ -49,7 +52,7 @@ type ClaimReport struct {
 
 // VerifyClaims compares this node's claims in the directory with the blocks that it stores. It
 // reports no false discrepancies under load: it ignores changes that are still being published and
-// blocks beyond the claim budget. It changes the directory only if repair is set.
+// blocks beyond the claim budget. It corrects the directory only if repair is set.
 //
 // It returns paging.ErrUnavailable without a quorum, or while another call is running.
 func (n *Node) VerifyClaims(ctx context.Context, repair bool) (ClaimReport, error) {
@@ -78,7 +81,7 @@ func (n *Node) VerifyClaims(ctx context.Context, repair bool) (ClaimReport, erro
 	}
 
 	// Reconcile and check the suspects again. Those that disappear count as repaired.
-	p.log.Warn("repairing claims that differ from the stored blocks", "blocks", len(suspects))
+	p.log.Warn("repairing claims that differ from the stored blocks", "runs", len(suspects))
 	p.claimer.RequestReconcile()
 	err := p.confirmSuspects(ctx, suspects)
 	report.Repaired = len(report.Discrepancies) - len(suspects)
@@ -103,45 +106,26 @@ func (p *claimPublisher) flush(ctx context.Context) error {
 	return p.directory.Barrier(ctx)
 }
 
-// findSuspects scans the tiers and then the directory. Both change meanwhile, so the discrepancies
-// that it returns must be confirmed.
+// findSuspects compares the stored runs with the directory. Both change meanwhile, so the
+// discrepancies that it returns must be confirmed.
 func (p *claimPublisher) findSuspects() (blocks int, suspects map[ids.BlockKey]Discrepancy) {
-	suspects = map[ids.BlockKey]Discrepancy{}
-	addSuspect := func(d Discrepancy) {
-		if len(suspects) < maxDiscrepancies {
-			suspects[d.Key] = d
-		}
-	}
+	p.rescan(false /* quiet */)
+	p.hier.ScanBlocks(func(tier.BlockState) { blocks++ })
 
-	// Find the stored blocks whose claim is wrong. Keys are uniform hashes, so 8 bytes are enough
-	// to remember a block for the second pass.
-	var stored []uint64
-	p.hier.ScanBlocks(func(b tier.BlockState) {
-		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
-		stored = append(stored, binary.LittleEndian.Uint64(key[:]))
-
-		d := Discrepancy{Key: key, ID: b.ID, Stored: b.Parts, Claimed: p.claimedParts(key)}
-		if p.isWrongClaim(&d) {
-			addSuspect(d)
-		}
-	})
-	slices.Sort(stored)
-
-	// Find the claims of blocks that are not stored.
-	var keys []ids.BlockKey
+	anchors := p.anchors()
 	for shard := range dirstate.Shards {
-		keys = keys[:0]
 		p.directory.Read(func(s *dirstate.State) {
-			s.ClaimsOf(p.self, shard, func(key ids.BlockKey) { keys = append(keys, key) })
+			s.ClaimsOf(p.self, shard, func(k ids.BlockKey) { anchors = append(anchors, k) })
 		})
+	}
 
-		for _, key := range keys {
-			if _, found := slices.BinarySearch(stored, binary.LittleEndian.Uint64(key[:])); !found {
-				addSuspect(Discrepancy{Key: key, Claimed: p.claimedParts(key)})
-			}
+	suspects = map[ids.BlockKey]Discrepancy{}
+	for _, k := range anchors {
+		if d, isWrong := p.compareClaim(k); isWrong && len(suspects) < maxDiscrepancies {
+			suspects[k] = d
 		}
 	}
-	return len(stored), suspects
+	return blocks, suspects
 }
 
 // confirmSuspects removes the suspects that change or disappear once pending claims are published.
@@ -150,45 +134,21 @@ func (p *claimPublisher) confirmSuspects(ctx context.Context, suspects map[ids.B
 		if err := p.flush(ctx); err != nil {
 			return err
 		}
-
-		// Check the claims before and after the scan, so that a block added and removed during the
-		// scan is not mistaken for one that never changed.
-		claimChanged := func(key ids.BlockKey, d Discrepancy) bool { return p.claimedParts(key) != d.Claimed }
-		maps.DeleteFunc(suspects, claimChanged)
-		if len(suspects) == 0 {
-			break
-		}
-
-		stored := map[ids.BlockKey]paging.PartSet{}
-		p.hier.ScanBlocks(func(b tier.BlockState) {
-			key := ClaimKey(b.ID.Namespace, b.ID.Hash)
-			if _, suspect := suspects[key]; suspect {
-				stored[key] = b.Parts
-			}
-		})
-
-		maps.DeleteFunc(suspects, func(key ids.BlockKey, d Discrepancy) bool {
-			return stored[key] != d.Stored || claimChanged(key, d) || !p.isWrongClaim(&d)
+		maps.DeleteFunc(suspects, func(k ids.BlockKey, before Discrepancy) bool {
+			d, isWrong := p.compareClaim(k)
+			return !isWrong || d != before
 		})
 	}
 	return nil
 }
 
-// claimedParts returns the parts of a block that this node claims in the local replica.
-func (p *claimPublisher) claimedParts(key ids.BlockKey) (parts paging.PartSet) {
-	p.directory.Read(func(s *dirstate.State) { parts = s.ClaimedParts(p.self, key) })
-	return parts
-}
+// compareClaim compares the local replica's claim under an anchor with the stored run. A run that was
+// deliberately left unclaimed is not wrong.
+func (p *claimPublisher) compareClaim(k ids.BlockKey) (d Discrepancy, isWrong bool) {
+	d.Key = k
+	p.directory.Read(func(s *dirstate.State) { d.Claimed = s.ClaimOf(p.self, k) })
 
-// isWrongClaim reports whether a claim differs from the stored parts, unless the block was
-// deliberately left unclaimed.
-func (p *claimPublisher) isWrongClaim(d *Discrepancy) bool {
-	if d.Claimed == d.Stored {
-		return false
-	}
-
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	claimsEverything := !p.overflowed && !p.drained && p.unclaimed.Load() == 0
-	return d.Stale() || claimsEverything || p.claimed.Has(d.Key)
+	var isClaimed bool
+	d.Stored, isClaimed = p.claimUnder(k)
+	return d, d.Claimed != d.Stored && (isClaimed || d.Stale())
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // claimCounts holds the expected counts of a cluster.ClaimReport. A claim is a directory record
@@ -39,17 +40,17 @@ func (node *testNode) checkClaims(t *testing.T, repair bool, want claimCounts) {
 func TestVerifyClaimsRepairsOnlyOnRequest(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		node := tc.Follower()
-		hashes := chain(1, 0, 10)
+		hashes := chain(1, 0, 100)
 		node.Write(hashes, 0, clustertest.Page)
 		node.checkClaims(t, reportOnly, claimCounts{})
 		time.Sleep(time.Minute) // write-back publishes the blocks again
 
-		// Withdraw two claims, add a part to one, and claim a block that was never stored.
+		// Withdraw two claims, replace one by a claim of more parts, and claim a block that was never stored.
 		claimer := node.Cluster.Claimer()
-		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[0]), paging.PartSet{})
-		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[1]), paging.PartSet{})
-		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[2]), paging.PartsOf(0, 1))
-		claimer.Set(cluster.ClaimKey(tc.NamespaceID, chain(2, 0, 1)[0]), paging.PartsOf(0, 100))
+		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[0]), runs.Claim{})
+		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[32]), runs.Claim{})
+		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[64]), runs.Claim{Parts: paging.PartsOf(0, 1)})
+		claimer.Set(cluster.ClaimKey(tc.NamespaceID, chain(2, 0, 1)[0]), runs.Claim{Parts: paging.PartsOf(0, 100)})
 
 		node.checkClaims(t, reportOnly, claimCounts{missing: 2, stale: 2})
 		time.Sleep(time.Minute)

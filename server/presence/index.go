@@ -1,5 +1,5 @@
-// Package presence publishes which blocks a tenant has, on this node and on its peers, so that
-// local engines can look them up without an RPC.
+// Package presence publishes which blocks a tenant has on this node, and which runs on its peers, so
+// that local engines learn of local hits and of misses without an RPC.
 //
 // Each tenant has its own table in sealed shared memory. The tiers and the directory replica update
 // it under their own locks, so it never lags behind them. Readers treat an absent block as a final
@@ -18,7 +18,6 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
@@ -180,29 +179,19 @@ func (x *Index) run(ctx context.Context) {
 	}
 }
 
-// checkCluster reports whether the directory replica is current, and whether its state is not the
-// one of the previous call, as after loading a snapshot. It subscribes to the claims of a new state.
-func (x *Index) checkCluster() (peers peerState, caughtUp, replaced bool) {
+// checkCluster returns headerPeers. It also reports whether the directory replica is current, and
+// whether its state is not the one of the previous call, as after loading a snapshot. It subscribes to
+// the claims of a new state.
+func (x *Index) checkCluster() (peers uint64, caughtUp, replaced bool) {
 	node := x.cfg.Cluster.Node()
 	if node == nil {
-		return noPeers, x.cfg.Cluster == nil, false
+		return 0, x.cfg.Cluster == nil, false
 	}
 
 	// CaughtUp comes first, so that it cannot refer to a later state than the subscription.
 	caughtUp = node.CaughtUp()
-	var records []dirstate.Node
-	node.Directory().Read(func(s *dirstate.State) {
-		replaced = s.WatchClaims(x.claimChanged)
-		records = s.AllNodes()
-	})
-
-	for _, rec := range records {
-		isUp := rec.State == kvtierv1.NodeState_NODE_STATE_UP || rec.State == kvtierv1.NodeState_NODE_STATE_DRAINING
-		if rec.ID != node.Self() && rec.Claims > 0 && (!isUp || !node.ServesPages(rec.ID)) {
-			return peerUnreachable, caughtUp, replaced
-		}
-	}
-	return peersReachable, caughtUp, replaced
+	node.Directory().Read(func(s *dirstate.State) { replaced = s.WatchClaims(x.claimChanged) })
+	return 1, caughtUp, replaced
 }
 
 // familyChanges returns the directory's count of changes to a tenant's sibling namespaces.
@@ -214,12 +203,12 @@ func (x *Index) familyChanges(name string) (changes uint64) {
 }
 
 // claimChanged is the dirstate.ClaimWatcher.
-func (x *Index) claimChanged(s *dirstate.State, k ids.BlockKey, changed paging.PartSet) {
+func (x *Index) claimChanged(s *dirstate.State, k ids.BlockKey) {
 	x.mu.RLock()
 	t := x.tenants[k.Tenant()]
 	x.mu.RUnlock()
 	if t != nil {
-		t.setRemote(k.Digest(), s.ClaimedByOthers(x.cfg.Cluster.Node().Self(), k), changed)
+		t.setRemote(k.Digest(), s.ReachOfOthers(x.cfg.Cluster.Node().Self(), k))
 	}
 }
 

@@ -88,16 +88,16 @@ func TestTableHasOnlyItsTenantsClaimsAndIsUnusableDuringAPull(t *testing.T) {
 			}
 		})
 		source, target := tc.Nodes[0], tc.Nodes[1]
-		hashes := clustertest.Chain(1, 0, 30)
+		hashes := clustertest.Chain(1, 0, 100)
 		source.Write(hashes[:10], 0, clustertest.Page)
 
 		var ref cluster.Ref
 		x = open(t, target.Tiers, &ref, 1<<20, "t", "other")
 		expect(t, "before joining", x, "t", unusable)
 		ref.Set(target.Cluster)
-		expect(t, "after joining", x, "t", 10)
-		source.Write(hashes[10:], 10, clustertest.Page)
-		expect(t, "after more claims", x, "t", 30)
+		expect(t, "after joining", x, "t", 2) // one run, and its last block
+		source.Write(hashes, 0, clustertest.Page)
+		expect(t, "after more claims", x, "t", 5)
 
 		if _, err := target.Cluster.PullFrom(t.Context(), source.ID, tc.Namespace, 0, hashes[:5]); err != nil {
 			t.Fatal(err)
@@ -105,7 +105,7 @@ func TestTableHasOnlyItsTenantsClaimsAndIsUnusableDuringAPull(t *testing.T) {
 		if duringPull != unusable {
 			t.Errorf("the table was usable during a pull, with %d entries", duringPull)
 		}
-		expect(t, "after the pull", x, "t", 35)
+		expect(t, "after the pull", x, "t", 10)
 		expect(t, "at the end", x, "other", 0)
 	})
 }

@@ -21,8 +21,10 @@ const (
 	onDevices   = 1 << (2 * groupParts) // the parts in memory are all in HBM
 	valueMask   = onDevices<<1 - 1
 
-	// remoteGroups is added to the group number of an entry that lists the parts on peers.
-	remoteGroups = 32
+	// remoteGroup is the group number of an entry for the remote runs under an anchor. Its value is
+	// the length of the longest one, plus reachesBack if one of them names a previous run.
+	remoteGroup = 32
+	reachesBack = 1 << 6
 
 	groupStep     = 0x9e3779b97f4a7c15
 	mixMultiplier = 0xbf58476d1ce4e5b9
@@ -31,17 +33,8 @@ const (
 // Words of the header, which takes the place of the first bucket.
 const (
 	headerVersion    = iota // 0 while the table may be wrong; changes whenever it may have been
-	headerPeers             // a peerState
+	headerPeers             // 1 if the table may have entries for remote runs
 	headerNamespaces        // changes when one of the tenant's namespaces may have a new sibling
-)
-
-// peerState tells readers what the entries for peers are worth.
-type peerState uint64
-
-const (
-	noPeers         peerState = iota // a standalone node has no such entries
-	peersReachable                   // they are hits
-	peerUnreachable                  // only the node can tell which of them are hits
 )
 
 // table is a hash table in sealed shared memory. A key may be in either of two buckets. Entries never

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -34,7 +35,7 @@ type tenant struct {
 	table   *table          // nil until the first rebuild; only Index.run replaces it
 	id      paging.ExtentID // counts the tables
 	state   tableState
-	peers   peerState
+	peers   uint64 // headerPeers
 	pulls   int    // running transfers from peers, whose blocks may be in no claim
 	version uint64 // the last headerVersion
 
@@ -55,7 +56,7 @@ func (t *tenant) publishLocked() {
 		return
 	}
 
-	t.table.header[headerPeers].Store(uint64(t.peers))
+	t.table.header[headerPeers].Store(t.peers)
 	t.table.header[headerNamespaces].Store(t.namespaces)
 	switch version := &t.table.header[headerVersion]; {
 	case t.state != complete || t.pulls > 0:
@@ -92,16 +93,16 @@ func (t *tenant) SetBlock(p tier.Presence) {
 	}
 }
 
-// setRemote records the parts of a block that peers claim, of which only changed can be different.
-func (t *tenant) setRemote(digest uint64, claimed, changed paging.PartSet) {
+// setRemote records how far the remote runs under an anchor reach.
+func (t *tenant) setRemote(digest uint64, reach runs.Reach) {
+	value := uint64(reach.Blocks)
+	if reach.Backward {
+		value |= reachesBack
+	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
-
-	for group := 0; group*groupParts < paging.MaxParts; group++ {
-		if groupOf(changed, group) != 0 {
-			t.setLocked(digest, remoteGroups+group, groupOf(claimed, group))
-		}
-	}
+	t.setLocked(digest, remoteGroup, value)
 }
 
 func (t *tenant) setLocked(digest uint64, group int, value uint64) {

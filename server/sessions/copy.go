@@ -320,18 +320,21 @@ func (m *migrator) findMissingIn(
 	}
 
 	// The target can fetch blocks that this node lacks from other peers.
-	for _, i := range absent {
-		var elsewhere paging.PartSet
-		m.cluster.Holders(id, hashes[i:i+1], func(_ int, holders []dirstate.Holder) {
+	var elsewhere []paging.PartSet
+	if len(absent) > 0 {
+		elsewhere = make([]paging.PartSet, len(hashes))
+		m.cluster.Holders(id, hashes, func(i int, holders []dirstate.Holder) {
 			for _, h := range holders {
 				// The directory may briefly still list this node for a block that it has lost.
 				if h.Node != to && h.Node != m.cfg.Self && m.cluster.Reachable(h.Node) {
-					elsewhere = elsewhere.Union(h.Parts)
+					elsewhere[i] = elsewhere[i].Union(h.Parts)
 				}
 			}
 		})
+	}
 
-		missing.parts[i] = missing.parts[i].Intersect(elsewhere)
+	for _, i := range absent {
+		missing.parts[i] = missing.parts[i].Intersect(elsewhere[i])
 		if missing.parts[i].IsEmpty() {
 			missing.unavailable = append(missing.unavailable, i)
 		} else {

@@ -92,31 +92,43 @@ def test_agrees_with_the_node_after_every_change(nodes: Nodes) -> None:
                     assert agrees_with_node(rng, client, ns, hashes), ns.layout.parts
 
 
-def test_covers_the_blocks_of_peers(nodes: Nodes) -> None:
+def test_sends_only_possible_remote_hits_to_the_node(nodes: Nodes) -> None:
     rng = random.Random(2)
     first, second = start_two_nodes(nodes, peer_timeout="2s")
-    hashes = chain(1, 16)
+    hashes = chain(1, 100)
     with local_client(first) as writer:
-        write(writer, writer.register(LAYOUT), hashes)  # before the reader's table exists
+        write(writer, writer.register(SMALL), hashes)  # before the reader's table exists
         with local_client(second) as reader:
-            ns = reader.register(LAYOUT)
-            eventually("the claims", lambda: reader.lookup(ns, hashes, ask_node=True).usable_blocks == 16)
-            assert peek(reader, ns, hashes).tiers == (Tier.REMOTE,) * 16
-            writer.drop(ns, hashes[9:10])
-            eventually("the release", lambda: peek(reader, ns, hashes).usable_blocks == 9)
+            ns = reader.register(SMALL)
+            assert peek(reader, ns, chain(2, 4)).usable_blocks == 0
+            eventually("the claims", lambda: reader.lookup(ns, hashes, ask_node=True).usable_blocks == 100)
+
+            # A prompt may start and end anywhere in a run.
+            for start, end in ((0, 100), (0, 3), (35, 40), (35, 70), (99, 100)):
+                prompt = hashes[:end] + chain(3, 2)
+                assert reader.peek(ns, prompt, first_block=start) is None
+                found = reader.lookup(ns, prompt, first_block=start)
+                assert found.tiers == (Tier.REMOTE,) * (end - start) + (Tier.NONE,) * 2
+            assert reader.lookup(ns, hashes[70:]).usable_blocks == 30  # without the earlier hashes
+
+            # Local hits and the misses beyond every remote run are final.
+            write(reader, ns, hashes)
+            assert peek(reader, ns, hashes + chain(3, 2)).usable_blocks == 100
+            assert peek(reader, ns, hashes + chain(3, 2), first_block=100).usable_blocks == 0
 
             for number in range(6):
                 mixed = reader.register(writer.register(random_layout(rng)).layout)
                 for client in (writer, reader, writer, reader):
-                    scatter(rng, client, mixed, hashes)
+                    scatter(rng, client, mixed, hashes[:40])
                 write(writer, ns, last := chain(10 + number, 1))  # claims are published in order
-                eventually("the claims", lambda last=last: peek(reader, ns, last).usable_blocks)
-                assert all(agrees_with_node(rng, reader, mixed, hashes) for _ in range(10)), mixed.layout.parts
-
-            # The claims of a dead peer are no hits, but other misses are still final.
-            first.kill()
-            eventually("the failure to show", lambda: reader.peek(ns, hashes) is None)
-            assert peek(reader, ns, chain(2, 4)).usable_blocks == 0
+                eventually("the claims", lambda last=last: reader.lookup(ns, last).usable_blocks)
+                for _ in range(20):
+                    start = rng.choice([0, rng.randrange(40)])
+                    prompt = hashes[: rng.randint(start + 1, 40)]
+                    want = reader.lookup(mixed, prompt, first_block=start, ask_node=True).usable_blocks
+                    peeked = reader.peek(mixed, prompt, first_block=start)
+                    assert peeked is None or peeked.usable_blocks == want, mixed.layout.parts
+                    assert reader.lookup(mixed, prompt, first_block=start).usable_blocks == want
 
 
 def test_a_growing_table_loses_no_hit(nodes: Nodes) -> None:

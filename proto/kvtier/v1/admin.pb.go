@@ -5127,7 +5127,7 @@ type VerifyClaimsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Blocks that the node stores.
 	Blocks uint64 `protobuf:"varint,1,opt,name=blocks,proto3" json:"blocks,omitempty"`
-	// Stored blocks that should be claimed but are not, so that peers miss them.
+	// Stored runs that should be claimed but are not, so that peers miss them.
 	MissingClaims uint64 `protobuf:"varint,2,opt,name=missing_claims,json=missingClaims,proto3" json:"missing_claims,omitempty"`
 	// Claims for pages that the node does not store.
 	StaleClaims uint64 `protobuf:"varint,3,opt,name=stale_claims,json=staleClaims,proto3" json:"stale_claims,omitempty"`

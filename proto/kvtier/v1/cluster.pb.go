@@ -483,7 +483,9 @@ type BlockHistory struct {
 	// Part set currently stored.
 	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Not listed in the directory, because of the claim limit or a drain.
-	Unclaimed     bool `protobuf:"varint,4,opt,name=unclaimed,proto3" json:"unclaimed,omitempty"`
+	Unclaimed bool `protobuf:"varint,4,opt,name=unclaimed,proto3" json:"unclaimed,omitempty"`
+	// The directory lists the stored parts, though the caller may not find them without their neighbors.
+	Listed        bool `protobuf:"varint,5,opt,name=listed,proto3" json:"listed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -546,6 +548,13 @@ func (x *BlockHistory) GetUnclaimed() bool {
 	return false
 }
 
+func (x *BlockHistory) GetListed() bool {
+	if x != nil {
+		return x.Listed
+	}
+	return false
+}
+
 var File_kvtier_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_cluster_proto_rawDesc = "" +
@@ -578,12 +587,13 @@ const file_kvtier_v1_cluster_proto_rawDesc = "" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"|\n" +
 	"\x17GetBlockHistoryResponse\x12/\n" +
 	"\x06blocks\x18\x01 \x03(\v2\x17.kvtier.v1.BlockHistoryR\x06blocks\x120\n" +
-	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\xa1\x01\n" +
+	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\xb9\x01\n" +
 	"\fBlockHistory\x12-\n" +
 	"\x05cause\x18\x01 \x01(\x0e2\x17.kvtier.v1.AbsenceCauseR\x05cause\x12*\n" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x18\n" +
 	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1c\n" +
-	"\tunclaimed\x18\x04 \x01(\bR\tunclaimed*\xc0\x01\n" +
+	"\tunclaimed\x18\x04 \x01(\bR\tunclaimed\x12\x16\n" +
+	"\x06listed\x18\x05 \x01(\bR\x06listed*\xc0\x01\n" +
 	"\fAbsenceCause\x12\x1d\n" +
 	"\x19ABSENCE_CAUSE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15ABSENCE_CAUSE_EVICTED\x10\x01\x12\x19\n" +

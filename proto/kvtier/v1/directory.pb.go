@@ -1,5 +1,5 @@
 // The Raft log commands and snapshot records of the directory, the cluster's replicated record of
-// nodes, namespaces, claims (which node holds which block), sessions and plans (drains and
+// nodes, namespaces, claims (which node holds which blocks), sessions and plans (drains and
 // rebalances). The conventions in pages.proto apply. Adjacent versions are compatible: fields are
 // only added, and a node that cannot apply an unknown command stops.
 
@@ -1429,9 +1429,10 @@ type ClaimBatch struct {
 	Incarnation uint64 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// Sequence number of this batch within the incarnation, from 1.
 	Sequence uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// Changes, 24 bytes each: 16 bytes of block key, 8 bytes little-endian part set held now; an
-	// empty part set releases the claim. At most one change per block. A part set of several 64-bit
-	// words takes consecutive entries with the same key, lowest word first.
+	// Changes, 102 bytes each: 16 bytes of anchor key, 8 bytes little-endian part set held now, and
+	// 78 bytes of run (docs/reference/formats.md). An empty part set releases the claim. At most one
+	// change per anchor. A part set of several 64-bit words takes consecutive entries with the same
+	// key, lowest word first.
 	Changes       []byte `protobuf:"bytes,4,opt,name=changes,proto3" json:"changes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1506,7 +1507,7 @@ type ClaimRepair struct {
 	Sequence uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// Buckets that are replaced, 2 bytes little-endian each, ascending.
 	Buckets []byte `protobuf:"bytes,4,opt,name=buckets,proto3" json:"buckets,omitempty"`
-	// All claims of the node in these buckets, 24 bytes each as in ClaimBatch.
+	// All claims of the node in these buckets, 102 bytes each as in ClaimBatch.
 	Claims []byte `protobuf:"bytes,5,opt,name=claims,proto3" json:"claims,omitempty"`
 	// Accept this sequence number even after a gap.
 	ResetsSequence bool `protobuf:"varint,6,opt,name=resets_sequence,json=resetsSequence,proto3" json:"resets_sequence,omitempty"`
@@ -4423,7 +4424,7 @@ type ClaimsRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Shard number.
 	Shard uint32 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	// Claims, 26 bytes each: 16 of block key, 8 of part set, 2 of node number, all little-endian, in
+	// Claims, 104 bytes each: a change as in ClaimBatch, then 2 bytes of little-endian node number, in
 	// ascending order of key and node.
 	// The top two bits of the node number say which 64-bit word of the part set this is.
 	Claims        []byte `protobuf:"bytes,2,opt,name=claims,proto3" json:"claims,omitempty"`

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -53,9 +54,21 @@ func (s *Service) localHistory(
 		resp.Since = timestamppb.New(s.Monitor.Started)
 	}
 
-	for _, removal := range removals {
+	listed := make([]paging.PartSet, len(hashes))
+	if node := s.Cluster.Node(); node != nil {
+		node.Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
+			for _, h := range holders {
+				if h.Node == s.Identity.Node {
+					listed[i] = h.Parts
+				}
+			}
+		})
+	}
+
+	for i, removal := range removals {
 		h := &kvtierv1.BlockHistory{Cause: kvtierv1.AbsenceCause(removal.Reason), Parts: removal.Block.Parts.Words()}
 		h.Unclaimed = s.Cluster.Node() != nil && !s.Cluster.Node().WouldClaim(&removal.Block)
+		h.Listed = listed[i].Contains(removal.Block.Parts)
 		if removal.Reason != tier.RemovalUnknown {
 			h.At = timestamppb.New(removal.At)
 		}
@@ -97,7 +110,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 	}
 
 	if len(id) == 0 && len(req.GetBlockHashes()) >= len(paging.BlockHash{}) {
-		found, err := s.namespaceOfBlock(paging.BlockHash(req.GetBlockHashes()))
+		found, err := s.namespaceOfBlock(ctx, paging.BlockHash(req.GetBlockHashes()))
 		if err != nil {
 			return nil, err
 		}
@@ -153,9 +166,9 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 	return out, nil
 }
 
-// namespaceOfBlock finds a namespace that contains the block, looking locally and then in the
-// directory.
-func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID, err error) {
+// namespaceOfBlock finds a namespace that contains the block, looking locally, in the directory and
+// then on the peers.
+func (s *Service) namespaceOfBlock(ctx context.Context, hash paging.BlockHash) (id paging.NamespaceID, err error) {
 	all := s.Locator.Namespaces()
 	for id := range all {
 		held, _, err := s.Hierarchy.StoredParts(id, []paging.BlockHash{hash}, paging.PartSet{})
@@ -168,6 +181,23 @@ func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID
 		if s.isClaimed(id, hash) {
 			return id, nil
 		}
+	}
+
+	// The directory cannot find a block inside a run by its hash alone.
+	var onPeer atomic.Pointer[paging.NamespaceID]
+	s.Locator.QueryPeers(ctx, func(ctx context.Context, peer ids.NodeID, _ kvtierv1.PeerServiceClient) {
+		for id := range all {
+			held, _, err := s.Cluster.Node().QueryStoredParts(ctx, peer, id, []paging.BlockHash{hash})
+			if err == nil && !held[0].IsEmpty() {
+				onPeer.Store(&id)
+			}
+			if onPeer.Load() != nil || ctx.Err() != nil {
+				return
+			}
+		}
+	})
+	if found := onPeer.Load(); found != nil {
+		return *found, nil
 	}
 
 	return id, fmt.Errorf("block %s is not in any namespace; specify its expected namespace for details: %w",
@@ -430,14 +460,12 @@ func (e *blockEvidence) collectFromPeers(ctx context.Context) {
 	}
 
 	// Holders omits the claims of nodes that are marked down, so read those separately.
-	s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
-		for i := range e.hashes {
-			state.ForEachDownHolder(cluster.ClaimKey(e.id, e.hashes[i]), func(node ids.NodeID) {
-				e.unreachableClaimant[i] = e.nodeName(node)
-				e.holders[i] = append(e.holders[i], "("+e.unreachableClaimant[i]+")")
-			})
+	for i, claimants := range s.Cluster.Node().FindClaimants(cluster.ClaimKeys(e.id, e.hashes)) {
+		for _, h := range claimants.Down {
+			e.unreachableClaimant[i] = e.nodeName(h.Node)
+			e.holders[i] = append(e.holders[i], "("+e.unreachableClaimant[i]+")")
 		}
-	})
+	}
 	e.collectPeerHistory(ctx)
 }
 
@@ -507,6 +535,15 @@ func (e *blockEvidence) recordUnclaimed(i int, node ids.NodeID, b *kvtierv1.Bloc
 	}
 
 	if parts.IsEmpty() {
+		return
+	}
+
+	// The directory lists runs, so this node may have missed a claim for lack of the block's neighbors.
+	if b.GetListed() {
+		e.reachable[i] = e.reachable[i].Union(parts)
+		if name := e.nodeName(node); !slices.Contains(e.holders[i], name) {
+			e.holders[i] = append(e.holders[i], name)
+		}
 		return
 	}
 

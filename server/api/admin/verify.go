@@ -105,14 +105,9 @@ func (s *Service) VerifyLocalClaims(
 		}
 
 		if len(out.Details) < maxVerifyDetails {
-			// A directory key cannot be turned back into a block ID, so a block that is not stored
-			// is identified by its key.
-			subject := fmt.Sprintf("directory key %x", d.Key)
-			if !d.Stored.IsEmpty() {
-				subject = "block " + blockRef(d.ID)
-			}
-			out.Details = append(out.Details,
-				fmt.Sprintf("%s: %d pages claimed, %d stored", subject, d.Claimed.Len(), d.Stored.Len()))
+			// A directory key cannot be turned back into a block ID.
+			out.Details = append(out.Details, fmt.Sprintf("run at directory key %s: %d pages claimed, %d stored",
+				d.Key, d.Claimed.Parts.Len()*d.Claimed.Run.Len(), d.Stored.Parts.Len()*d.Stored.Run.Len()))
 		}
 	}
 	return out, nil

@@ -148,10 +148,10 @@ var clusterSeries = []series[Snapshot]{
 		func(m *Snapshot) float64 { return float64(m.Cluster.Directory.Rebuilds) }),
 	scalar("directory_apply_lag_entries", "Raft log entries stored but not yet applied.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Directory.ApplyLag) }),
-	scalar("directory_claims", "Claims (block location records) in the directory.",
+	scalar("directory_claims", "Claims (locations of runs of up to 32 blocks) in the directory.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.DirectoryClaims) }),
 
-	scalar("claims_pending", "Local block changes not yet published to the directory.",
+	scalar("claims_pending", "Changes of local claims not yet published to the directory.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Claims.Pending) }),
 	scalar("claims_refused_batches_total", "Claim batches partly rejected because the directory was full.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Claims.FullRejections) }),

@@ -1,18 +1,16 @@
-// Package claimset selects the blocks that a node claims within its share of the directory. A claim
-// is a directory record that a node stores a block. The package has no clock and does no I/O, so
-// simulations run the same code as the daemon.
+// Package claimset selects the claims that a node makes within its share of the directory. A claim
+// is a directory record that a node stores a run of blocks, and is named by the run's first block. The
+// package has no clock and does no I/O, so simulations run the same code as the daemon.
 package claimset
 
 import (
 	"cmp"
 	"container/heap"
-	"maps"
-	"slices"
 
 	"github.com/kvtier/kvtier/internal/ids"
 )
 
-// Rank orders the blocks of one tenant from cold (least recently used) to hot.
+// Rank orders the runs of one tenant from cold (least recently used) to hot.
 type Rank struct {
 	Tenant   uint32 // a small number, used as a slice index
 	LastUsed uint32 // time of the last use
@@ -28,9 +26,18 @@ func (r Rank) colderThan(other Rank) bool {
 	) < 0
 }
 
-// Set holds the hottest blocks whose total cost is within a limit. When it is full, the tenant with
-// the highest total cost loses its coldest block, so a busy tenant cannot push a quiet one below an
-// equal share. A block in the set is called a member, and its cost is the number of directory
+// UsedAt returns r with the time of use of other, if that is later.
+func (r Rank) UsedAt(other Rank) Rank {
+	other.Tenant, other.Position = r.Tenant, r.Position
+	if r.colderThan(other) {
+		return other
+	}
+	return r
+}
+
+// Set holds the hottest runs whose total cost is within a limit. When it is full, the tenant with
+// the highest total cost loses its coldest run, so a busy tenant cannot push a quiet one below an
+// equal share. A run in the set is called a member, and its cost is the number of directory
 // claims that it takes. A Set is not safe for concurrent use.
 type Set struct {
 	tenants  []*rankHeap // by Rank.Tenant
@@ -43,7 +50,7 @@ type Set struct {
 // position locates a member: its tenant's heap and its index in that heap.
 type position struct{ tenant, heapIndex uint32 }
 
-// New returns an empty set. It calls released for each block that stops being a member.
+// New returns an empty set. It calls released for each run that stops being a member.
 func New(limit int64, released func(ids.BlockKey)) *Set {
 	return &Set{index: map[ids.BlockKey]position{}, limit: limit, released: released}
 }
@@ -82,53 +89,38 @@ func (s *Set) SetLimit(limit int64) {
 	s.trim(s.membersOf(0))
 }
 
-// Has reports whether a block is a member.
+// Has reports whether a run is a member.
 func (s *Set) Has(key ids.BlockKey) bool {
 	_, ok := s.index[key]
 	return ok
 }
 
-// Cutoffs holds a time of last use for each tenant.
-type Cutoffs map[uint32]uint32
-
-// Coldest returns the earliest time of last use among each tenant's members.
-func (s *Set) Coldest() Cutoffs {
-	coldest := Cutoffs{}
-	for tenant, members := range s.tenants {
-		if members.Len() > 0 {
-			coldest[uint32(tenant)] = members.entries[0].rank.LastUsed
-		}
-	}
-	return coldest
-}
-
-// Admits reports whether a new block fits, or can displace a member.
+// Admits reports whether a new run fits, or can displace a member.
 func (s *Set) Admits(rank Rank, cost int64) bool {
 	if s.cost+cost <= s.limit || cost > s.limit {
 		return cost <= s.limit
 	}
 
-	// The set is full. A block gets in if its tenant would still be smaller than the largest one,
+	// The set is full. A run gets in if its tenant would still be smaller than the largest one,
 	// or if it is hotter than its own tenant's coldest member.
 	own := s.membersOf(rank.Tenant)
 	displacesOtherTenant := own.cost+cost < s.largestTenant(own).cost
-	displacesOwnBlock := own.Len() > 0 && own.entries[0].rank.colderThan(rank)
-	return displacesOtherTenant || displacesOwnBlock
+	displacesOwnRun := own.Len() > 0 && own.entries[0].rank.colderThan(rank)
+	return displacesOtherTenant || displacesOwnRun
 }
 
-// Offer adds or updates a block, displacing others, and reports whether it is now a member. A
+// Offer adds or updates a run, displacing others, and reports whether it is now a member. A
 // member's rank never falls. cost must be from 1 to 255.
 func (s *Set) Offer(key ids.BlockKey, rank Rank, cost int64) bool {
 	members := s.membersOf(rank.Tenant)
 	pos, isMember := s.index[key]
 	switch {
 	case isMember:
-		// A member's cost changes with its parts. Being offered again also clears its stale mark.
+		// A member's cost changes with its parts.
 		members = s.tenants[pos.tenant]
 		e := &members.entries[pos.heapIndex]
 		s.addCost(members, cost-int64(e.cost))
 		e.cost = uint8(cost)
-		e.stale = false
 		if e.rank.colderThan(rank) {
 			rank.Tenant = pos.tenant
 			e.rank = rank
@@ -141,7 +133,7 @@ func (s *Set) Offer(key ids.BlockKey, rank Rank, cost int64) bool {
 		return false
 	}
 
-	// The set may now exceed its limit. Trimming can release the offered block itself, so check
+	// The set may now exceed its limit. Trimming can release the offered run itself, so check
 	// again.
 	s.trim(members)
 	return s.Has(key)
@@ -153,39 +145,13 @@ func (s *Set) addCost(members *rankHeap, cost int64) {
 	members.cost += cost
 }
 
-// Remove releases a block if it is a member.
+// Remove releases a run if it is a member.
 func (s *Set) Remove(key ids.BlockKey) {
 	if pos, ok := s.index[key]; ok {
 		members := s.tenants[pos.tenant]
 		s.addCost(members, -int64(members.entries[pos.heapIndex].cost))
 		heap.Remove(members, int(pos.heapIndex))
 		s.released(key)
-	}
-}
-
-// MarkStale marks every member as stale until it is offered again.
-func (s *Set) MarkStale() {
-	for _, members := range s.tenants {
-		for i := range members.entries {
-			members.entries[i].stale = true
-		}
-	}
-}
-
-// RemoveStale releases the members that were not offered since MarkStale.
-func (s *Set) RemoveStale() {
-	// Collect first: a removal reorders the heap.
-	var stale []ids.BlockKey
-	for _, members := range s.tenants {
-		for _, e := range slices.Backward(members.entries) {
-			if e.stale {
-				stale = append(stale, e.key)
-			}
-		}
-	}
-
-	for _, key := range stale {
-		s.Remove(key)
 	}
 }
 
@@ -197,51 +163,11 @@ func (s *Set) trim(grown *rankHeap) {
 	}
 }
 
-// Histogram totals the costs of blocks by tenant and time of last use.
-type Histogram map[uint32]map[uint32]int64
-
-// Add counts a block.
-func (c Histogram) Add(rank Rank, cost int64) {
-	if c[rank.Tenant] == nil {
-		c[rank.Tenant] = map[uint32]int64{}
-	}
-	c[rank.Tenant][rank.LastUsed] += cost
-}
-
-// Cutoffs returns the times of last use below which no block would stay in a Set with the given
-// limit. It omits the tenants whose blocks all fit.
-func (c Histogram) Cutoffs(limit int64) Cutoffs {
-	totals := map[uint32]int64{}
-	for tenant, costs := range c {
-		for _, cost := range costs {
-			totals[tenant] += cost
-		}
-	}
-
-	// Small tenants leave the rest of their equal share to the larger ones.
-	cutoffs := Cutoffs{}
-	bySize := slices.SortedFunc(maps.Keys(c), func(a, b uint32) int { return cmp.Compare(totals[a], totals[b]) })
-	for i, tenant := range bySize {
-		share := min(totals[tenant], limit/int64(len(bySize)-i))
-		limit -= share
-
-		// Spend the tenant's share on its most recently used blocks. The cutoff is where it runs out.
-		for _, lastUsed := range slices.Backward(slices.Sorted(maps.Keys(c[tenant]))) {
-			if share -= c[tenant][lastUsed]; share < 0 {
-				cutoffs[tenant] = lastUsed
-				break
-			}
-		}
-	}
-	return cutoffs
-}
-
 // entry is a member of the set.
 type entry struct {
-	key   ids.BlockKey
-	rank  Rank
-	cost  uint8
-	stale bool // see MarkStale
+	key  ids.BlockKey
+	rank Rank
+	cost uint8
 }
 
 // rankHeap is a heap.Interface of one tenant's members, with the coldest first.

@@ -1,7 +1,6 @@
 package claimset
 
 import (
-	"maps"
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -37,34 +36,30 @@ func TestColdestMembersAreReleased(t *testing.T) {
 		}
 	}
 
-	// Of the members a and h, only h is offered again, so a is stale. A limit of 0 then releases h.
-	s.MarkStale()
-	s.Offer(ids.BlockKey{'h'}, Rank{}, 1)
-	s.RemoveStale()
+	s.Remove(ids.BlockKey{'a'})
 	s.SetLimit(0)
 	if released != "ah" || s.Cost() != 0 || s.Len() != 0 {
-		t.Errorf("released %q, leaving a cost of %d; want the stale member, then the other", released, s.Cost())
+		t.Errorf("released %q, leaving a cost of %d; want the removed member, then the other", released, s.Cost())
 	}
 }
 
 // A tenant with many hot blocks gets no more than an equal share of what smaller tenants leave.
 func TestBusyTenantKeepsToAnEqualShare(t *testing.T) {
-	s, histogram := New(100, func(ids.BlockKey) {}), Histogram{}
+	s := New(100, func(ids.BlockKey) {})
 	offer := func(tenant uint32, from, blocks int) {
 		for used := from; used < from+blocks; used++ {
 			rank := Rank{Tenant: tenant, LastUsed: uint32(used)}
 			s.Offer(ids.BlockKey{byte(tenant), byte(used)}, rank, 1)
-			histogram.Add(rank, 1)
 		}
 	}
 
 	offer(0, 0, 20)
 	offer(1, 100, 150) // hotter than all others
 	offer(2, 0, 60)
-	if got, want := s.Coldest(), (Cutoffs{0: 0, 1: 210, 2: 20}); !maps.Equal(got, want) {
-		t.Errorf("coldest members: %v, want %v, which is 20, 40 and 40 blocks", got, want)
-	}
-	if got, want := histogram.Cutoffs(100), (Cutoffs{1: 209, 2: 19}); !maps.Equal(got, want) {
-		t.Errorf("cutoffs: %v, want %v", got, want)
+	for tenant, want := range []struct{ members, coldest int }{{20, 0}, {40, 210}, {40, 20}} {
+		members := s.tenants[tenant]
+		if coldest := int(members.entries[0].rank.LastUsed); members.Len() != want.members || coldest != want.coldest {
+			t.Errorf("tenant %d has %d members from time %d on, want %+v", tenant, members.Len(), coldest, want)
+		}
 	}
 }

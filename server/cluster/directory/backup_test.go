@@ -16,6 +16,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // After a snapshot is restored, nodes publish the claims, releases and restarts that followed it
@@ -54,12 +55,12 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 				k := statetest.RandomKey(r, 100_000)
 				parts := paging.PartMask(r.Uint64N(2))
 				inventory.set(k, parts)
-				claimers[id].Set(k, parts)
+				claimers[id].Set(k, runs.Claim{Parts: parts})
 			}
 
 			for k := range inventory.held { // release one arbitrary claim
 				inventory.set(k, paging.PartSet{})
-				claimers[id].Set(k, paging.PartSet{})
+				claimers[id].Set(k, runs.Claim{})
 				break
 			}
 			tc.waitForClaims(t, id, inventory, 10*time.Second)
@@ -86,7 +87,7 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		for id, inventory := range inventories {
 			k := statetest.RandomKey(r, 100_000)
 			inventory.set(k, paging.PartMask(3))
-			claimers[id].Set(k, paging.PartMask(3))
+			claimers[id].Set(k, runs.Claim{Parts: paging.PartMask(3)})
 			tc.waitForClaims(t, id, inventory, 5*time.Second)
 		}
 
@@ -174,7 +175,7 @@ func stateWithClaims(t *testing.T, count int) *dirstate.State {
 	t.Helper()
 	var changes []byte
 	for i := range count {
-		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), paging.PartsOf(0))
+		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), runs.Claim{Parts: paging.PartsOf(0)})
 	}
 
 	s := dirstate.New(int64(count))

@@ -16,13 +16,14 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
-// Inventory lists the blocks that this node actually holds. It must be safe for concurrent use.
+// Inventory lists the runs that this node actually holds. It must be safe for concurrent use.
 type Inventory interface {
-	// ForEachStored calls f for every block to be claimed in the given buckets. A block that changes
+	// ForEachStored calls f for every run to be claimed in the given buckets. A run that changes
 	// concurrently may appear in either state, provided that Claimer.Set follows.
-	ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, paging.PartSet))
+	ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, runs.Claim))
 }
 
 // ClaimerConfig configures a Claimer. Zero values select the defaults.
@@ -44,8 +45,8 @@ type ClaimerConfig struct {
 }
 
 const (
-	maxPending            = 1 << 20               // queued changes; further ones are left to reconciliation
-	maxBatchesPerProposal = 5                     // as many as fit in a command
+	maxPending            = 1 << 18               // queued changes; further ones are left to reconciliation
+	maxBatchesPerProposal = 4                     // as many as fit in a command
 	minReconcileInterval  = 5 * time.Second       // rate-limits RequestReconcile
 	repairDelay           = 50 * time.Millisecond // pause between the entries of a repair
 	claimProposeTimeout   = 10 * time.Second
@@ -61,7 +62,7 @@ const maxProposalChanges = maxBatchesPerProposal * dirstate.MaxBatchChanges
 // Claimer keeps this node's claims (its block location records in the directory) equal to its
 // inventory.
 //
-// Changes are coalesced per block and sent in sequenced batches. One proposal is in flight at a
+// Changes are coalesced per anchor and sent in sequenced batches. One proposal is in flight at a
 // time and is retried unchanged until its outcome is known. Throughput is thus bound by commit
 // latency, which is why a proposal can carry several batches.
 //
@@ -87,7 +88,7 @@ type Claimer struct {
 	lastBatch     time.Time
 
 	mu                 sync.Mutex
-	pending            map[ids.BlockKey]paging.PartSet
+	pending            map[ids.BlockKey]runs.Claim
 	pendingGrew        bool // pending has exceeded one proposal
 	reconcileRequested bool
 	recordMayBeStale   bool // the directory may have an outdated record of this node
@@ -130,7 +131,7 @@ func NewClaimer(cfg ClaimerConfig) (*Claimer, error) {
 		cfg:                cfg,
 		self:               self,
 		wake:               make(chan struct{}, 1),
-		pending:            map[ids.BlockKey]paging.PartSet{},
+		pending:            map[ids.BlockKey]runs.Claim{},
 		reconcileRequested: true,
 	}
 
@@ -150,14 +151,14 @@ func (c *Claimer) Close() {
 	c.loop.Wait()
 }
 
-// Set records the parts of a block that the node now holds. An empty set releases the claim.
-func (c *Claimer) Set(k ids.BlockKey, parts paging.PartSet) {
+// Set records the node's current claim under an anchor. An empty claim releases it.
+func (c *Claimer) Set(k ids.BlockKey, claim runs.Claim) {
 	c.mu.Lock()
 
-	// A block's new change replaces its pending one. If the block has none and the queue is full,
+	// An anchor's new change replaces its pending one. If it has none and the queue is full,
 	// drop the change and let a reconciliation recover it.
 	if _, known := c.pending[k]; known || len(c.pending) < maxPending {
-		c.pending[k] = parts
+		c.pending[k] = claim
 	} else {
 		c.reconcileRequested = true
 		c.metrics.Overflows++
@@ -165,6 +166,15 @@ func (c *Claimer) Set(k ids.BlockKey, parts paging.PartSet) {
 	c.requests++
 	c.mu.Unlock()
 	c.signal()
+}
+
+// Revise is like Set if a change under the anchor is pending, and otherwise does nothing.
+func (c *Claimer) Revise(k ids.BlockKey, claim runs.Claim) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if _, isPending := c.pending[k]; isPending {
+		c.pending[k] = claim
+	}
 }
 
 // RequestReconcile schedules a reconciliation, for example after a claim proved wrong.
@@ -399,17 +409,17 @@ func (c *Claimer) takePending() (changes []byte, n int, requests uint64) {
 	limit := min(len(c.pending), maxProposalChanges)
 	changes = make([]byte, 0, limit*dirstate.ChangeBytes)
 	var claims []byte
-	for k, parts := range c.pending {
-		// A block with many parts takes several encoded entries, which must all fit in this
+	for k, claim := range c.pending {
+		// A run with many parts takes several encoded entries, which must all fit in this
 		// proposal.
 		encoded := (len(changes) + len(claims)) / dirstate.ChangeBytes
-		if encoded+max(parts.NumWords(), 1) > maxProposalChanges {
+		if encoded+max(claim.Parts.NumWords(), 1) > maxProposalChanges {
 			break
 		}
-		if parts.IsEmpty() {
-			changes = dirstate.AppendChange(changes, k, parts)
+		if claim.Parts.IsEmpty() {
+			changes = dirstate.AppendChange(changes, k, claim)
 		} else {
-			claims = dirstate.AppendChange(claims, k, parts)
+			claims = dirstate.AppendChange(claims, k, claim)
 		}
 		delete(c.pending, k)
 		n++
@@ -418,7 +428,7 @@ func (c *Claimer) takePending() (changes []byte, n int, requests uint64) {
 	// A Go map never shrinks, so replace one that has grown large once it is empty.
 	c.pendingGrew = c.pendingGrew || len(c.pending) > 0
 	if c.pendingGrew && len(c.pending) == 0 {
-		c.pending = map[ids.BlockKey]paging.PartSet{}
+		c.pending = map[ids.BlockKey]runs.Claim{}
 		c.pendingGrew = false
 	}
 	if len(c.pending) == 0 {
@@ -506,7 +516,7 @@ func (c *Claimer) beginReconcile() bool {
 	c.reconcileRequested = false
 
 	// The inventory scan covers all pending changes.
-	c.pending = map[ids.BlockKey]paging.PartSet{}
+	c.pending = map[ids.BlockKey]runs.Claim{}
 	c.pendingGrew = false
 	return true
 }
@@ -527,8 +537,8 @@ func (c *Claimer) reconcile() error {
 		all[i] = true
 	}
 
-	c.cfg.Inventory.ForEachStored(&all, func(k ids.BlockKey, parts paging.PartSet) {
-		bucket, contribution := dirstate.ClaimDigest(k, parts)
+	c.cfg.Inventory.ForEachStored(&all, func(k ids.BlockKey, claim runs.Claim) {
+		bucket, contribution := dirstate.ClaimDigest(k, claim)
 		localDigests[bucket] ^= contribution
 	})
 
@@ -626,9 +636,9 @@ func (c *Claimer) repair(buckets []int) (int, error) {
 
 	// Collect the claims of all selected buckets in one scan of the inventory.
 	claims := map[int][]byte{}
-	c.cfg.Inventory.ForEachStored(&selected, func(k ids.BlockKey, parts paging.PartSet) {
-		b, _ := dirstate.ClaimDigest(k, parts)
-		claims[b] = dirstate.AppendChange(claims[b], k, parts)
+	c.cfg.Inventory.ForEachStored(&selected, func(k ids.BlockKey, claim runs.Claim) {
+		b, _ := dirstate.ClaimDigest(k, claim)
+		claims[b] = dirstate.AppendChange(claims[b], k, claim)
 	})
 
 	// Later changes go to pending and are sent after the repair.

@@ -16,6 +16,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // fakeInventory is an in-memory Inventory.
@@ -28,12 +29,12 @@ func newFakeInventory() *fakeInventory {
 	return &fakeInventory{held: map[ids.BlockKey]paging.PartSet{}}
 }
 
-func (inventory *fakeInventory) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, paging.PartSet)) {
+func (inventory *fakeInventory) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, runs.Claim)) {
 	inventory.mu.Lock()
 	defer inventory.mu.Unlock()
 	for k, parts := range inventory.held {
 		if buckets[bucketOf(&k)] {
-			f(k, parts)
+			f(k, runs.Claim{Parts: parts})
 		}
 	}
 }
@@ -129,7 +130,7 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 			if r.IntN(20) == 0 {
 				lost++ // 5 % of the updates never reach the claimer
 			} else {
-				claimer.Set(k, parts)
+				claimer.Set(k, runs.Claim{Parts: parts})
 			}
 			if i%100 == 0 {
 				time.Sleep(10 * time.Millisecond)
@@ -190,7 +191,7 @@ func TestManyClaimsAtOnce(t *testing.T) {
 			for j := range claims {
 				k := statetest.SpreadKey(i*claims + j)
 				inventory.set(k, paging.PartsOf(0))
-				claimer.Set(k, paging.PartsOf(0))
+				claimer.Set(k, runs.Claim{Parts: paging.PartsOf(0)})
 			}
 
 			tc.waitForClaims(t, id, inventory, 20*time.Second)
@@ -215,7 +216,7 @@ func TestManyClaimsAtOnce(t *testing.T) {
 func TestProposalSplitting(t *testing.T) {
 	var changes []byte
 	for i := range 2*dirstate.MaxBatchChanges + 1 {
-		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), paging.PartsOf(0))
+		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), runs.Claim{Parts: paging.PartsOf(0)})
 	}
 
 	node := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
@@ -258,7 +259,7 @@ func TestClaimPropagationDelay(t *testing.T) {
 		for i := range 50 {
 			k := statetest.SpreadKey(i)
 			inventory.set(k, paging.PartsOf(0))
-			c.Set(k, paging.PartsOf(0))
+			c.Set(k, runs.Claim{Parts: paging.PartsOf(0)})
 			start := time.Now()
 			tc.waitForClaims(t, id, inventory, time.Second)
 			if took := time.Since(start); took > 60*time.Millisecond {
@@ -299,7 +300,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		id := statetest.NodeID(1)
 		other := statetest.NodeID(9)
 		proposeBatch := func(sequence uint64, key ids.BlockKey) {
-			changes := dirstate.AppendChange(nil, key, paging.PartsOf(0))
+			changes := dirstate.AppendChange(nil, key, runs.Claim{Parts: paging.PartsOf(0)})
 			tc.propose(t, id, statetest.ClaimBatch(other, 1, sequence, changes), 5*time.Second)
 		}
 
@@ -340,7 +341,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 
 		digests, err := claimer.awaitDigests()
 		inFlight.Wait()
-		_, want := dirstate.ClaimDigest(lateKey, paging.PartsOf(0))
+		_, want := dirstate.ClaimDigest(lateKey, runs.Claim{Parts: paging.PartsOf(0)})
 		if err != nil || digests == nil || digests[bucketOf(&lateKey)] != want {
 			t.Errorf("got digests that lack the batch in flight: %v", err)
 		}
@@ -368,7 +369,7 @@ func TestClaimsOutliveAFailedAppend(t *testing.T) {
 		tc.disk(leader).failAppends(1)
 		for i := range 3 * dirstate.MaxBatchChanges {
 			inventory.set(statetest.SpreadKey(i), paging.PartsOf(0))
-			c.Set(statetest.SpreadKey(i), paging.PartsOf(0))
+			c.Set(statetest.SpreadKey(i), runs.Claim{Parts: paging.PartsOf(0)})
 		}
 		tc.waitForClaims(t, leader, inventory, 20*time.Second)
 	})
@@ -402,7 +403,7 @@ func TestClaimsAfterTwoRestores(t *testing.T) {
 		claimKeys := func(from, to int) {
 			for i := from; i < to; i++ {
 				inventory.set(statetest.SpreadKey(i), paging.PartsOf(0))
-				claimer.Set(statetest.SpreadKey(i), paging.PartsOf(0))
+				claimer.Set(statetest.SpreadKey(i), runs.Claim{Parts: paging.PartsOf(0)})
 				time.Sleep(10 * time.Millisecond) // so that each claim gets its own batch
 			}
 			tc.waitForClaims(t, id, inventory, 20*time.Second)
@@ -439,6 +440,6 @@ func TestRepairOfALargeBucket(t *testing.T) {
 
 // bucketOf returns the digest bucket of a block.
 func bucketOf(k *ids.BlockKey) int {
-	bucket, _ := dirstate.ClaimDigest(*k, paging.PartsOf(0))
+	bucket, _ := dirstate.ClaimDigest(*k, runs.Claim{Parts: paging.PartsOf(0)})
 	return bucket
 }

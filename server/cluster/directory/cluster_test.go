@@ -26,6 +26,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
@@ -727,7 +728,7 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 				claimant.id,
 				claimant.incarnation,
 				claimant.sequence+1,
-				dirstate.AppendChange(nil, k, want[k]),
+				dirstate.AppendChange(nil, k, runs.Claim{Parts: want[k]}),
 			)
 			if res := tc.propose(t, up[r.IntN(len(up))].id, c, 20*time.Second); res != dirstate.OK {
 				t.Fatalf("batch %d: got %v, want OK", i, res)

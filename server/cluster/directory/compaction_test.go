@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // A follower that has fallen behind the retained log catches up from a snapshot.
@@ -83,8 +84,12 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 		for i := range entries {
 			var changes []byte
 			for j := range dirstate.MaxBatchChanges {
-				changes = dirstate.AppendChange(changes, statetest.SpreadKey(i*dirstate.MaxBatchChanges+j),
-					paging.PartsOf(0))
+				changes = dirstate.AppendChange(
+					changes,
+					statetest.SpreadKey(i*dirstate.MaxBatchChanges+j),
+					runs.Claim{Parts: paging.PartsOf(0)},
+				)
+
 			}
 			claimant.sequence++
 			tc.propose(

@@ -200,17 +200,6 @@ func (d *Directory) Close() error {
 // commands, so it must be quick, and it must not retain the State.
 func (d *Directory) Read(fn func(*dirstate.State)) { d.readableFSM().read(fn) }
 
-// Locate looks keys up in the local replica. It appends each key's number of holders to counts, and
-// the holders themselves to holders.
-func (d *Directory) Locate(
-	keys []ids.BlockKey,
-	counts []int,
-	holders []dirstate.Holder,
-) ([]int, []dirstate.Holder) {
-	d.Read(func(s *dirstate.State) { counts, holders = s.LocateAll(keys, counts, holders) })
-	return counts, holders
-}
-
 // LongestApply returns the longest time that applying a command took, including lock waits, since
 // the previous call.
 func (d *Directory) LongestApply() time.Duration {

@@ -18,6 +18,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // These tests record a history of concurrent claim writes and linearizable reads while faults are
@@ -200,7 +201,7 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 		for range 1 + random.IntN(3) {
 			a := access{key: random.IntN(historyKeys), write: true, owner: i, parts: paging.PartMask(random.Uint64N(4))}
 			accesses = append(accesses, a)
-			changes = dirstate.AppendChange(changes, historyKey(a.key), a.parts)
+			changes = dirstate.AppendChange(changes, historyKey(a.key), runs.Claim{Parts: a.parts})
 		}
 
 		if len(accesses) > 1 && accesses[0].key == accesses[len(accesses)-1].key {

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // countingInventory is an inventory (the blocks that a node holds) that counts its scans.
@@ -18,7 +19,7 @@ type countingInventory struct {
 	scans atomic.Int64
 }
 
-func (c *countingInventory) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, paging.PartSet)) {
+func (c *countingInventory) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, runs.Claim)) {
 	c.scans.Add(1)
 	c.fakeInventory.ForEachStored(buckets, f)
 }

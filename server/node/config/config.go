@@ -241,7 +241,7 @@ func (c *Config) NodeName() string {
 const (
 	// DefaultElectionTimeout suits nodes in one data centre.
 	DefaultElectionTimeout = 250 * time.Millisecond
-	// DefaultMaxClaims is the default claim budget, which takes about 800 MiB.
+	// DefaultMaxClaims is the default claim budget, which takes about 2.4 GiB when it is full.
 	DefaultMaxClaims = 16 << 20
 	// DefaultPeerTimeout detects a broken peer within 2 s.
 	DefaultPeerTimeout = 1200 * time.Millisecond

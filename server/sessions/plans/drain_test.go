@@ -695,12 +695,12 @@ func TestDrainedNodeDies(t *testing.T) {
 }
 
 // A drain completes even if the directory has no room for the claims (location records) of the
-// copies. Here it holds 12 claims, and the drain copies 60 blocks.
+// copies. Here it holds 3 claims, and the drain copies 4 runs.
 func TestDrainConfirmsCopiesBeyondTheClaimBudget(t *testing.T) {
 	t.Parallel()
-	withClusterAndClaimBudget(t, 3, 12, func(t *testing.T, tc *testCluster) {
+	withClusterAndClaimBudget(t, 3, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		drained.Write(clustertest.Chain(1, 0, 60), 0, clustertest.Page)
+		drained.Write(clustertest.Chain(1, 0, 120), 0, clustertest.Page)
 		leader := tc.Leader()
 		if p := leader.waitForPlanState(leader.startDrain(drained, nil), planDone); p.GetRemainingBytes() != 0 {
 			t.Errorf("got plan %v, want no remaining bytes", p)

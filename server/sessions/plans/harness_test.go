@@ -97,11 +97,9 @@ func (m *testNode) put(chainID, n int) {
 			if !other.IsUp() {
 				continue
 			}
-			other.Cluster.Directory().Read(func(s *dirstate.State) {
-				for _, hash := range hashes {
-					allClaimed = allClaimed && len(s.Locate(cluster.ClaimKey(m.tc.NamespaceID, hash), nil)) > 0
-				}
-			})
+			for _, claimants := range other.Cluster.FindClaimants(cluster.ClaimKeys(m.tc.NamespaceID, hashes)) {
+				allClaimed = allClaimed && len(claimants.Up) > 0
+			}
 		}
 		return allClaimed
 	})

@@ -164,30 +164,36 @@ func (finder *replicaFinder) eachUnreplicated(f func(unreplicatedBlock)) {
 	flush()
 }
 
+// findHolders returns the nodes that claim each block. A claim may be stale, or list a block by mistake.
+func (finder *replicaFinder) findHolders(blocks []tier.BlockState) []cluster.Claimants {
+	keys := make([]ids.BlockKey, len(blocks))
+	for i := range blocks {
+		keys[i] = ids.KeyOfBlock(blocks[i].ID)
+	}
+	return finder.r.cluster.FindClaimants(keys)
+}
+
 // filterUnreplicated returns the blocks that have parts no trusted peer claims.
 func (finder *replicaFinder) filterUnreplicated(blocks []tier.BlockState) (out []unreplicatedBlock) {
-	var holders []dirstate.Holder
-	finder.r.directory().Read(func(s *dirstate.State) {
-		for _, b := range blocks {
-			ns := finder.namespaces[b.ID.Namespace]
-			if ns == nil {
-				continue // the namespace was just registered; the next scan sees it
-			}
+	for i, claimants := range finder.findHolders(blocks) {
+		b := &blocks[i]
+		ns := finder.namespaces[b.ID.Namespace]
+		if ns == nil {
+			continue // the namespace was just registered; the next scan sees it
+		}
 
-			// Different peers may store different parts, so subtract the parts of each trusted one.
-			parts := b.Parts
-			holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
-			for _, holder := range holders {
-				if finder.trusted[holder.Node] {
-					parts = parts.Minus(holder.Parts)
-				}
-			}
-
-			if !parts.IsEmpty() {
-				out = append(out, newUnreplicatedBlock(ns, &b, parts))
+		// Different peers may store different parts, so subtract the parts of each trusted one.
+		parts := b.Parts
+		for _, holder := range claimants.Up {
+			if finder.trusted[holder.Node] {
+				parts = parts.Minus(holder.Parts)
 			}
 		}
-	})
+
+		if !parts.IsEmpty() {
+			out = append(out, newUnreplicatedBlock(ns, b, parts))
+		}
+	}
 	return out
 }
 

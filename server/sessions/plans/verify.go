@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -125,7 +124,7 @@ func (e *evacuation) verifyReplicated(
 }
 
 // queryHolders asks the nodes that claim the blocks to confirm them, and to flush those that are on
-// disk here. It returns the claimed parts that are not confirmed yet, and the unclaimed parts.
+// disk here. It returns the parts that a peer holds but has not flushed yet, and those that none holds.
 //
 // A directory that has reached its claim limit does not list every copy, so blocks that the drain's
 // targets report holding also count as claimed.
@@ -135,38 +134,35 @@ func (finder *replicaFinder) queryHolders(
 	targets []ids.NodeID,
 ) (pending, unclaimed []tier.BlockState) {
 	// Group the blocks by the nodes that claim them, ignoring nodes whose claims no longer count.
-	// Work in chunks, so that the directory's lock is held only briefly.
 	claims := map[ids.NodeID][]int{}
-	claimed := make([]paging.PartSet, len(blocks))
 	unconfirmed := make([]paging.PartSet, len(blocks))
-	for first := 0; first < len(blocks); first += lookupChunkBlocks {
-		finder.r.directory().Read(func(s *dirstate.State) {
-			var holders []dirstate.Holder
-			for i := first; i < min(first+lookupChunkBlocks, len(blocks)); i++ {
-				b := &blocks[i]
-				unconfirmed[i] = b.Parts
-				holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
-				for _, holder := range holders {
-					if finder.trusted[holder.Node] && holder.Parts.Overlaps(b.Parts) {
-						claimed[i] = claimed[i].Union(holder.Parts)
-						claims[holder.Node] = append(claims[holder.Node], i)
-					}
-				}
+	for i, claimants := range finder.findHolders(blocks) {
+		unconfirmed[i] = blocks[i].Parts
+		for _, holder := range claimants.Up {
+			if finder.trusted[holder.Node] && holder.Parts.Overlaps(blocks[i].Parts) {
+				claims[holder.Node] = append(claims[holder.Node], i)
 			}
-		})
-	}
-
-	// Add the copies that the directory does not list, and then have each node confirm its blocks.
-	for _, node := range targets {
-		claims[node] = append(claims[node], finder.findUnlisted(ctx, node, blocks, claimed)...)
+		}
 	}
 
 	for node, indexes := range claims {
 		finder.queryNode(ctx, node, blocks, indexes, unconfirmed)
 	}
 
-	// A part that a peer claims may still be confirmed, for example after a flush, so it is worth
-	// polling.
+	// A claim may list a block that its node lacks, and a target may hold one that is not listed. Ask
+	// them all what they hold of the rest.
+	claimed := make([]paging.PartSet, len(blocks))
+	for i := range blocks {
+		claimed[i] = blocks[i].Parts.Minus(unconfirmed[i])
+	}
+	for _, node := range targets {
+		claims[node] = nil
+	}
+	for node := range claims {
+		finder.queryNode(ctx, node, blocks, finder.findUnlisted(ctx, node, blocks, claimed), unconfirmed)
+	}
+
+	// A part that a peer holds may still be confirmed after a flush, so it is worth polling.
 	for i := range blocks {
 		if b := blocks[i]; !unconfirmed[i].IsEmpty() {
 			b.Parts = unconfirmed[i]
@@ -278,15 +274,13 @@ func (finder *replicaFinder) queryNode(
 // markFailingDisks stops using nodes as targets if they respond but have not flushed the given
 // blocks. It samples only the first lookupChunkBlocks of them.
 func (e *evacuation) markFailingDisks(finder *replicaFinder, blocks []tier.BlockState) {
-	finder.r.directory().Read(func(s *dirstate.State) {
-		for i := range blocks[:min(len(blocks), lookupChunkBlocks)] {
-			for _, holder := range s.Locate(cluster.ClaimKey(blocks[i].ID.Namespace, blocks[i].ID.Hash), nil) {
-				if finder.trusted[holder.Node] {
-					e.failingDisks[holder.Node] = true
-				}
+	for _, claimants := range finder.findHolders(blocks[:min(len(blocks), lookupChunkBlocks)]) {
+		for _, holder := range claimants.Up {
+			if finder.trusted[holder.Node] {
+				e.failingDisks[holder.Node] = true
 			}
 		}
-	})
+	}
 }
 
 // queryCapacity returns how many bytes each responsive peer can accept. Sessions and unreplicated

@@ -20,7 +20,7 @@ import numpy as np
 from kvtier import _stream
 from kvtier._memory.extents import SLOT, ByteArray, Mapping, SlotTable
 from kvtier._memory.pool import CAPTURES, Pool
-from kvtier._memory.presence import Query
+from kvtier._memory.presence import RUN_BLOCKS, Query
 from kvtier._transport.connection import Connection, Timeouts
 from kvtier._transport.mux import Waiter
 from kvtier._transport.reconnector import Reconnector
@@ -443,7 +443,7 @@ class Client:
             return Prefix(0, 0, ())
 
         request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
-        return self._lookup_in_index(ns, request, 0, report=counted, prefix_only=not all_tiers)
+        return self._lookup_in_index(ns, request, hashes, 0, report=counted, prefix_only=not all_tiers)
 
     def touch(self, ns: Namespace, hashes: Hashes) -> None:
         """Tell the eviction policy that the engine has found a prefix in its own cache. Never blocks.
@@ -464,7 +464,7 @@ class Client:
             conn.reports.add({"request": request, "engine_hit": True}, blocks)
 
     def _lookup_in_index(
-        self, ns: Namespace, request: Fields, parts: int, report: bool, prefix_only: bool
+        self, ns: Namespace, request: Fields, chain: Hashes, parts: int, report: bool, prefix_only: bool
     ) -> Prefix | None:
         """Answer a LookupRequest from the presence table if possible, and then report it if asked to."""
         conn = self._reconnector.conn
@@ -478,7 +478,8 @@ class Client:
                 return None  # the node decides whether that is an error
             query = self._queries[ns.id, parts] = Query(ns, parts or ns.layout.all_parts)
 
-        found = table.lookup(query, request["block_hashes"], request["first_block"], prefix_only=prefix_only)
+        first = request["first_block"]
+        found = table.lookup(query, request["block_hashes"], first, _pack_preceding(chain, first), prefix_only)
         if found is None:
             return None
 
@@ -501,7 +502,8 @@ class Client:
     ) -> Prefix:
         """Report which blocks are cached, without loading or pinning them.
 
-        A local client needs no RPC while the node's presence index is complete.
+        A local client needs no RPC while the node's presence index is complete, unless a peer may have
+        a block that the node lacks.
 
         Args:
             ns: A registered namespace.
@@ -535,9 +537,10 @@ class Client:
         }
         if not ask_node:
             report = counted or mode is not Mode.SET  # the node records nothing for a mere existence check
-            if (found := self._lookup_in_index(ns, request, parts, report, prefix_only=False)) is not None:
+            if (found := self._lookup_in_index(ns, request, hashes, parts, report, prefix_only=False)) is not None:
                 return found
 
+        request["preceding_hashes"] = _pack_preceding(hashes, first_block)
         conn = self._connection()
         response: pb.LookupResponse = conn.unary(
             conn.pages.Lookup, pb.LookupRequest(**request), "lookup", call_timeout or self.timeouts.call
@@ -1014,6 +1017,14 @@ class Client:
         if len(outcomes) != len(hashes):
             raise InvalidError(f"{operation}: got {len(outcomes)} outcomes for {len(hashes)} blocks")
         return decode_item_outcomes(outcomes)
+
+
+def _pack_preceding(hashes: Hashes, first_block: int) -> bytes:
+    """Pack the hashes from the start of first_block's run up to that block. Peers list blocks by run."""
+    start = first_block - first_block % RUN_BLOCKS
+    if isinstance(hashes, bytes):
+        return hashes[start * BLOCK_HASH_BYTES : first_block * BLOCK_HASH_BYTES]
+    return pack_hashes(hashes[start:first_block]) if start < first_block else b""
 
 
 def _pack_from(hashes: Hashes, first_block: int) -> bytes:

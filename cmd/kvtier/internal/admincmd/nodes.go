@@ -21,7 +21,7 @@ func newNodes(out *cli.Output) *cobra.Command {
 		Use:   "nodes",
 		Short: "List the cluster's nodes and their usage",
 		Long: `List the nodes as seen by the node you connect to, with their state, Raft vote, version,
-reachability, tier usage, number of claimed blocks and any problems.
+reachability, tier usage, number of claimed runs of blocks and any problems.
 
 The state is up, draining, left (drained), down, unresponsive (not yet recorded as down), or
 unknown (seen by gossip, but not yet in the directory).`,

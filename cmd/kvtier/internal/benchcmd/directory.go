@@ -26,7 +26,7 @@ The exit code is 1 if a claim is missing or a released claim is still present.`,
 				ExtraClaims:        900_000,
 				PropagationSamples: 200,
 				Failovers:          3,
-				FullBudget:         50_000, // claim limit of the stage that overfills the directory
+				FullBudget:         1500, // claim limit of the stage that overfills the directory
 				Program:            *program,
 				TempDir:            *tempDir,
 				Progress:           onProgress,

@@ -35,7 +35,7 @@ var patches = []patch{
 	{
 		// The directory keeps claims that their holder released.
 		file:        "server/cluster/directory/state/batches.go",
-		anchor:      "before := s.claims.partsOf(&k, n.number)",
+		anchor:      "before := s.claims.claimOf(&k, n.number).Parts",
 		replacement: `if parts.IsEmpty() && failpoint.On("drop-claim-releases") { continue }; $0`,
 	},
 	{

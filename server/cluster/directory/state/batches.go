@@ -7,39 +7,44 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // A node publishes its claims in batches of changes, which it numbers consecutively in each
 // incarnation. If the directory misses a batch, it flags a gap. The node then sends a repair, which
 // replaces all its claims in some digest buckets (see BucketCount).
 
-// ChangeBytes is the encoded size of a claim change: a block key and one 64-bit word of the set of
-// parts that the node holds. Each further word repeats the key.
-const ChangeBytes = 24
+// ChangeBytes is the encoded size of a claim change: an anchor's key, one 64-bit word of the set of
+// parts that the node holds, and the run. Each further word repeats the key and the run.
+const ChangeBytes = runOffset + runs.EncodedBytes
+
+// runOffset is the position of the run in an encoded change.
+const runOffset = 24
 
 // Batch limits keep log entries small and quick to apply.
 const (
 	MaxBatchBytes   = 256 << 10
-	MaxBatchChanges = 4096
+	MaxBatchChanges = 1024
 )
 
 // AppendChange encodes a change for a ClaimBatch. An empty part set releases the claim.
-func AppendChange(b []byte, k ids.BlockKey, parts paging.PartSet) []byte {
-	for word := range max(parts.NumWords(), 1) {
+func AppendChange(b []byte, k ids.BlockKey, c runs.Claim) []byte {
+	for word := range max(c.Parts.NumWords(), 1) {
 		b = append(b, k[:]...)
-		b = binary.LittleEndian.AppendUint64(b, parts.Word(word))
+		b = binary.LittleEndian.AppendUint64(b, c.Parts.Word(word))
+		b = c.Run.Append(b)
 	}
 	return b
 }
 
 // nextChange decodes the first change of b and returns the remaining ones.
-func nextChange(b []byte) (k ids.BlockKey, parts paging.PartSet, rest []byte) {
-	k = ids.BlockKey(b)
+func nextChange(b []byte) (k ids.BlockKey, parts paging.PartSet, run runs.Run, rest []byte) {
+	k, run = ids.BlockKey(b), runs.Decode(b[runOffset:])
 	for word := 0; word < paging.MaxPartWords && len(b) > 0 && ids.BlockKey(b) == k; word++ {
 		parts = parts.WithWord(word, binary.LittleEndian.Uint64(b[len(k):]))
 		b = b[ChangeBytes:]
 	}
-	return k, parts, b
+	return k, parts, run, b
 }
 
 // CutChanges splits encoded changes after at most limit entries, keeping the words of a change
@@ -50,7 +55,7 @@ func CutChanges(b []byte, limit int) (head, rest []byte) {
 		return b, nil
 	}
 
-	// While the cut falls between two words of the same block, move it back.
+	// While the cut falls between two words of the same claim, move it back.
 	for range paging.MaxPartWords - 1 {
 		if ids.BlockKey(b[end:]) == ids.BlockKey(b[end-ChangeBytes:]) {
 			end -= ChangeBytes
@@ -59,7 +64,7 @@ func CutChanges(b []byte, limit int) (head, rest []byte) {
 	return b[:end], b[end:]
 }
 
-// ClaimCost returns how much of the claim budget a block with these parts takes: one claim for each
+// ClaimCost returns how much of the claim budget a run with these parts takes: one claim for each
 // word that is not zero.
 func ClaimCost(parts paging.PartSet) (claims int64) {
 	for word := range parts.NumWords() {
@@ -123,12 +128,12 @@ func (s *State) applyChanges(n *Node, changes []byte) Result {
 
 		s.claims.prefetch(keys[:len(chunk)/ChangeBytes])
 		for len(chunk) > 0 {
-			k, parts, rest := nextChange(chunk)
+			k, parts, run, rest := nextChange(chunk)
 			chunk = rest
 
 			// Only growth is checked against the budget, so a full directory still accepts
 			// releases.
-			before := s.claims.partsOf(&k, n.number)
+			before := s.claims.claimOf(&k, n.number).Parts
 			if growth := ClaimCost(parts) - ClaimCost(before); growth > 0 && s.claims.count+growth > s.maxClaims {
 				result = Full
 				continue
@@ -136,7 +141,7 @@ func (s *State) applyChanges(n *Node, changes []byte) Result {
 
 			// Visit the words of the old part set too, so that those that became empty are removed.
 			for word := range parts.Union(before).NumWords() {
-				s.setClaim(n, k, word, parts.Word(word))
+				s.setClaim(n, claim{key: k, parts: parts.Word(word), tag: wordTag(n.number, word), run: run})
 			}
 		}
 	}
@@ -144,25 +149,26 @@ func (s *State) applyChanges(n *Node, changes []byte) Result {
 }
 
 // setClaim updates one word of a node's part set, together with the node's digest and count.
-func (s *State) setClaim(n *Node, k ids.BlockKey, word int, parts uint64) {
-	before := s.claims.put(k, wordTag(n.number, word), parts)
-	if before == parts {
+func (s *State) setClaim(n *Node, c claim) {
+	before := s.claims.put(c)
+	if before == c || before.parts|c.parts == 0 {
 		return
 	}
 
 	// The digest is an XOR of claim hashes, so XOR removes the old claim and adds the new one.
-	digest := &n.digests[bucketOf(&k)]
-	if before != 0 {
-		*digest ^= claimHash(k, word, before)
+	_, word := splitTag(c.tag)
+	digest := &n.digests[bucketOf(&c.key)]
+	if before.parts != 0 {
+		*digest ^= claimHash(c.key, word, before.parts, &before.run)
 		n.Claims--
 	}
-	if parts != 0 {
-		*digest ^= claimHash(k, word, parts)
+	if c.parts != 0 {
+		*digest ^= claimHash(c.key, word, c.parts, &c.run)
 		n.Claims++
 	}
 
 	if s.watcher != nil {
-		s.watcher(s, k, paging.PartSet{}.WithWord(word, before^parts))
+		s.watcher(s, c.key)
 	}
 }
 
@@ -186,7 +192,7 @@ func (s *State) applyClaimRepair(c *kvtierv1.ClaimRepair) Result {
 
 	// Every claim must be non-empty and belong to a selected bucket.
 	for b := c.GetClaims(); len(b) > 0; {
-		k, parts, rest := nextChange(b)
+		k, parts, _, rest := nextChange(b)
 		if !selected[bucketOf(&k)] || parts.IsEmpty() {
 			return Invalid
 		}
@@ -234,8 +240,7 @@ func (s *State) clearBuckets(n *Node, selected *[BucketCount]bool) {
 		}
 
 		for _, c := range owned {
-			_, word := splitTag(c.tag)
-			s.setClaim(n, c.key, word, 0)
+			s.setClaim(n, claim{key: c.key, tag: c.tag})
 		}
 	}
 }

@@ -5,8 +5,10 @@ import (
 	"math/bits"
 	"slices"
 
+	"github.com/zeebo/xxh3"
+
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // Shards is the number of shards of the claim and session tables. A shard is the unit of resizing
@@ -23,15 +25,16 @@ type Buckets [BucketCount]bool
 
 const bucketsPerShard = BucketCount / Shards
 
-// claim records that a node holds parts of a block. It has no pointers, so the garbage collector
-// does not scan the table.
+// claim records that a node holds parts of a run of blocks. It has no pointers, so the garbage
+// collector does not scan the table.
 //
-// A claim covers one 64-bit word of a part set. A block of more than 64 parts takes one claim for
+// A claim covers one 64-bit word of a part set. A run of more than 64 parts takes one claim for
 // each non-zero word, so that layouts with few parts do not need larger claims.
 type claim struct {
-	key   ids.BlockKey
+	key   ids.BlockKey // the run's anchor
 	parts uint64
 	tag   uint16 // the holder's number and the word's index (see wordTag); 0 marks an empty slot
+	run   runs.Run
 }
 
 // wordShift is the position of the word index in claim.tag. Node numbers stay below it.
@@ -45,7 +48,7 @@ func splitTag(tag uint16) (number uint16, word int) {
 	return tag & (1<<wordShift - 1), int(tag >> wordShift)
 }
 
-// claimTable is a sharded hash table of claims. The claims of one block are adjacent.
+// claimTable is a sharded hash table of claims. The claims of one anchor are adjacent.
 type claimTable struct {
 	shards   [Shards]claimShard
 	count    int64
@@ -115,36 +118,37 @@ func (s *claimShard) find(k *ids.BlockKey, tag uint16) (int, bool) {
 	return i, false
 }
 
-// put sets a claim and returns its previous parts. An empty set removes it.
-func (t *claimTable) put(k ids.BlockKey, tag uint16, parts uint64) (before uint64) {
-	s := &t.shards[shardOf(&k)]
-	if parts == 0 {
-		return t.remove(s, k, tag)
+// put sets a claim and returns its previous value. A claim without parts is removed.
+func (t *claimTable) put(c claim) (before claim) {
+	s := &t.shards[shardOf(&c.key)]
+	if c.parts == 0 {
+		return t.remove(s, c.key, c.tag)
 	}
 
 	// Grow before the load would exceed 0.8, because probes get long beyond that. Growing by a
-	// third keeps the load above 0.6, so a claim takes 40 to 53 bytes.
+	// third keeps the load above 0.6, so a claim takes 130 to 173 bytes.
 	if (s.used+1)*5 > s.homeSlots*4 {
 		s.resize(max(minHomeSlots, s.homeSlots+s.homeSlots/3))
 	}
 
-	i, ok := s.find(&k, tag)
+	i, ok := s.find(&c.key, c.tag)
+	before = claim{key: c.key, tag: c.tag}
 	if ok {
-		before = s.slots[i].parts
+		before = s.slots[i]
 	}
 
 	// A running snapshot must receive the old value before the slot changes.
-	if before != parts {
-		t.notifyCaptures(claim{key: k, parts: before, tag: tag})
+	if before != c {
+		t.notifyCaptures(before)
 	}
 	if ok {
-		s.slots[i].parts = parts
+		s.slots[i] = c
 		return before
 	}
 
-	s.insert(i, claim{key: k, parts: parts, tag: tag})
+	s.insert(i, c)
 	t.count++
-	return 0
+	return before
 }
 
 // notifyCaptures passes a claim's old value to the active captures.
@@ -219,18 +223,18 @@ func (t *claimTable) load(shard int, claims []claim) bool {
 	return true
 }
 
-// remove deletes a claim from shard s and returns its previous parts.
-func (t *claimTable) remove(s *claimShard, k ids.BlockKey, tag uint16) uint64 {
+// remove deletes a claim from shard s and returns its previous value.
+func (t *claimTable) remove(s *claimShard, k ids.BlockKey, tag uint16) claim {
 	if s.used == 0 {
-		return 0
+		return claim{}
 	}
 
 	i, ok := s.find(&k, tag)
 	if !ok {
-		return 0
+		return claim{}
 	}
 
-	before := s.slots[i].parts
+	before := s.slots[i]
 	t.notifyCaptures(s.slots[i])
 	s.used--
 	t.count--
@@ -244,24 +248,24 @@ func (t *claimTable) remove(s *claimShard, k ids.BlockKey, tag uint16) uint64 {
 }
 
 // each calls f with every claim of k, ordered by word and then by node number.
-func (t *claimTable) each(k *ids.BlockKey, f func(tag uint16, parts uint64)) {
+func (t *claimTable) each(k *ids.BlockKey, f func(*claim)) {
 	s := &t.shards[shardOf(k)]
 	if s.used == 0 {
 		return
 	}
 	for i, _ := s.find(k, 0); s.slots[i].key == *k && s.slots[i].tag != 0; i++ {
-		f(s.slots[i].tag, s.slots[i].parts)
+		f(&s.slots[i])
 	}
 }
 
-// partsOf returns the parts of k that a node claims.
-func (t *claimTable) partsOf(k *ids.BlockKey, node uint16) (parts paging.PartSet) {
-	t.each(k, func(tag uint16, mask uint64) {
-		if number, word := splitTag(tag); number == node {
-			parts = parts.WithWord(word, mask)
+// claimOf returns a node's claim under k, with all words of its parts.
+func (t *claimTable) claimOf(k *ids.BlockKey, node uint16) (whole runs.Claim) {
+	t.each(k, func(c *claim) {
+		if number, word := splitTag(c.tag); number == node {
+			whole = runs.Claim{Parts: whole.Parts.WithWord(word, c.parts), Run: c.run}
 		}
 	})
-	return parts
+	return whole
 }
 
 // compare orders claims by key, then by tag.
@@ -285,8 +289,10 @@ func compareResult(less bool) int {
 
 // claimHash returns a claim's contribution to its bucket's digest. Contributions are combined with
 // XOR, so order does not matter.
-func claimHash(k ids.BlockKey, word int, parts uint64) uint64 {
+func claimHash(k ids.BlockKey, word int, parts uint64, run *runs.Run) uint64 {
+	var encoded [runs.EncodedBytes]byte
 	h := binary.LittleEndian.Uint64(k[:]) ^ bits.RotateLeft64(binary.LittleEndian.Uint64(k[8:]), 31)
+	h ^= xxh3.Hash(run.Append(encoded[:0]))
 	h = ((h + uint64(word)) ^ parts*0x9e3779b97f4a7c15) * 0xbf58476d1ce4e5b9
 	h = (h ^ h>>29) * 0x94d049bb133111eb
 	return h ^ h>>32

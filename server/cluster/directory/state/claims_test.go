@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // A batch adds claims only up to the budget, the limit that New is given.
@@ -23,7 +24,7 @@ func TestClaimBudget(t *testing.T) {
 	model.apply(model.joinCommand(0))
 	var changes []byte
 	for i := range 12 {
-		changes = AppendChange(changes, ids.BlockKey{0: byte(i)}, paging.PartMask(1))
+		changes = AppendChange(changes, ids.BlockKey{0: byte(i)}, runs.Claim{Parts: paging.PartMask(1)})
 	}
 
 	batch := statetest.ClaimBatch(node.id, node.incarnation, 1 /* sequence */, changes)
@@ -32,9 +33,9 @@ func TestClaimBudget(t *testing.T) {
 	}
 
 	// A release makes room in the same batch, and a change of parts needs none.
-	changes = AppendChange(nil, ids.BlockKey{0: 0}, paging.PartMask(0))
-	changes = AppendChange(changes, ids.BlockKey{0: 11}, paging.PartMask(1))
-	changes = AppendChange(changes, ids.BlockKey{0: 5}, paging.PartMask(3))
+	changes = AppendChange(nil, ids.BlockKey{0: 0}, runs.Claim{Parts: paging.PartMask(0)})
+	changes = AppendChange(changes, ids.BlockKey{0: 11}, runs.Claim{Parts: paging.PartMask(1)})
+	changes = AppendChange(changes, ids.BlockKey{0: 5}, runs.Claim{Parts: paging.PartMask(3)})
 	batch = statetest.ClaimBatch(node.id, node.incarnation, 2 /* sequence */, changes)
 	if result := model.apply(batch); result != OK || state.Claims() != 10 {
 		t.Fatalf("one released, one claimed: got %v with %d claims, want OK with 10", result, state.Claims())
@@ -89,7 +90,9 @@ func TestClaimTable(t *testing.T) {
 		}
 
 		// Change one claim in both the table and the model. Empty parts delete it.
-		if got := table.put(claimKey.key, uint16(claimKey.node), parts); got != model[claimKey] {
+		if got := table.put(
+			claim{key: claimKey.key, tag: uint16(claimKey.node), parts: parts},
+		).parts; got != model[claimKey] {
 			t.Fatalf("put returned %b, want %b", got, model[claimKey])
 		}
 		if parts == 0 {
@@ -100,7 +103,7 @@ func TestClaimTable(t *testing.T) {
 	}
 
 	for claimKey, parts := range model {
-		if got := table.partsOf(&claimKey.key, uint16(claimKey.node)).Word(0); got != parts {
+		if got := table.claimOf(&claimKey.key, uint16(claimKey.node)).Parts.Word(0); got != parts {
 			t.Fatalf("get %v: %b, want %b", claimKey, got, parts)
 		}
 	}
@@ -129,7 +132,8 @@ func TestPopularBlocks(t *testing.T) {
 		t.Helper()
 		for _, k := range keys {
 			next := node
-			table.each(&k, func(n uint16, parts uint64) {
+			table.each(&k, func(c *claim) {
+				n, parts := c.tag, c.parts
 				if int(n) != next || parts != uint64(next) {
 					t.Fatalf("%v: node %d with parts %b, want node %d", k, n, parts, next)
 				}
@@ -151,16 +155,42 @@ func TestPopularBlocks(t *testing.T) {
 
 	for node := holders; node > 0; node-- {
 		for _, k := range keys {
-			table.put(k, uint16(node), uint64(node))
+			table.put(claim{key: k, tag: uint16(node), parts: uint64(node)})
 		}
 		checkHolders(node, holders-node+1)
 	}
 
 	for node := 1; node < holders; node++ {
 		for _, k := range keys {
-			table.put(k, uint16(node), 0)
+			table.put(claim{key: k, tag: uint16(node)})
 		}
 		checkHolders(node+1, holders-node)
+	}
+}
+
+// A claim whose parts stay the same can still change, and a snapshot must keep its run.
+func TestRunsAreDigestedAndRestored(t *testing.T) {
+	s, k := stateWithClaims(1), statetest.SpreadKey(0)
+	id := s.Nodes()[0].ID
+	before, _ := s.Digests(id)
+
+	want := runs.Claim{Parts: paging.PartsOf(0), Run: runs.Run{Previous: statetest.SpreadKey(1)}}
+	want.Run.Next[0] = 7
+	s.applyChanges(s.nodes[id], AppendChange(nil, k, want))
+
+	var snapshot bytes.Buffer
+	if err := s.Snapshot().Write(&snapshot); err != nil {
+		t.Fatal(err)
+	}
+	restored, err := Restore(&snapshot, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	after, _ := restored.Digests(id)
+	bucket, digest := ClaimDigest(k, want)
+	if got := restored.ClaimOf(id, k); got != want || after[bucket] != digest || digest == before[bucket] {
+		t.Errorf("got %+v with digest %x; want %+v with %x, not %x", got, after[bucket], want, digest, before[bucket])
 	}
 }
 
@@ -172,7 +202,7 @@ func stateWithClaims(n int) *State {
 	mt.apply(mt.joinCommand(0))
 	var b []byte
 	for i := range n {
-		b = AppendChange(b, statetest.SpreadKey(i), paging.PartMask(1))
+		b = AppendChange(b, statetest.SpreadKey(i), runs.Claim{Parts: paging.PartMask(1)})
 		if len(b) == MaxBatchChanges*ChangeBytes || i == n-1 {
 			node.sequence++
 			mt.apply(statetest.ClaimBatch(node.id, node.incarnation, node.sequence, b))
@@ -202,13 +232,12 @@ func benchmarkLocate(b *testing.B, claims int) {
 		keys[i] = statetest.SpreadKey(r.IntN(claims))
 	}
 
-	var counts []int
-	var holders []Holder
 	b.ReportAllocs()
 	offset := 0
 	for b.Loop() {
-		counts, holders = s.LocateAll(keys[offset:offset+512], counts[:0], holders[:0])
-		if len(holders) != 512 {
+		found := 0
+		s.Find(keys, offset, offset+512, func(int, runs.Place, Holder, bool) { found++ })
+		if found != 512 {
 			b.Fatal("a present block was not found")
 		}
 		offset = (offset + 512) % len(keys)
@@ -232,7 +261,7 @@ func benchmarkApply(b *testing.B, claims int, duringSnapshot bool) {
 	for range MaxBatchChanges {
 		k := statetest.SpreadKey(r.IntN(2 * claims))
 		for i := range batches {
-			batches[i] = AppendChange(batches[i], k, paging.PartsOf(i))
+			batches[i] = AppendChange(batches[i], k, runs.Claim{Parts: paging.PartsOf(i)})
 		}
 	}
 
@@ -261,7 +290,7 @@ func crowdedShardState(claims int) *State {
 	for i := range claims {
 		key := statetest.SpreadKey(i)
 		key[15] = 7 // selects the shard
-		s.setClaim(node, key, 0, 1)
+		s.setClaim(node, claim{key: key, tag: node.number, parts: 1})
 	}
 	return s
 }

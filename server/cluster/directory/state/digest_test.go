@@ -8,6 +8,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // digestOf returns a checkpoint's digest as a comparable string.
@@ -42,7 +43,7 @@ func TestDigestCoversSessionsAndClaims(t *testing.T) {
 		f := newSessionFixture(t)
 		open := f.openSession(node1)
 		open.GetSession().Session = session
-		changes := AppendChange(nil, statetest.SpreadKey(key), paging.PartsOf(0))
+		changes := AppendChange(nil, statetest.SpreadKey(key), runs.Claim{Parts: paging.PartsOf(0)})
 		for _, c := range []*kvtierv1.DirectoryCommand{open, statetest.ClaimBatch(ids.NodeID{1}, 1, 1, changes)} {
 			f.mustApply(OK, c)
 		}

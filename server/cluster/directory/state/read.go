@@ -7,64 +7,67 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
-// Locate appends the up or draining nodes that claim a block to out, sorted by ID.
-func (s *State) Locate(k ids.BlockKey, out []Holder) []Holder { return s.locate(&k, out) }
-
-// locate is Locate with the key passed by pointer; see shardOf.
-func (s *State) locate(k *ids.BlockKey, out []Holder) []Holder {
-	first := len(out)
-	s.claims.each(k, func(tag uint16, mask uint64) {
-		number, word := splitTag(tag)
-		n := s.nodesByNumber[number]
-
-		// The claims of a down node stay in the table until the leader drops them, but lookups do
-		// not return them.
-		if n.State != kvtierv1.NodeState_NODE_STATE_UP && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING {
-			return
-		}
-
-		// Each claim covers one 64-bit word of a part set. If an earlier word has already added
-		// this node, merge the parts into that entry.
-		for i := first; word > 0 && i < len(out); i++ {
-			if out[i].Node == n.ID {
-				out[i].Parts = out[i].Parts.WithWord(word, mask)
-				return
-			}
-		}
-		out = append(out, Holder{Node: n.ID, Parts: paging.PartSet{}.WithWord(word, mask)})
-	})
-	if len(out)-first > 1 {
-		slices.SortFunc(out[first:], func(a, b Holder) int { return bytes.Compare(a.Node[:], b.Node[:]) })
-	}
-	return out
-}
-
-// ForEachDownHolder calls f with each down node that claims a block.
-func (s *State) ForEachDownHolder(k ids.BlockKey, f func(node ids.NodeID)) {
-	s.claims.each(&k, func(tag uint16, _ uint64) {
-		number, word := splitTag(tag)
-		// A node has one claim per 64-bit word of its part set. Report it only for the last.
-		isLastWord := word+1 == s.claims.partsOf(&k, number).NumWords()
-		if n := s.nodesByNumber[number]; isLastWord && n.State == kvtierv1.NodeState_NODE_STATE_DOWN {
-			f(n.ID)
+// Locate appends the up or draining nodes that claim a run under an anchor to out, sorted by ID.
+func (s *State) Locate(anchor ids.BlockKey, out []Holder) []Holder {
+	var holders []Holder
+	s.FindAt(runs.Place{Anchor: anchor}, &anchor, func(h Holder, isDown bool) {
+		if !isDown {
+			holders = AddHolder(holders, h)
 		}
 	})
+	return append(out, holders...)
 }
 
-// LocateAll is a batched Locate, about three times as fast. It appends each key's number of holders
-// to counts, and the holders themselves to holders.
-func (s *State) LocateAll(keys []ids.BlockKey, counts []int, holders []Holder) ([]int, []Holder) {
-	for chunk := range slices.Chunk(keys, prefetchBatchKeys) {
-		s.claims.prefetch(chunk)
-		for i := range chunk {
-			before := len(holders)
-			holders = s.locate(&chunk[i], holders)
-			counts = append(counts, len(holders)-before)
-		}
+// AddHolder adds h to holders, which are sorted by ID and have one entry per node.
+func AddHolder(holders []Holder, h Holder) []Holder {
+	i, found := slices.BinarySearchFunc(
+		holders,
+		h,
+		func(a, b Holder) int { return bytes.Compare(a.Node[:], b.Node[:]) },
+	)
+	if !found {
+		return slices.Insert(holders, i, h)
 	}
-	return counts, holders
+	holders[i].Parts = holders[i].Parts.Union(h.Parts)
+	return holders
+}
+
+// Find applies runs.Find to the claims of the nodes that have not left. It may report a holder's parts
+// in several calls. The claims of a down node stay until the leader drops them.
+func (s *State) Find(keys []ids.BlockKey, from, to int, found func(i int, at runs.Place, h Holder, isDown bool)) {
+	index := func(anchor *ids.BlockKey, out []runs.Listing[*claim]) []runs.Listing[*claim] {
+		s.claims.each(anchor, func(c *claim) { out = append(out, runs.Listing[*claim]{Holder: c, Run: &c.run}) })
+		return out
+	}
+
+	for ; from < to; from += prefetchBatchKeys {
+		end := min(from+prefetchBatchKeys, to)
+		s.claims.prefetch(keys[from:end])
+		runs.Find(index, keys, from, end, func(i int, at runs.Place, c *claim) {
+			s.reportHolder(c, func(h Holder, isDown bool) { found(i, at, h, isDown) })
+		})
+	}
+}
+
+// FindAt is like Find for one block whose place is known.
+func (s *State) FindAt(at runs.Place, k *ids.BlockKey, found func(h Holder, isDown bool)) {
+	s.claims.each(&at.Anchor, func(c *claim) {
+		if at.Offset == 0 || c.run.Lists(int(at.Offset), k) {
+			s.reportHolder(c, found)
+		}
+	})
+}
+
+// reportHolder calls found with the holder of c, unless that node has left.
+func (s *State) reportHolder(c *claim, found func(h Holder, isDown bool)) {
+	number, word := splitTag(c.tag)
+	if n := s.nodesByNumber[number]; n.State != kvtierv1.NodeState_NODE_STATE_LEFT {
+		h := Holder{Node: n.ID, Parts: paging.PartSet{}.WithWord(word, c.parts)}
+		found(h, n.State == kvtierv1.NodeState_NODE_STATE_DOWN)
+	}
 }
 
 // Nodes returns copies of the node records in order of id, except those of removed nodes.
@@ -110,10 +113,10 @@ func (s *State) Digests(id ids.NodeID) (*[BucketCount]uint64, bool) {
 }
 
 // ClaimDigest returns a claim's bucket and the value to XOR into that bucket's digest.
-func ClaimDigest(k ids.BlockKey, parts paging.PartSet) (bucket int, contribution uint64) {
-	for word := range parts.NumWords() {
-		if mask := parts.Word(word); mask != 0 {
-			contribution ^= claimHash(k, word, mask)
+func ClaimDigest(k ids.BlockKey, c runs.Claim) (bucket int, contribution uint64) {
+	for word := range c.Parts.NumWords() {
+		if mask := c.Parts.Word(word); mask != 0 {
+			contribution ^= claimHash(k, word, mask, &c.Run)
 		}
 	}
 	return bucketOf(&k), contribution
@@ -158,23 +161,23 @@ func NodeStateName(s kvtierv1.NodeState) string {
 	}
 }
 
-// ClaimedParts returns the parts of a block that a node claims, regardless of the node's state.
-func (s *State) ClaimedParts(id ids.NodeID, k ids.BlockKey) paging.PartSet {
+// ClaimOf returns a node's claim under an anchor, regardless of the node's state.
+func (s *State) ClaimOf(id ids.NodeID, anchor ids.BlockKey) runs.Claim {
 	n := s.nodes[id]
 	if n == nil {
-		return paging.PartSet{}
+		return runs.Claim{}
 	}
-	return s.claims.partsOf(&k, n.number)
+	return s.claims.claimOf(&anchor, n.number)
 }
 
-// ClaimsOf calls f with each block that a node claims in the given shard.
+// ClaimsOf calls f with each anchor that a node claims in the given shard.
 func (s *State) ClaimsOf(id ids.NodeID, shard int, f func(ids.BlockKey)) {
 	n := s.nodes[id]
 	if n == nil {
 		return
 	}
 
-	// A block with more than 64 parts can have several adjacent claims. Report it only once.
+	// A run with more than 64 parts can have several adjacent claims. Report it only once.
 	var last *ids.BlockKey
 	slots := s.claims.shards[shard].slots
 	for i := range slots {

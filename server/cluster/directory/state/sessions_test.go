@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // Names for the arguments of the command builders. The fixture joins node1 to node4.
@@ -557,7 +558,7 @@ func TestReplicasUseLeadersClaimBudget(t *testing.T) {
 
 		var changes []byte
 		for i := range byte(10) {
-			changes = AppendChange(changes, ids.BlockKey{i}, paging.PartsOf(0))
+			changes = AppendChange(changes, ids.BlockKey{i}, runs.Claim{Parts: paging.PartsOf(0)})
 		}
 
 		r, err := s.Apply(&kvtierv1.DirectoryCommand{MaxClaims: 5, Command: &kvtierv1.DirectoryCommand_ClaimBatch{

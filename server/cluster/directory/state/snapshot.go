@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // A snapshot is a stream of length-prefixed DirectoryRecord messages: a header, the records of each
@@ -26,9 +27,9 @@ const snapshotVersion = 1
 
 // Snapshot record sizes.
 const (
-	claimRecordBytes       = 26      // one claim: key 16, parts 8, tag 2
-	claimsPerRecord        = 8192    // 208 KiB
-	maxSnapshotRecordBytes = 4 << 20 // anything longer is corrupt
+	claimRecordBytes       = ChangeBytes + 2 // one claim: a change and the tag
+	claimsPerRecord        = 2048            // 208 KiB
+	maxSnapshotRecordBytes = 4 << 20         // anything longer is corrupt
 	requestsPerRecord      = 16384
 	maxSnapshotRecords     = 1 << 24
 )
@@ -254,6 +255,7 @@ func encodeClaims(shard int, claims []claim) *kvtierv1.ClaimsRecord {
 	for i := range claims {
 		b = append(b, claims[i].key[:]...)
 		b = binary.LittleEndian.AppendUint64(b, claims[i].parts)
+		b = claims[i].run.Append(b)
 		b = binary.LittleEndian.AppendUint16(b, claims[i].tag)
 	}
 	return &kvtierv1.ClaimsRecord{Shard: uint32(shard), Claims: b}
@@ -451,7 +453,7 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 		if !knownNode || parts == 0 || shardOf(&k) != int(r.GetShard()) {
 			return fmt.Errorf("claim of %v by node number %d: %w", k, number, paging.ErrCorrupt)
 		}
-		claims = append(claims, claim{key: k, parts: parts, tag: tag})
+		claims = append(claims, claim{key: k, parts: parts, tag: tag, run: runs.Decode(b[runOffset:])})
 	}
 
 	if !s.claims.load(int(r.GetShard()), claims) {
@@ -462,7 +464,7 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 	for _, c := range claims {
 		number, word := splitTag(c.tag)
 		n := s.nodesByNumber[number]
-		n.digests[bucketOf(&c.key)] ^= claimHash(c.key, word, c.parts)
+		n.digests[bucketOf(&c.key)] ^= claimHash(c.key, word, c.parts, &c.run)
 		n.Claims++
 	}
 	return nil

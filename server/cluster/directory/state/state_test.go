@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // claimingNode is a simulated node that sends claim batches, with its last sequence number.
@@ -94,7 +95,7 @@ func (mt *modelTest) randomBatch(i, changes int) (*kvtierv1.DirectoryCommand, fu
 			parts = parts.With(mt.r.IntN(paging.MaxParts))
 		}
 		seen[k] = parts
-		b = AppendChange(b, k, parts)
+		b = AppendChange(b, k, runs.Claim{Parts: parts})
 	}
 
 	updateModel := func() {
@@ -130,7 +131,7 @@ func (mt *modelTest) checkAgainstModel(t *testing.T) {
 
 	var digests [64][BucketCount]uint64
 	for mk, parts := range mt.model {
-		bucket, c := ClaimDigest(mk.key, parts)
+		bucket, c := ClaimDigest(mk.key, runs.Claim{Parts: parts})
 		digests[mk.node][bucket] ^= c
 		holders := mt.replicas[0].Locate(mk.key, nil)
 		found := false
@@ -207,7 +208,7 @@ func (mt *modelTest) sendRepair(t *testing.T, i int) {
 
 	for mk, parts := range mt.model {
 		if b := bucketOf(&mk.key); mk.node == i && from <= b && b < to {
-			claims = AppendChange(claims, mk.key, parts)
+			claims = AppendChange(claims, mk.key, runs.Claim{Parts: parts})
 		}
 	}
 
@@ -366,7 +367,7 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 	replica := model.replicas[0]
 	key := ids.BlockKey{1}
 	for i, node := range model.nodes {
-		changes := AppendChange(nil, key, paging.PartMask(uint64(i+1)))
+		changes := AppendChange(nil, key, runs.Claim{Parts: paging.PartMask(uint64(i + 1))})
 		model.apply(statetest.ClaimBatch(node.id, node.incarnation, 1 /* sequence */, changes))
 	}
 

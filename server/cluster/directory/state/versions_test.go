@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 var rewrite = flag.Bool("rewrite", false, "regenerate this version's fixtures; allowed only before its release")
@@ -59,7 +60,7 @@ func sampleCommands() []*kvtierv1.DirectoryCommand {
 	joinA.GetJoinNode().Capacity = []*kvtierv1.TierCapacity{{Tier: kvtierv1.Tier_TIER_RAM, Bytes: 1 << 30}}
 	changes := func(from, to int, parts paging.PartSet) (batch []byte) {
 		for i := from; i < to; i++ {
-			batch = AppendChange(batch, statetest.SpreadKey(i), parts)
+			batch = AppendChange(batch, statetest.SpreadKey(i), runs.Claim{Parts: parts})
 		}
 		return batch
 	}
@@ -309,7 +310,7 @@ func checkCounts(t *testing.T, s *State) {
 			if digests[number] == nil {
 				digests[number] = new([BucketCount]uint64)
 			}
-			bucket, contribution := ClaimDigest(c.key, paging.PartSet{}.WithWord(word, c.parts))
+			bucket, contribution := ClaimDigest(c.key, runs.Claim{Parts: paging.PartSet{}.WithWord(word, c.parts)})
 			digests[number][bucket] ^= contribution
 		}
 	}

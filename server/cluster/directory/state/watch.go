@@ -3,11 +3,12 @@ package state
 import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
-// ClaimWatcher is called after a node has gained or lost the changed parts of a block. It may read
-// s, and must be quick.
-type ClaimWatcher func(s *State, k ids.BlockKey, changed paging.PartSet)
+// ClaimWatcher is called after a node's claim under an anchor has changed. It may read s, and must be
+// quick.
+type ClaimWatcher func(s *State, anchor ids.BlockKey)
 
 // WatchClaims makes Apply call w, and reports whether s had no watcher before. It may run
 // concurrently with reads, but not with Apply or itself.
@@ -21,18 +22,18 @@ func (s *State) WatchClaims(w ClaimWatcher) (isFirst bool) {
 func (s *State) ReplayClaims(shard int, tenant paging.TenantTag, w ClaimWatcher) {
 	for _, c := range s.claims.shards[shard].slots {
 		if c.tag != 0 && c.key.Tenant() == tenant {
-			_, word := splitTag(c.tag)
-			w(s, c.key, paging.PartSet{}.WithWord(word, c.parts))
+			w(s, c.key)
 		}
 	}
 }
 
-// ClaimedByOthers returns the parts of a block that nodes other than self claim, in whatever state.
-func (s *State) ClaimedByOthers(self ids.NodeID, k ids.BlockKey) (parts paging.PartSet) {
-	s.claims.each(&k, func(tag uint16, mask uint64) {
-		if number, word := splitTag(tag); s.nodesByNumber[number].ID != self {
-			parts = parts.WithWord(word, parts.Word(word)|mask)
+// ReachOfOthers returns how far the runs reach that nodes other than self, in whatever state, claim
+// under an anchor.
+func (s *State) ReachOfOthers(self ids.NodeID, anchor ids.BlockKey) (reach runs.Reach) {
+	s.claims.each(&anchor, func(c *claim) {
+		if number, _ := splitTag(c.tag); s.nodesByNumber[number].ID != self {
+			reach = reach.With(&c.run)
 		}
 	})
-	return parts
+	return reach
 }

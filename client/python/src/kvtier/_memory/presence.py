@@ -2,6 +2,9 @@
 
 docs/reference/formats.md specifies the table. An entry describes a group of up to 12 parts of one
 block, so a set of parts is an array of one mask per group here, and a chain has one row per block.
+
+Of remote blocks, the table lists only the runs. If one of them could change an answer, the node must
+give it.
 """
 
 from __future__ import annotations
@@ -17,12 +20,15 @@ from kvtier.types import BLOCK_HASH_BYTES, Namespace, Tier, part_numbers
 
 Words = npt.NDArray[np.uint64]
 
+RUN_BLOCKS = 32  # runs are cut at multiples of this position
+
 _BUCKET_SLOTS = 8
 _GROUP_PARTS = 12
 _GROUP_MASK = (1 << _GROUP_PARTS) - 1
 _ON_DEVICES = 1 << 2 * _GROUP_PARTS
 _VALUE_MASK = 2 * _ON_DEVICES - 1
-_REMOTE_GROUPS = 32
+_REMOTE_GROUP = 32
+_REACHES_BACK = 1 << 6
 _GROUP_STEP = 0x9E3779B97F4A7C15
 _MIX = 0xBF58476D1CE4E5B9
 _WORD_MASK = (1 << 64) - 1
@@ -38,9 +44,8 @@ _MIX_WORD = np.array(_MIX, np.uint64)
 _MAX_VALUE = np.array(_VALUE_MASK, np.uint64)
 _FINGERPRINT_MASK = np.array(_WORD_MASK - _VALUE_MASK, np.uint64)
 
-# Words of the header, and the values of the second one.
+# Words of the header.
 _VERSION, _PEERS, _NAMESPACES = 0, 1, 2
-_NO_PEERS, _PEER_UNREACHABLE = 0, 2
 
 
 class Query:
@@ -51,7 +56,7 @@ class Query:
         groups = range(-(-len(ns.layout.parts) // _GROUP_PARTS))
         seed = int.from_bytes(ns.id[:8], "little")
         self.local_offsets = np.array([seed + group * _GROUP_STEP & _WORD_MASK for group in groups], np.uint64)
-        self.remote_offsets = self.local_offsets + np.uint64(_REMOTE_GROUPS * _GROUP_STEP & _WORD_MASK)
+        self.remote_offset = np.array([seed + _REMOTE_GROUP * _GROUP_STEP & _WORD_MASK], np.uint64)
 
         # Parts of the same window and blocks per page are needed at the same positions.
         self.kinds: dict[tuple[int, int], Words] = {}
@@ -104,20 +109,23 @@ class PresenceTable:
         """A counter that changes when one of the tenant's namespaces may have a new sibling."""
         return self._header[_NAMESPACES]
 
-    def lookup(self, query: Query, hashes: bytes, first: int, prefix_only: bool) -> tuple[int, bytes] | None:
-        """Return the usable prefix and each block's tier, or None if the table may be wrong.
+    def lookup(
+        self, query: Query, hashes: bytes, first: int, preceding: bytes, prefix_only: bool
+    ) -> tuple[int, bytes] | None:
+        """Return the usable prefix and each block's tier, or None if only the node can tell.
 
-        hashes start at chain position first. With prefix_only, tiers beyond the prefix may be NONE.
+        hashes start at chain position first, and preceding holds the earlier hashes of that block's
+        run. With prefix_only, tiers beyond the prefix may be NONE.
         """
         version, peers = self._header[_VERSION], self._header[_PEERS]
         if not version or len(hashes) > query.max_blocks * BLOCK_HASH_BYTES:
             return None
 
         result: tuple[int, bytes] | None
-        if prefix_only and self._lacks_first_block(query, hashes, peers):
+        if prefix_only and not (peers and preceding) and self._lacks_first_block(query, hashes, peers):
             result = 0, bytes(len(hashes) // BLOCK_HASH_BYTES)
         else:
-            result = self._lookup_all(query, hashes, first, peers)
+            result = self._lookup_all(query, hashes, first, preceding if peers else b"", peers, prefix_only)
         return result if self._header[_VERSION] == version else None
 
     def _lacks_first_block(self, query: Query, hashes: bytes, peers: int) -> bool:
@@ -125,19 +133,22 @@ class PresenceTable:
         if query.essential is None:
             return False
 
-        offset, bit = query.essential
-        digest = sum(map(operator.mul, _HASH_WORDS.unpack_from(hashes), _MULTIPLIERS), offset)
-        for group in (0,) if peers == _NO_PEERS else (0, _REMOTE_GROUPS):
-            key = digest + group * _GROUP_STEP & _WORD_MASK
+        digest = sum(map(operator.mul, _HASH_WORDS.unpack_from(hashes), _MULTIPLIERS))
+        probes = [query.essential, (int(query.remote_offset[0]), _VALUE_MASK)] if peers else [query.essential]
+        for offset, bits in probes:
+            key = digest + offset & _WORD_MASK
             mixed = (key ^ key >> 32) * _MIX & _WORD_MASK
             for half in (mixed & 0xFFFFFFFF, mixed >> 32):
                 for entry in _BUCKET.unpack_from(self._bucket_bytes, (half * len(self._buckets) >> 32) * _BUCKET.size):
-                    if entry & bit and entry ^ key <= _VALUE_MASK:
+                    if entry & bits and entry ^ key <= _VALUE_MASK:
                         return False
         return True
 
-    def _lookup_all(self, query: Query, hashes: bytes, first: int, peers: int) -> tuple[int, bytes] | None:
-        digests = np.frombuffer(hashes, "<u4").reshape(-1, len(_MULTIPLIERS)) @ _MULTIPLIER_COLUMN
+    def _lookup_all(
+        self, query: Query, hashes: bytes, first: int, preceding: bytes, peers: int, prefix_only: bool
+    ) -> tuple[int, bytes] | None:
+        chain = np.frombuffer(preceding + hashes, "<u4").reshape(-1, len(_MULTIPLIERS)) @ _MULTIPLIER_COLUMN
+        digests = chain[len(preceding) // BLOCK_HASH_BYTES :]
         blocks = len(digests)
         local = self._values(digests + query.local_offsets)
 
@@ -146,30 +157,37 @@ class PresenceTable:
             found = local.tobytes()
             hits = int(np.count_nonzero(local)) // local.shape[1]
             is_local_prefix = found == (row * hits).ljust(len(found), b"\0")
-            is_final = hits == blocks or peers == _NO_PEERS
-            if is_local_prefix and (is_final or not self._values(digests[hits:] + query.remote_offsets).any()):
+            if is_local_prefix:
+                if peers and hits < blocks and self._may_be_remote(query, chain, blocks - hits).any():
+                    return None
                 return hits, (_IN_RAM * hits).ljust(blocks, b"\0")
 
-        pages = query.pages(first, blocks)
-        available = local
-        if peers != _NO_PEERS and (pages & ~local).any():
-            available = local | self._values(digests + query.remote_offsets)
-            if peers == _PEER_UNREACHABLE and (pages & available & ~local).any():
+        missing = query.pages(first, blocks) & ~local
+        usable = query.usable_prefix(first, missing)
+        needed = query.pages(first, blocks, usable)
+        if peers and missing.any() and (remote := self._may_be_remote(query, chain, blocks)).any():
+            extends_prefix = query.usable_prefix(first, missing * ~remote[:, None]) > usable
+            changes_tiers = not prefix_only and missing[usable:][remote[usable:]].any()
+            if extends_prefix or changes_tiers:
                 return None
-        usable = query.usable_prefix(first, pages & ~available)
 
         # A block's tier is the fastest one that has all of its needed parts, and at least one part.
-        needed = query.pages(first, blocks, usable)
         memory = local >> _GROUP_PARTS
         tiers = np.zeros(blocks, np.uint8)
-        for tier, parts, nonempty in (
-            (Tier.REMOTE, available, needed),
-            (Tier.NVME, local, local),
-            (Tier.RAM, memory, memory),
-            (Tier.HBM, devices := memory * (local >= _ON_DEVICES), devices),
-        ):
-            tiers[(nonempty & _GROUP_MASK).any(axis=1) & ~(needed & ~parts).any(axis=1)] = tier
+        devices = memory * (local >= _ON_DEVICES)
+        for tier, parts in ((Tier.NVME, local), (Tier.RAM, memory), (Tier.HBM, devices)):
+            tiers[(parts & _GROUP_MASK).any(axis=1) & ~(needed & ~parts).any(axis=1)] = tier
         return usable, tiers.tobytes()
+
+    def _may_be_remote(self, query: Query, digests: Words, last: int) -> npt.NDArray[np.bool_]:
+        """Return for each of a chain's last blocks whether a remote run may list it."""
+        reaches = self._values(digests[-last - RUN_BLOCKS :] + query.remote_offset).ravel()
+        covered = np.zeros(len(reaches), np.bool_)
+        for anchor in reaches.nonzero()[0].tolist():
+            reach = int(reaches[anchor])
+            start = max(anchor - RUN_BLOCKS + 1, 0) if reach & _REACHES_BACK else anchor
+            covered[start : anchor + reach % _REACHES_BACK] = True
+        return covered[-last:]
 
     def _values(self, keys: Words) -> Words:
         """Return the value of each key, or 0 if it has no entry."""
