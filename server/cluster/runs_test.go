@@ -150,6 +150,10 @@ func TestDefaultBudgetListsFullNodes(t *testing.T) {
 				written[node] = map[uint64]bool{}
 			}
 
+			if len(written[node]) > 2*blocksPerNode {
+				continue
+			}
+
 			first := len(r.Blocks)
 			for ; first > 0 && !written[node][r.Blocks[first-1]]; first-- {
 				written[node][r.Blocks[first-1]] = true
@@ -164,13 +168,15 @@ func TestDefaultBudgetListsFullNodes(t *testing.T) {
 				time.Sleep(20 * time.Millisecond)
 			}
 		}
-		time.Sleep(5 * time.Second)
 
 		for i, holder := range tc.Nodes {
-			stored, listed := holder.countListed()
-			t.Logf("node %d: %d blocks written, %d stored, %d listed", i, len(written[i]), stored, listed)
-			if len(written[i]) < blocksPerNode || stored < blocksPerNode*3/4 || listed < stored*9/10 {
-				t.Errorf("node %d lists %d of its %d blocks, want 90%% of a full disk", i, listed, stored)
+			var stored, listed int
+			tc.Eventually(repairPeriod, "90% of the node's blocks to be listed", func() bool {
+				stored, listed = holder.countListed()
+				return listed >= stored*9/10
+			})
+			if stored < blocksPerNode*3/4 || len(written[i]) <= stored {
+				t.Errorf("node %d stores %d of %d written blocks, want it to be full", i, stored, len(written[i]))
 			}
 		}
 	})

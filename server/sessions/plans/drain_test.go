@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -704,6 +705,34 @@ func TestDrainConfirmsCopiesBeyondTheClaimBudget(t *testing.T) {
 		leader := tc.Leader()
 		if p := leader.waitForPlanState(leader.startDrain(drained, nil), planDone); p.GetRemainingBytes() != 0 {
 			t.Errorf("got plan %v, want no remaining bytes", p)
+		}
+	})
+}
+
+// A peer's run lists a block of another branch that has the same fingerprint. The drain still copies it.
+func TestDrainCopiesABlockThatAClaimListsByMistake(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		peer, drained := tc.Leader(), tc.Follower()
+		theirs := chain(1, 3)
+		peer.Write(theirs, 0, clustertest.Page)
+
+		// A fingerprint is the first two bytes of a claim key.
+		listed, ours := cluster.ClaimKey(tc.NamespaceID, theirs[1]), chain(1, 2)
+		for i := 0; ; i++ {
+			ours[1] = clustertest.Chain(2, i, 1)[0]
+			if k := cluster.ClaimKey(tc.NamespaceID, ours[1]); [2]byte(k[:]) == [2]byte(listed[:]) {
+				break
+			}
+		}
+		drained.Write(ours, 0, clustertest.Page)
+		tc.Eventually(10*time.Second, "both nodes to be listed for the block", func() bool {
+			return len(drained.Cluster.FindClaimants(cluster.ClaimKeys(tc.NamespaceID, ours))[1].Up) == 2
+		})
+
+		peer.waitForPlanState(peer.startDrain(drained, nil), planDone)
+		if got := peer.ReadLocal(ours); got != len(ours) {
+			t.Errorf("the peer has %d of the drained node's %d blocks", got, len(ours))
 		}
 	})
 }
