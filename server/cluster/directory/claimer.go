@@ -45,7 +45,7 @@ type ClaimerConfig struct {
 }
 
 const (
-	maxPending            = 1 << 18               // queued changes; further ones are left to reconciliation
+	maxPending            = 1 << 20               // queued changes; further ones are left to reconciliation
 	maxBatchesPerProposal = 4                     // as many as fit in a command
 	minReconcileInterval  = 5 * time.Second       // rate-limits RequestReconcile
 	repairDelay           = 50 * time.Millisecond // pause between the entries of a repair
