@@ -2,6 +2,7 @@ package bench
 
 import (
 	"fmt"
+	"math"
 	"time"
 
 	"github.com/kvtier/kvtier/bench/report"
@@ -32,7 +33,7 @@ func Simulate(cfg SimulateConfig) (*SimulateReport, error) {
 	// Without a Source, a node cannot read from its peers.
 	cluster := sim.Cluster{Nodes: cfg.Nodes, Route: route}
 	if !cfg.NoDirectory {
-		cluster.Source = leastLoaded
+		cluster.Source, cluster.Pool = leastLoaded, &sim.Pool{SpillRate: math.MaxInt32} // no block size, so no limit
 	}
 
 	trace := sim.Trace{Requests: cfg.Trace.Requests, BlockTokens: cfg.BlockTokens}

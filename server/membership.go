@@ -153,6 +153,7 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcAddr net.
 		Aliases:            tiers.aliases,
 		OnPull:             tiers.presence.Suspend,
 		MigrationBandwidth: int64(j.cfg.MigrationBandwidth),
+		SpillBandwidth:     int64(j.cfg.SpillBandwidth),
 		ElectionTimeout:    j.cfg.ElectionTimeout,
 		PeerTimeout:        j.cfg.PeerTimeout,
 		PeerConnections:    j.cfg.PeerConnections,

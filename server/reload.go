@@ -121,6 +121,7 @@ func (s *Server) applyConfig(cfg *config.Config) error {
 	s.tiers.disks.SetWriteBudget(int64(cfg.NVMeWriteBudget))
 	if node := s.member.ref.Node(); node != nil {
 		node.SetMigrationBandwidth(int64(cfg.MigrationBandwidth))
+		node.SetSpillBandwidth(int64(cfg.SpillBandwidth))
 	}
 	if level := s.tiers.opts.LogLevel; level != nil {
 		_ = level.UnmarshalText([]byte(cfg.LogLevel)) // the loader has checked it

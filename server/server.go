@@ -291,6 +291,7 @@ func (s *Server) startClusterMember(ctx context.Context, port *peer.Mux) error {
 	node := s.member.ref.Node()
 	node.SetPlacement(s.attachments.Load().Placement)
 	node.SetMigrationBandwidth(int64(s.live.current().MigrationBandwidth))
+	node.SetSpillBandwidth(int64(s.live.current().SpillBandwidth))
 	s.member.queries.ready.Store(true)
 	s.workers.Go(func() { s.member.joiner.persistPeersLoop(node.Members(), s.ctx.Done()) })
 	s.workers.Go(func() { s.member.readiness.run(s.ctx, node, s.member.sessions, s.log) })

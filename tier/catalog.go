@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/speed"
 )
 
@@ -29,6 +30,7 @@ type catalog struct {
 	dirty      dirtyQueues
 	changes    changeLog
 	history    history
+	pool       poolState
 	spaceFreed broadcast // a write-back or offload has ended, so an allocation may succeed now
 	loadEnded  broadcast // a load or a lease has ended, so a waiting load may fit now
 	metrics    *Metrics
@@ -42,6 +44,7 @@ func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 	c := &catalog{index: newIndex(), disks: newDiskSet(cfg.Disks), metrics: metrics}
 	c.changes = changeLog{enabled: cfg.TrackChanges, signal: make(chan struct{}, 1)}
 	c.index.onLink = c.blockLinked
+	c.pool.signal = make(chan struct{}, 1)
 
 	newMemoryLevel := func(kind paging.Tier, a Arena) *level {
 		budget := a.Usage().BudgetBytes
@@ -62,6 +65,7 @@ func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 
 	c.levels = append(c.levels, c.devices...)
 	c.levels = append(c.levels, c.ram, c.disk)
+	c.lastLevel().isLast = true
 	return c
 }
 
@@ -227,6 +231,9 @@ func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
 	l.shareOf(b).reserved -= n.slotBytes[part]
 	l.addPage(b, part, ref)
 	c.blockChanged(b)
+	if l.isLast {
+		c.countStored(b, n.slotBytes[part])
+	}
 	if l == c.ram {
 		c.markDirty(b, flushEventually)
 		c.onPublish(b, part)
@@ -413,7 +420,25 @@ const metaRefreshSeconds = 600
 // that served it, where the block would otherwise look cold.
 func (c *catalog) recordHit(h hit) {
 	b := h.block
+
+	// A peer that reads an outgoing block has a copy afterwards, so this one is needed even less.
+	if h.byPeer && b.has(outgoing) {
+		return
+	}
+	if b.has(offered | outgoing) {
+		c.cancelOffer(b)
+		defer c.lastLevel().addToPolicy(b, policy.Access{}) // unless the hit counts, which does it better
+	}
+	if !h.byPeer {
+		c.lastLevel().shareOf(b).usedLocallyAt = h.at
+	}
 	c.restore(b)
+	if b.has(spilledIn) {
+		b.flags &^= spilledIn
+		if cp := c.ram.copyOf(b); cp != nil && !h.byPeer {
+			cp.flags &^= evictPending
+		}
+	}
 	if h.level.kind == paging.TierHBM {
 		h.level.copyOf(b).flags &^= evictPending
 		h.level.recordHit(h)
@@ -426,7 +451,7 @@ func (c *catalog) recordHit(h hit) {
 
 	// Update the last use on disk at the first hit, and then once per metaRefreshSeconds.
 	staleOnDisk := b.hits == 0 || b.lastUsed/metaRefreshSeconds != h.now/metaRefreshSeconds
-	b.lastUsed = h.now
+	b.lastUsed, b.usedAt = h.now, h.at
 	b.hits = min(b.hits, math.MaxUint8-1) + 1
 	if len(c.disks) == 0 {
 		return

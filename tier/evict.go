@@ -365,7 +365,7 @@ func (e *evictor) addBlockLocked(n *namespace, hash *paging.BlockHash, position 
 
 	b := c.index.insert(n, hash)
 	b.position = uint32(position)
-	b.lastUsed = now
+	b.lastUsed, b.usedAt = now, preciseTimeOf(time.Now())
 	return b
 }
 

@@ -107,7 +107,12 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 			assertf(blockCopy != nil && b.has(interior), "block %d is listed as spare in %v", b.id, lvl.kind)
 		}
 		if hasKey(lvl.shareOf(b).lowValue.entries, b.id) {
-			assertf(blockCopy != nil && b.has(lowValue), "block %d is listed as low-value in %v", b.id, lvl.kind)
+			assertf(
+				blockCopy != nil && (b.has(lowValue) || lvl.isOutgoing(b)),
+				"block %d is listed as low-value in %v",
+				b.id,
+				lvl.kind,
+			)
 		}
 		if blockCopy == nil {
 			assertf(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, lvl.kind)
@@ -132,8 +137,12 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 		if blockCopy.pins == 0 {
 			assertf(blockCopy.units > 0 && arriving.IsEmpty() && !blockCopy.has(hidden) && !b.has(dropped),
 				"%s is unpinned, but is empty, loading, hidden or dropped", label)
-			assertf(blockCopy.has(inPolicy) || h.recovery.hasUnorderedBlocks,
-				"%s is unpinned but not in the policy", label)
+			assertf(
+				blockCopy.has(inPolicy) || hasKey(lvl.shareOf(b).lowValue.entries, b.id) ||
+					h.recovery.hasUnorderedBlocks,
+				"%s is unpinned but not in the policy",
+				label,
+			)
 		}
 
 		*share.counter(blockCopy) += blockCopy.bytes()

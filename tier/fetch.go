@@ -114,12 +114,13 @@ func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*PinnedPages, 
 // other engines. The plan can therefore be stale. Only a row that is marked ready, which implies
 // pinned, is certain to be returned.
 type fetch struct {
-	h      *Hierarchy
-	req    FetchRequest
-	ns     *namespace
-	parts  paging.PartSet
-	target *level // where the pages must end up
-	now    uint32 // start of the call, Unix seconds
+	h       *Hierarchy
+	req     FetchRequest
+	ns      *namespace
+	parts   paging.PartSet
+	target  *level // where the pages must end up
+	now     uint32 // start of the call, Unix seconds
+	started preciseTime
 
 	mayLoad bool // as requested; req.ResidentOnly is also set when time runs out
 
@@ -250,13 +251,16 @@ func (f *fetch) validateLocked() (err error) {
 			len(req.Positions), len(req.Hashes), paging.ErrInvalid)
 	case req.Parents != nil && len(req.Parents) != len(req.Hashes):
 		return fmt.Errorf("%d parents for %d blocks: %w", len(req.Parents), len(req.Hashes), paging.ErrInvalid)
+	case req.Spilled != nil && len(req.Spilled) != len(req.Hashes):
+		return fmt.Errorf("%d spilled blocks for %d hashes: %w", len(req.Spilled), len(req.Hashes), paging.ErrInvalid)
 	case req.Positions != nil:
 		if err := f.ns.checkRequest(1, int(slices.Max(req.Positions)), f.parts); err != nil {
 			return err
 		}
 	}
 
-	f.now = nowSeconds()
+	now := time.Now()
+	f.now, f.started = uint32(now.Unix()), preciseTimeOf(now)
 	f.ns.lastUsed = f.now
 	return nil
 }
@@ -613,7 +617,7 @@ func (f *fetch) buildResultLocked() *PinnedPages {
 	if !f.req.Migration {
 		h.metrics.countFetch(requested, pinned)
 		f.countTrafficLocked(pinned)
-	} else if f.target == h.catalog.ram {
+	} else if f.target == h.catalog.ram && f.req.Spilled == nil {
 		h.metrics.MigratedBlocks += int64(pinned.UsableBlocks)
 	}
 	return pinned
@@ -653,6 +657,7 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 			block:  b,
 			level:  f.target,
 			now:    f.now,
+			at:     f.started,
 			length: int32(f.req.FirstBlock + len(f.rows)),
 			remote: f.rows[i].from == paging.TierRemote,
 

@@ -21,11 +21,12 @@ const (
 	RemovalIncomplete                      // some parts did not arrive in time
 	RemovalLeaseLost                       // evicted after its lease was revoked
 	RemovalPending                         // not removed: still being written
+	RemovalHandedOver                      // evicted after a peer had promised to keep it
 )
 
 // String returns the name used in CLI output.
 func (c RemovalReason) String() string {
-	return [...]string{"unknown", "evicted", "dropped", "unfinished", "lease lost", "being written"}[c]
+	return [...]string{"unknown", "evicted", "dropped", "unfinished", "lease lost", "being written", "handed over"}[c]
 }
 
 // RemovalRecord describes when and why a block last left this node, and what is stored now.
@@ -56,6 +57,8 @@ func removalReasonOf(b *block, evicted bool) RemovalReason {
 	switch {
 	case b.has(incomplete):
 		return RemovalIncomplete
+	case evicted && b.has(keptByPeer):
+		return RemovalHandedOver
 	case evicted:
 		return RemovalEvicted
 	}

@@ -16,17 +16,18 @@ type blockID = uint32
 // scans it. A *block stays valid across an unlock only while one of its copies is pinned.
 type block struct {
 	hash     paging.BlockHash
-	id       blockID  // 0 in a free record
-	version  uint32   // incremented on removal, to detect stale references
-	ns       uint32   // namespace number
-	sums     uint32   // row in index.sums that holds its page checksums
-	position uint32   // position in its chain
-	lastUsed uint32   // Unix seconds
-	ramCopy  uint32   // row in the RAM level, or 0
-	diskCopy uint32   // row in the disk level, or 0
-	devices  uint32   // bit i is set if device i has a copy
-	parent   blockRef // see parents.go
-	child    blockID  // the block that was linked to it last; see index.childOf
+	id       blockID     // 0 in a free record
+	version  uint32      // incremented on removal, to detect stale references
+	ns       uint32      // namespace number
+	sums     uint32      // row in index.sums that holds its page checksums
+	position uint32      // position in its chain
+	lastUsed uint32      // Unix seconds
+	usedAt   preciseTime // the same on a finer clock
+	ramCopy  uint32      // row in the RAM level, or 0
+	diskCopy uint32      // row in the disk level, or 0
+	devices  uint32      // bit i is set if device i has a copy
+	parent   blockRef    // see parents.go
+	child    blockID     // the block that was linked to it last; see index.childOf
 	flags    blockFlags
 	hits     uint8 // saturates at 255
 	priority uint8
@@ -44,6 +45,12 @@ const (
 	lowValue                          // ranks below priority 0; see lowvalue.go
 	hadChild                          // a block is linked to it, or it is forked
 	forked                            // it has had two children at once, so chains share it
+
+	// These pool the capacity of a cluster; see pool.go.
+	offered    // a peer is being asked to keep it
+	outgoing   // its copy in the last level is listed as low-value, and not in the policy
+	keptByPeer // it is outgoing, and a peer has promised to keep it
+	spilledIn  // a peer spilled it to this node, and it has had no hit since
 
 	// The windowTracker maintains these for models with sliding-window attention.
 	interior     // far from the end of its chain, so its window pages are spare

@@ -109,6 +109,7 @@ func TestMetaRoundTrip(t *testing.T) {
 		got.unpackMeta(packMeta(&b))
 		want := block{
 			lastUsed: b.lastUsed,
+			usedAt:   preciseTime(100 * b.lastUsed),
 			position: min(b.position, metaPositionMax),
 			hits:     min(b.hits, metaHitsMax),
 			priority: b.priority,

@@ -1,6 +1,8 @@
 package tier
 
 import (
+	"time"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/policy"
 )
@@ -31,14 +33,14 @@ func (h *Hierarchy) Learned() map[string]Learned {
 // Touch counts a use of the consecutive blocks that an engine has found in its own cache. It loads
 // nothing, and ignores blocks that are not stored. It returns the errors of Lookup.
 func (h *Hierarchy) Touch(ns paging.NamespaceID, hashes []paging.BlockHash) error {
-	now := nowSeconds()
+	now := time.Now()
 	var previous blockRef
 	return h.forEachBlock(ns, hashes, func(_ int, b *block) {
 		c := h.catalog
 		c.index.link(b, c.index.resolve(previous))
 		previous = b.ref()
 		if !c.storedParts(b).IsEmpty() {
-			h.mu.applyHit(hit{block: b, level: c.ram, now: now})
+			h.mu.applyHit(hit{block: b, level: c.ram, now: uint32(now.Unix()), at: preciseTimeOf(now)})
 		}
 	})
 }

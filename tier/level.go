@@ -26,6 +26,7 @@ type level struct {
 	budget     int64
 	policyName string
 	index      *index
+	isLast     bool // see catalog.lastLevel
 
 	copies      table[blockCopy]                // a copy's row number is also its id in the policy
 	refs        [paging.MaxParts + 1]table[Ref] // indexed by the layout's part count
@@ -84,6 +85,9 @@ type tenantShare struct {
 
 	reserved int64 // allocated for pages that have not arrived yet
 	capacity int64 // the highest usage at which an allocation has failed; 0 if none has
+
+	usedLocallyAt    preciseTime // in the last level: the latest write or hit, other than by a peer
+	bytesSinceSignal int64       // stored since poolState.signal was last sent for this tenant
 }
 
 func (s *tenantShare) stored() int64 { return s.pinned + s.dirty + s.clean }
@@ -350,17 +354,18 @@ func (l *level) freePages(b *block, parts paging.PartSet) (bytes int64) {
 		l.blocks--
 	}
 	l.updateSpare(b)
-	if b.has(lowValue) {
+	if b.has(lowValue | outgoing) {
 		l.updateLowValue(b)
 	}
 	return bytes
 }
 
 // addToPolicy inserts b's copy, if it has one, into the eviction policy. It returns false if there
-// is no copy or the policy already has it. a describes the access; the block's own fields are filled in.
+// is no copy, or it is outgoing, or the policy already has it. a describes the access; the block's own fields
+// are filled in.
 func (l *level) addToPolicy(b *block, a policy.Access) bool {
 	c := l.copyOf(b)
-	if c == nil || c.has(inPolicy) {
+	if c == nil || c.has(inPolicy) || l.isOutgoing(b) {
 		return false
 	}
 
@@ -371,6 +376,11 @@ func (l *level) addToPolicy(b *block, a policy.Access) bool {
 	a.Position = int32(b.position)
 	a.Priority, a.Expires = b.priority, int64(l.index.ttlOf(b).until)
 	a.Uses = max(a.Uses, b.hits)
+
+	// This node sees no reuse of a spilled block after evicting it, so the policy must not learn from it.
+	if b.has(spilledIn) {
+		a.Restored, a.Now = true, int64(b.usedAt)
+	}
 	l.shareOf(b).policy.Insert(policy.ID(l.copyID(b)), a)
 	l.adoptChild(b, a.Key)
 	return true
@@ -413,7 +423,7 @@ func (l *level) makeEvictable(b *block, c *blockCopy) {
 	if b.has(interior) {
 		l.updateSpare(b)
 	}
-	if b.has(lowValue) {
+	if b.has(lowValue | outgoing) {
 		l.updateLowValue(b)
 	}
 }
@@ -470,7 +480,16 @@ func (l *level) chooseVictim(s *tenantShare, exclude func(*block) bool) (*block,
 		return b, l.index.namespaceOf(b).allParts
 	}
 
-	// Otherwise ask the policy. It sets aside the copies that cannot be evicted now. It may prefer a
+	if b := l.policyVictim(s, exclude); b != nil {
+		return b, l.index.namespaceOf(b).allParts
+	}
+	return nil, paging.PartSet{}
+}
+
+// policyVictim returns the block that the tenant's policy would evict next, or nil. exclude is as for
+// chooseVictim.
+func (l *level) policyVictim(s *tenantShare, exclude func(*block) bool) *block {
+	// The policy sets aside the copies that cannot be evicted now. It may prefer a
 	// block that has only just been written, but that is not worth a wait for the disk.
 	disksKeepUp := s.dirty < s.clean/freshDirtyDivisor
 	isBlocked := func(id policy.ID) bool {
@@ -483,11 +502,10 @@ func (l *level) chooseVictim(s *tenantShare, exclude func(*block) bool) (*block,
 	now := time.Now().Unix()
 	for range min(maxVictimCalls, 2+s.policy.Len()/16) {
 		if id, ok := s.policy.Victim(now, isBlocked); ok {
-			b := l.index.at(l.copies.at(uint32(id)).block)
-			return b, l.index.namespaceOf(b).allParts
+			return l.index.at(l.copies.at(uint32(id)).block)
 		}
 	}
-	return nil, paging.PartSet{}
+	return nil
 }
 
 // memoryBytes returns the memory use of the level's tables.

@@ -305,8 +305,16 @@ func (l *loader) ensureBlockLocked(i int) *block {
 		}
 		l.rows[i].ref = b.ref()
 		l.linkLocked(i, b)
+		if l.req.Spilled != nil {
+			b.arriveSpilled(&l.req.Spilled[i], time.Now())
+		}
 	}
 	l.setPinsLocked(i, l.rows[i].pins|pinTarget)
+
+	// A spilled block only passes through RAM on its way to a disk.
+	if l.req.Spilled != nil && b.has(spilledIn) && l.target != l.h.catalog.lastLevel() {
+		l.target.copyOf(b).flags |= evictPending
+	}
 	return b
 }
 

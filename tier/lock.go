@@ -40,9 +40,11 @@ type hit struct {
 	block  *block
 	level  *level // the level that served it
 	now    uint32 // Unix seconds
-	length int32  // chain length of the request, or 0 if unknown
-	remote bool   // the block has just come from a peer, or is going to one
+	at     preciseTime
+	length int32 // chain length of the request, or 0 if unknown
+	remote bool  // the block has just come from a peer, or is going to one
 
+	byPeer    bool // a peer is reading it
 	otherRank bool // another call stands for the request; see countsTokens
 }
 

@@ -9,7 +9,8 @@ import (
 // space of its running writes. The first hit makes it an ordinary block.
 //
 // The policies do not know about this rank. Each level lists its low-value copies by tenant, and evicts
-// the latest first, which removes a chain from its tail.
+// the latest first, which removes a chain from its tail. The last level also lists its outgoing blocks
+// there (pool.go). Those that no peer has promised to keep go last, in the order that the policy chose.
 
 // lower makes b a low-value block.
 func (c *catalog) lower(b *block) {
@@ -46,12 +47,21 @@ func (c *catalog) displayPriority(b *block, now uint32) int {
 // updateLowValue keeps the tenant's list of low-value copies up to date for b.
 func (l *level) updateLowValue(b *block) {
 	list := &l.shareOf(b).lowValue
-	if c := l.copyOf(b); b.has(lowValue) && c != nil && c.units > 0 {
-		list.pushBack(b.id, c.bytes())
-	} else {
+	c := l.copyOf(b)
+	if c == nil || c.units == 0 || (!b.has(lowValue) && !l.isOutgoing(b)) {
 		list.remove(b.id)
+		return
+	}
+
+	_, wasListed := list.entries[b.id]
+	list.pushBack(b.id, c.bytes())
+	if !wasListed && !b.has(lowValue|keptByPeer) {
+		list.expedite(b.id)
 	}
 }
+
+// isOutgoing reports whether b is outgoing in this level.
+func (l *level) isOutgoing(b *block) bool { return l.isLast && b.has(outgoing) }
 
 // lowValueVictim returns the tenant's next low-value block to evict, or nil. exclude is as for
 // chooseVictim.

@@ -430,13 +430,13 @@ func (m *modelTest) randomCommit(i int) {
 	}
 }
 
-// randomBlockOp applies Drop, Demote, Pin, Retain, Lookup or a peer read to a random range.
+// randomBlockOp applies Drop, Demote, Pin, Retain, Lookup, a peer read or Keep to a random range.
 func (m *modelTest) randomBlockOp() {
 	hashes, _ := m.randomRange()
 	hashes = hashes[:1+m.rng.IntN(len(hashes))]
 	var out []paging.ItemOutcome
 	var err error
-	switch m.rng.IntN(6) {
+	switch m.rng.IntN(7) {
 	case 0:
 		if out, err = m.Drop(m.nsID, hashes); err == nil {
 			for i, hash := range hashes {
@@ -457,6 +457,9 @@ func (m *modelTest) randomBlockOp() {
 		_, err = m.Lookup(tier.FetchRequest{Namespace: m.nsID, Hashes: hashes})
 	case 5:
 		m.readAsPeer(hashes)
+	case 6:
+		m.offerToPeers()
+		err = m.Keep(m.nsID, hashes)
 	}
 	if err != nil {
 		m.t.Fatal(err)
@@ -466,6 +469,18 @@ func (m *modelTest) randomBlockOp() {
 		if o == paging.ItemMissing && m.everythingFits && !m.stored[hashes[i]].IsEmpty() {
 			m.t.Fatalf("block %x is missing", blockNumber(hashes[i]))
 		}
+	}
+}
+
+// offerToPeers refills the reserve, with peers that keep half of the offers.
+func (m *modelTest) offerToPeers() {
+	offers, _ := m.ColdBlocks()
+	for _, o := range offers {
+		m.BeginOffer(o.Blocks)
+	}
+	victims, _ := m.TakeVictims(1<<30, anyTenant)
+	for _, o := range append(offers, victims...) {
+		m.EndOffer(o.Blocks, m.rng.IntN(2) == 0)
 	}
 }
 

@@ -61,7 +61,7 @@ func (c *catalog) isContinuedInRAM(b *block) bool {
 func (c *catalog) orphanChild(l *level, b *block, parts paging.PartSet) {
 	child := c.index.childOf(b)
 	needed := parts.Intersect(l.parts(b)).Minus(c.index.namespaceOf(b).windowedParts)
-	if child == nil || needed.IsEmpty() {
+	if child == nil || needed.IsEmpty() || b.has(keptByPeer) { // a peer's copy leaves no gap
 		return
 	}
 

@@ -3,6 +3,7 @@ package tier
 import (
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -63,6 +64,7 @@ func (h *Hierarchy) OpenPeerReader(id paging.NamespaceID, blocks []paging.BlockP
 		rows: make([]peerRow, len(blocks)),
 	}
 	ns.lastUsed = nowSeconds()
+	started := preciseTimeOf(time.Now())
 	h.metrics.PinnedSets++
 	for i, want := range blocks {
 		h.mu.maybeYield(8 * lookupCost)
@@ -93,9 +95,10 @@ func (h *Hierarchy) OpenPeerReader(id paging.NamespaceID, blocks []paging.BlockP
 		row.block = blk
 		row.ramRefs = slices.Clone(catalog.ram.refsOf(blk))
 		row.sums = slices.Clone(catalog.index.sumsOf(blk))
-		h.mu.applyHit(
-			hit{block: blk, level: catalog.ram, now: ns.lastUsed, remote: true, otherRank: !want.Parts.Has(0)},
-		)
+		h.mu.applyHit(hit{
+			block: blk, level: catalog.ram, now: ns.lastUsed, at: started,
+			remote: true, byPeer: true, otherRank: !want.Parts.Has(0),
+		})
 	}
 	return reader, nil
 }

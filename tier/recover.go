@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/policy"
@@ -40,6 +41,7 @@ func packMeta(b *block) uint64 {
 // unpackMeta is the inverse of packMeta. It keeps b's last use if that is later.
 func (b *block) unpackMeta(m uint64) {
 	b.lastUsed = max(b.lastUsed, uint32(m>>32))
+	b.usedAt = preciseTimeOf(time.Unix(int64(b.lastUsed), 0))
 	b.position = uint32(m>>12) & metaPositionMax
 	b.hits = uint8(m>>7) & metaHitsMax
 	b.priority = min(uint8(m&0x7f), MaxPriority)

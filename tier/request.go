@@ -42,6 +42,8 @@ type FetchRequest struct {
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
 	// It has a lower priority than engines' loads, and is never shortened for being slow.
 	Migration bool
+	// Spilled describes each block of a Migration that a peer is spilling to this node.
+	Spilled []OfferedBlock
 	// Windowed says that the caller will release the result and then ask for the rest of the prefix.
 	// The fetch loads only a fraction of RAM at a time, and reports misses only if it may load
 	// pages and can return none. It needs ModePrefix.

@@ -71,6 +71,7 @@ func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 		r.catalog.persistMeta(b)
 	}
 	if b.priority > 0 {
+		r.catalog.keep(b)
 		r.catalog.restore(b)
 		r.catalog.markDirty(b, flushSoon)
 	}

@@ -34,7 +34,7 @@ func urgencyOf(b *block) urgency {
 	switch {
 	case b.priority >= urgentFlushPriority:
 		return flushNow
-	case b.priority > 0 || b.hits > 0:
+	case b.priority > 0 || (b.hits > 0 && !b.has(spilledIn)):
 		return flushSoon
 	}
 	return flushEventually

@@ -1,9 +1,10 @@
 // Package capacity predicts the hit rate and the GPU time saved by caches of various sizes.
 //
 // It replays a trace through the real eviction policies, without page data. Each node has a RAM
-// and a disk tier, which see the same requests and evict independently, as in the daemon. Disks are
-// assumed to keep up; a Point's Stages show whether they would. The engines' own prefix caches are
-// not modelled, so some of the predicted hits would also have been hits without kvtier.
+// and a disk tier, which see the same requests and evict independently, as in the daemon. Nodes pool
+// their capacity. Disks are assumed to keep up; a Point's Stages show whether they would. The engines'
+// own prefix caches are not modelled, so some of the predicted hits would also have been hits
+// without kvtier.
 package capacity
 
 import (
@@ -24,7 +25,8 @@ type Assumptions struct {
 	BytesPerToken int64  `json:"bytes_per_token"`
 	BlockTokens   int64  `json:"block_tokens"`
 	Nodes         int    `json:"nodes"`
-	Route         string `json:"route"` // one of sim.Routes
+	EngineNodes   int    `json:"engine_nodes"` // those that get requests; 0 means all
+	Route         string `json:"route"`        // one of sim.Routes
 	Policy        string `json:"policy"`
 
 	PrefillTokensPerSecond float64 `json:"prefill_tokens_per_s"`
@@ -32,7 +34,10 @@ type Assumptions struct {
 	DiskReadBytes          int64   `json:"nvme_read_bytes_per_s"`
 	DiskWriteBytes         int64   `json:"nvme_write_bytes_per_s"`
 	NetworkBytes           int64   `json:"network_bytes_per_s"`
+	SpillBytes             int64   `json:"spill_bytes_per_s"` // 0 turns spilling off
 }
+
+func (a *Assumptions) engineNodes() int { return cmp.Or(a.EngineNodes, a.Nodes) }
 
 // Config describes a sweep.
 type Config struct {
@@ -65,6 +70,7 @@ type Point struct {
 	SavedFraction float64 `json:"gpu_time_saved"` // of the prefill time without a cache
 
 	DiskWriteBytesPerDay float64 `json:"nvme_write_bytes_per_day"` // per node
+	SpilledBytesPerDay   float64 `json:"spilled_bytes_per_day"`    // by all nodes
 	Stages               []Stage `json:"stages"`
 	Limit                Stage   `json:"limiting_stage"` // the busiest of Stages
 }
@@ -149,12 +155,13 @@ func (c *Config) traceSeconds() float64 {
 // replay simulates the trace on a cluster whose nodes have the given capacities. A remote hit is
 // served by the least loaded node that holds the block.
 func (c *Config) replay(ramBlocks, diskBlocks int64) (sim.ClusterResult, error) {
-	route, err := sim.NewRoute(c.Route, c.Nodes, 1, c.Requests)
+	route, err := sim.NewRoute(c.Route, c.engineNodes(), 1, c.Requests)
 	if err != nil {
 		return sim.ClusterResult{}, err
 	}
 
 	cluster := sim.Cluster{Nodes: c.Nodes, Route: route, DiskCapacity: diskBlocks}
+	cluster.Pool = &sim.Pool{SpillRate: float64(c.SpillBytes) / float64(c.BytesPerToken*c.BlockTokens)}
 	cluster.Source = func(holders []int, load []int64) int {
 		return slices.MinFunc(holders, func(a, b int) int { return cmp.Compare(load[a], load[b]) })
 	}
@@ -179,6 +186,11 @@ func (c *Config) predict(p *Point) error {
 	diskRead := seconds(result.DiskHits, c.DiskReadBytes)
 	network := seconds(result.RemoteHits, c.NetworkBytes)
 
+	spillRead := 0.0
+	if p.NVMeBytes >= blockBytes {
+		spillRead = seconds(result.Spilled, c.DiskReadBytes)
+	}
+
 	// The loads of one request are counted as if they did not overlap, which understates the saving.
 	p.SavedSeconds = max(0, float64(result.HitTokens)/c.PrefillTokensPerSecond-gpuLoad-diskRead-network)
 	if result.InputTokens > 0 {
@@ -187,12 +199,13 @@ func (c *Config) predict(p *Point) error {
 
 	// Utilization holds busy seconds at first and is normalized below. A trace without timestamps
 	// has no duration, so pick the busiest stage before normalizing.
+	gpuShare := float64(c.Nodes) / float64(c.engineNodes()) // only nodes with engines have GPUs
 	p.Stages = []Stage{
-		{"prefill", float64(result.InputTokens-result.HitTokens) / c.PrefillTokensPerSecond},
-		{"gpu load", gpuLoad},
-		{"nvme read", diskRead},
+		{"prefill", gpuShare * float64(result.InputTokens-result.HitTokens) / c.PrefillTokensPerSecond},
+		{"gpu load", gpuShare * gpuLoad},
+		{"nvme read", diskRead + spillRead},
 		{"nvme write", seconds(result.DiskWrites, c.DiskWriteBytes)},
-		{"network", network},
+		{"network", network + seconds(result.Spilled, c.NetworkBytes)},
 	}
 	busiest := slices.MaxFunc(p.Stages, func(a, b Stage) int { return cmp.Compare(a.Utilization, b.Utilization) })
 	perNodeSecond := 0.0
@@ -206,5 +219,6 @@ func (c *Config) predict(p *Point) error {
 	const secondsPerDay = 24 * 60 * 60
 	p.Limit = Stage{busiest.Name, busiest.Utilization * perNodeSecond}
 	p.DiskWriteBytesPerDay = float64(result.DiskWrites) * float64(blockBytes) * perNodeSecond * secondsPerDay
+	p.SpilledBytesPerDay = float64(result.Spilled*blockBytes) * float64(c.Nodes) * perNodeSecond * secondsPerDay
 	return nil
 }

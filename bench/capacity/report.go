@@ -28,6 +28,14 @@ func roundedDuration(seconds float64) time.Duration {
 // Inputs describes the trace and the assumptions, one line each.
 func (r *Report) Inputs() []string {
 	a := &r.Assumptions
+	cluster := fmt.Sprintf("cluster: %s, %s routing, %s policy", units.Count(a.Nodes, "node"), a.Route, a.Policy)
+	if a.engineNodes() < a.Nodes {
+		cluster += fmt.Sprintf(", engines on %d", a.engineNodes())
+	}
+	if a.Nodes > 1 && a.SpillBytes > 0 {
+		cluster += fmt.Sprintf(", spilling up to %s/s per node", units.FormatBytes(a.SpillBytes))
+	}
+
 	return []string{
 		fmt.Sprintf(
 			"trace: %s, %d requests in %v, blocks of %d tokens",
@@ -38,7 +46,7 @@ func (r *Report) Inputs() []string {
 		),
 		fmt.Sprintf("model: %s per token, prefill at %.0f tokens/s per node", units.FormatBytes(a.BytesPerToken),
 			a.PrefillTokensPerSecond),
-		fmt.Sprintf("cluster: %s, %s routing, %s policy", units.Count(a.Nodes, "node"), a.Route, a.Policy),
+		cluster,
 		fmt.Sprintf("per node: GPU load %s/s, NVMe read %s/s and write %s/s, network %s/s",
 			units.FormatBytes(a.GPULoadBytes), units.FormatBytes(a.DiskReadBytes),
 			units.FormatBytes(a.DiskWriteBytes), units.FormatBytes(a.NetworkBytes)),

@@ -92,6 +92,9 @@ type Config struct {
 
 	// MigrationBandwidth limits migration and drain traffic, in bytes per second. 0 means unlimited.
 	MigrationBandwidth int64
+	// SpillBandwidth limits the blocks that this node spills to peers, in bytes per second. With 0, it
+	// neither spills nor accepts spills.
+	SpillBandwidth int64
 
 	// MaxClaims limits the directory's claims, its records that a node stores a block.
 	MaxClaims int64
@@ -148,6 +151,7 @@ type Node struct {
 	links              *linkMonitor
 	pullSources        pullSources
 	places             placeCache
+	pool               *pool
 	limiter            *RateLimiter
 	migrationBandwidth atomic.Int64 // bytes per second
 
@@ -170,6 +174,7 @@ func New(cfg Config) (_ *Node, err error) {
 	n.claims = newClaimPublisher(cfg.ID, cfg.Logger)
 	n.migrationBandwidth.Store(cfg.MigrationBandwidth)
 	n.limiter = NewDynamicLimiter(n.migrationRate)
+	n.pool = newPool(n, cfg.SpillBandwidth)
 	n.announcer.pending = make(chan *paging.Namespace, maxPendingNamespaces)
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 
@@ -274,6 +279,7 @@ func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 		n.claims.maintain(n.ctx)
 	})
 	n.loops.Go(func() { n.links.run(n.ctx, n.probeTargets, n.members) })
+	n.loops.Go(func() { n.pool.run(n.ctx, h) })
 	n.loops.Go(n.verifyLoop)
 	n.loops.Go(n.maintenanceLoop)
 	n.loops.Go(n.announceLoop)

@@ -8,6 +8,7 @@
 // block (hints.go), and a node that is repeatedly asked for a block it lacks reconciles its claims
 // with its inventory.
 //
-// Background goroutines publish claims, verify pages reported as corrupt, probe the links to other
-// nodes (links.go), watch for duplicate node IDs and run periodic maintenance. Close waits for them.
+// Background goroutines publish claims, offer blocks to peers ahead of their eviction (pool.go), verify
+// pages reported as corrupt, probe the links to other nodes (links.go), watch for duplicate node IDs and
+// run periodic maintenance. Close waits for them.
 package cluster

@@ -111,6 +111,11 @@ func (s peerService) GetMissingParts(
 		return nil, err
 	}
 
+	// The caller is about to rely on this node's copies.
+	if err := h.Keep(ns.ID(), hashes); err != nil {
+		return nil, err
+	}
+
 	// RequestFlush returns only the parts that are already on disk, unless this node has no disk.
 	var held []paging.PartSet
 	if req.GetTier() == kvtierv1.Tier_TIER_NVME {
@@ -136,15 +141,17 @@ func (s peerService) PullBlocks(
 	ctx context.Context,
 	req *kvtierv1.PullBlocksRequest,
 ) (*kvtierv1.PullBlocksResponse, error) {
-	return s.pullBlocks(ctx, peer.Caller(ctx), req)
+	return s.pullBlocks(ctx, peer.Caller(ctx), req, nil)
 }
 
 // pullBlocks fetches the requested blocks from source. The response has a miss reason for each
-// block, and the number of bytes that this call transferred.
+// block, and the number of bytes that this call transferred. spilled describes the blocks of a spill, and is
+// otherwise nil.
 func (s peerService) pullBlocks(
 	ctx context.Context,
 	source ids.NodeID,
 	req *kvtierv1.PullBlocksRequest,
+	spilled []tier.OfferedBlock,
 ) (*kvtierv1.PullBlocksResponse, error) {
 	hashes, err := decodeHashes(req.GetBlockHashes())
 	if err != nil {
@@ -186,6 +193,7 @@ func (s peerService) pullBlocks(
 		hashes:    hashes,
 		positions: req.GetPositions(),
 		parents:   parents,
+		spilled:   spilled,
 		parts:     parts,
 		target:    paging.Tier(req.GetTier()),
 		reasons:   make([]byte, len(hashes)),

@@ -25,8 +25,9 @@ type pull struct {
 	hier      *tier.Hierarchy
 	namespace paging.NamespaceID
 	hashes    []paging.BlockHash
-	positions []uint32           // each block's index in its chain
-	parents   []paging.BlockHash // empty if the blocks are consecutive
+	positions []uint32            // each block's index in its chain
+	parents   []paging.BlockHash  // empty if the blocks are consecutive
+	spilled   []tier.OfferedBlock // empty unless the source is spilling the blocks
 	parts     paging.PartSet
 	target    paging.Tier
 	placement tier.Placement
@@ -104,7 +105,11 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (unfetched []int, noS
 	hashes := make([]paging.BlockHash, len(blocks))
 	positions := make([]uint32, len(blocks))
 	var parents []paging.BlockHash
+	var spilled []tier.OfferedBlock
 	for k, i := range blocks {
+		if len(p.spilled) > 0 {
+			spilled = append(spilled, p.spilled[i])
+		}
 		if len(p.parents) > 0 {
 			parents = append(parents, p.parents[i])
 		}
@@ -120,6 +125,7 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (unfetched []int, noS
 		Positions: positions,
 		Parents:   parents,
 		Migration: true,
+		Spilled:   spilled,
 		NUMANodes: p.placement.NUMANodes,
 	}
 	fetch := func(target paging.Tier, to tier.DeviceParts) (*tier.PinnedPages, error) {

@@ -155,7 +155,7 @@ func (n *Node) PullFrom(
 			req.Positions = append(req.Positions, first+uint32(len(reasons)+i))
 		}
 
-		resp, err := peerService{node: n}.pullBlocks(ctx, source, req)
+		resp, err := peerService{node: n}.pullBlocks(ctx, source, req, nil)
 		if err != nil {
 			return nil, err
 		}

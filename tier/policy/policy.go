@@ -33,7 +33,7 @@ type Access struct {
 	// For Insert only, and only used by the default policy.
 	Uses     uint8 // earlier uses that the caller knows of
 	Orphan   bool  // its parent has been evicted, so it and its descendants go first unless they are hit
-	Restored bool  // it was last used at Now, before a restart; restore blocks from the oldest on
+	Restored bool  // it was last used at Now, before a restart or on another node; insert the oldest first
 }
 
 // Policy selects eviction victims among one tenant's blocks in one tier; see the package comment

@@ -48,6 +48,9 @@ disks:
   # An empty host directory on each cache disk. Without any, the cache is kept under statePath.
   paths: []
 
+# Bytes per second that a full node may hand to peers instead of evicting them; "0" for none.
+spillBandwidth: 1Gi
+
 gpus:
   # Let the node see the server's GPUs, so that it keeps pages on the NUMA node nearest to their
   # engine. This uses no GPU memory, and Kubernetes still assigns the GPUs to engines.

@@ -778,7 +778,9 @@ type TierStatus struct {
 	// The disks of the NVMe tier.
 	Disks []*DiskStatus `protobuf:"bytes,21,rep,name=disks,proto3" json:"disks,omitempty"`
 	// The devices of the HBM tier, with their names in the device field and without counters.
-	Devices       []*TierStatus `protobuf:"bytes,22,rep,name=devices,proto3" json:"devices,omitempty"`
+	Devices []*TierStatus `protobuf:"bytes,22,rep,name=devices,proto3" json:"devices,omitempty"`
+	// Only on the last tier of a cluster member.
+	Pool          *PoolStatus `protobuf:"bytes,23,opt,name=pool,proto3" json:"pool,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -967,6 +969,95 @@ func (x *TierStatus) GetDevices() []*TierStatus {
 	return nil
 }
 
+func (x *TierStatus) GetPool() *PoolStatus {
+	if x != nil {
+		return x.Pool
+	}
+	return nil
+}
+
+// PoolStatus describes how a node has shared capacity with its peers since it started.
+type PoolStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Limit on spilling, in bytes per second. 0: the node neither spills nor accepts spills.
+	SpillBandwidth uint64 `protobuf:"varint,1,opt,name=spill_bandwidth,json=spillBandwidth,proto3" json:"spill_bandwidth,omitempty"`
+	// Bytes that it handed to peers instead of evicting them.
+	SpilledBytes uint64 `protobuf:"varint,2,opt,name=spilled_bytes,json=spilledBytes,proto3" json:"spilled_bytes,omitempty"`
+	// Bytes that peers spilled to it.
+	ReceivedBytes uint64 `protobuf:"varint,3,opt,name=received_bytes,json=receivedBytes,proto3" json:"received_bytes,omitempty"`
+	// Bytes that it gave up first because a peer already had them.
+	DuplicateBytes uint64 `protobuf:"varint,4,opt,name=duplicate_bytes,json=duplicateBytes,proto3" json:"duplicate_bytes,omitempty"`
+	// Bytes that it tried to spill, but that no peer kept.
+	RefusedBytes  uint64 `protobuf:"varint,5,opt,name=refused_bytes,json=refusedBytes,proto3" json:"refused_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PoolStatus) Reset() {
+	*x = PoolStatus{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PoolStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PoolStatus) ProtoMessage() {}
+
+func (x *PoolStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PoolStatus.ProtoReflect.Descriptor instead.
+func (*PoolStatus) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *PoolStatus) GetSpillBandwidth() uint64 {
+	if x != nil {
+		return x.SpillBandwidth
+	}
+	return 0
+}
+
+func (x *PoolStatus) GetSpilledBytes() uint64 {
+	if x != nil {
+		return x.SpilledBytes
+	}
+	return 0
+}
+
+func (x *PoolStatus) GetReceivedBytes() uint64 {
+	if x != nil {
+		return x.ReceivedBytes
+	}
+	return 0
+}
+
+func (x *PoolStatus) GetDuplicateBytes() uint64 {
+	if x != nil {
+		return x.DuplicateBytes
+	}
+	return 0
+}
+
+func (x *PoolStatus) GetRefusedBytes() uint64 {
+	if x != nil {
+		return x.RefusedBytes
+	}
+	return 0
+}
+
 // DiskStatus is the usage and health of one disk. Counters start when the node does.
 type DiskStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1006,7 +1097,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1018,7 +1109,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1031,7 +1122,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DiskStatus) GetPath() string {
@@ -1160,7 +1251,7 @@ type ListBlocksRequest struct {
 
 func (x *ListBlocksRequest) Reset() {
 	*x = ListBlocksRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1172,7 +1263,7 @@ func (x *ListBlocksRequest) String() string {
 func (*ListBlocksRequest) ProtoMessage() {}
 
 func (x *ListBlocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1185,7 +1276,7 @@ func (x *ListBlocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlocksRequest.ProtoReflect.Descriptor instead.
 func (*ListBlocksRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListBlocksRequest) GetNamespaceId() []byte {
@@ -1243,7 +1334,7 @@ type ListBlocksResponse struct {
 
 func (x *ListBlocksResponse) Reset() {
 	*x = ListBlocksResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1255,7 +1346,7 @@ func (x *ListBlocksResponse) String() string {
 func (*ListBlocksResponse) ProtoMessage() {}
 
 func (x *ListBlocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1268,7 +1359,7 @@ func (x *ListBlocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlocksResponse.ProtoReflect.Descriptor instead.
 func (*ListBlocksResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListBlocksResponse) GetBlocks() []*BlockInfo {
@@ -1299,7 +1390,7 @@ type GetBlockRequest struct {
 
 func (x *GetBlockRequest) Reset() {
 	*x = GetBlockRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1311,7 +1402,7 @@ func (x *GetBlockRequest) String() string {
 func (*GetBlockRequest) ProtoMessage() {}
 
 func (x *GetBlockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1324,7 +1415,7 @@ func (x *GetBlockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBlockRequest.ProtoReflect.Descriptor instead.
 func (*GetBlockRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetBlockRequest) GetBlockHash() string {
@@ -1354,7 +1445,7 @@ type GetBlockResponse struct {
 
 func (x *GetBlockResponse) Reset() {
 	*x = GetBlockResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1366,7 +1457,7 @@ func (x *GetBlockResponse) String() string {
 func (*GetBlockResponse) ProtoMessage() {}
 
 func (x *GetBlockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1379,7 +1470,7 @@ func (x *GetBlockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBlockResponse.ProtoReflect.Descriptor instead.
 func (*GetBlockResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetBlockResponse) GetBlock() *BlockInfo {
@@ -1431,7 +1522,7 @@ type BlockInfo struct {
 
 func (x *BlockInfo) Reset() {
 	*x = BlockInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1443,7 +1534,7 @@ func (x *BlockInfo) String() string {
 func (*BlockInfo) ProtoMessage() {}
 
 func (x *BlockInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1456,7 +1547,7 @@ func (x *BlockInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockInfo.ProtoReflect.Descriptor instead.
 func (*BlockInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *BlockInfo) GetNamespaceId() []byte {
@@ -1575,7 +1666,7 @@ type PageInfo struct {
 
 func (x *PageInfo) Reset() {
 	*x = PageInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1587,7 +1678,7 @@ func (x *PageInfo) String() string {
 func (*PageInfo) ProtoMessage() {}
 
 func (x *PageInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1600,7 +1691,7 @@ func (x *PageInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageInfo.ProtoReflect.Descriptor instead.
 func (*PageInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PageInfo) GetPart() uint32 {
@@ -1690,7 +1781,7 @@ type AttachmentInfo struct {
 
 func (x *AttachmentInfo) Reset() {
 	*x = AttachmentInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1702,7 +1793,7 @@ func (x *AttachmentInfo) String() string {
 func (*AttachmentInfo) ProtoMessage() {}
 
 func (x *AttachmentInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1715,7 +1806,7 @@ func (x *AttachmentInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachmentInfo.ProtoReflect.Descriptor instead.
 func (*AttachmentInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AttachmentInfo) GetId() string {
@@ -1808,7 +1899,7 @@ type InitClusterRequest struct {
 
 func (x *InitClusterRequest) Reset() {
 	*x = InitClusterRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1820,7 +1911,7 @@ func (x *InitClusterRequest) String() string {
 func (*InitClusterRequest) ProtoMessage() {}
 
 func (x *InitClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1833,7 +1924,7 @@ func (x *InitClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitClusterRequest.ProtoReflect.Descriptor instead.
 func (*InitClusterRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *InitClusterRequest) GetExpect() uint32 {
@@ -1865,7 +1956,7 @@ type InitClusterResponse struct {
 
 func (x *InitClusterResponse) Reset() {
 	*x = InitClusterResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1877,7 +1968,7 @@ func (x *InitClusterResponse) String() string {
 func (*InitClusterResponse) ProtoMessage() {}
 
 func (x *InitClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1890,7 +1981,7 @@ func (x *InitClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitClusterResponse.ProtoReflect.Descriptor instead.
 func (*InitClusterResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *InitClusterResponse) GetCluster() string {
@@ -1925,7 +2016,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2028,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2041,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RemoveNodeRequest) GetNode() string {
@@ -1973,7 +2064,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1985,7 +2076,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1998,7 +2089,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RemoveNodeResponse) GetNode() []byte {
@@ -2024,7 +2115,7 @@ type GetHealthRequest struct {
 
 func (x *GetHealthRequest) Reset() {
 	*x = GetHealthRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2036,7 +2127,7 @@ func (x *GetHealthRequest) String() string {
 func (*GetHealthRequest) ProtoMessage() {}
 
 func (x *GetHealthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2049,7 +2140,7 @@ func (x *GetHealthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHealthRequest.ProtoReflect.Descriptor instead.
 func (*GetHealthRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 // GetHealthResponse is the response of GetHealth.
@@ -2077,7 +2168,7 @@ type GetHealthResponse struct {
 
 func (x *GetHealthResponse) Reset() {
 	*x = GetHealthResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2089,7 +2180,7 @@ func (x *GetHealthResponse) String() string {
 func (*GetHealthResponse) ProtoMessage() {}
 
 func (x *GetHealthResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2102,7 +2193,7 @@ func (x *GetHealthResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHealthResponse.ProtoReflect.Descriptor instead.
 func (*GetHealthResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetHealthResponse) GetProblems() []string {
@@ -2170,7 +2261,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2182,7 +2273,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2195,7 +2286,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 // ListNodesResponse is the response of ListNodes.
@@ -2209,7 +2300,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2221,7 +2312,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2234,7 +2325,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -2297,7 +2388,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2309,7 +2400,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2322,7 +2413,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *NodeStatus) GetNode() []byte {
@@ -2507,7 +2598,7 @@ type NodeTraffic struct {
 
 func (x *NodeTraffic) Reset() {
 	*x = NodeTraffic{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2519,7 +2610,7 @@ func (x *NodeTraffic) String() string {
 func (*NodeTraffic) ProtoMessage() {}
 
 func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2532,7 +2623,7 @@ func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeTraffic.ProtoReflect.Descriptor instead.
 func (*NodeTraffic) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *NodeTraffic) GetAttachments() uint32 {
@@ -2611,7 +2702,7 @@ type LatencyBucket struct {
 
 func (x *LatencyBucket) Reset() {
 	*x = LatencyBucket{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2623,7 +2714,7 @@ func (x *LatencyBucket) String() string {
 func (*LatencyBucket) ProtoMessage() {}
 
 func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2636,7 +2727,7 @@ func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyBucket.ProtoReflect.Descriptor instead.
 func (*LatencyBucket) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *LatencyBucket) GetMaxSeconds() float64 {
@@ -2668,7 +2759,7 @@ type ModelUsage struct {
 
 func (x *ModelUsage) Reset() {
 	*x = ModelUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2680,7 +2771,7 @@ func (x *ModelUsage) String() string {
 func (*ModelUsage) ProtoMessage() {}
 
 func (x *ModelUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2693,7 +2784,7 @@ func (x *ModelUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelUsage.ProtoReflect.Descriptor instead.
 func (*ModelUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ModelUsage) GetTenant() string {
@@ -2749,7 +2840,7 @@ type CacheUsage struct {
 
 func (x *CacheUsage) Reset() {
 	*x = CacheUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2761,7 +2852,7 @@ func (x *CacheUsage) String() string {
 func (*CacheUsage) ProtoMessage() {}
 
 func (x *CacheUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2774,7 +2865,7 @@ func (x *CacheUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheUsage.ProtoReflect.Descriptor instead.
 func (*CacheUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CacheUsage) GetRequestedTokens() uint64 {
@@ -2871,7 +2962,7 @@ type WaitTimes struct {
 
 func (x *WaitTimes) Reset() {
 	*x = WaitTimes{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2883,7 +2974,7 @@ func (x *WaitTimes) String() string {
 func (*WaitTimes) ProtoMessage() {}
 
 func (x *WaitTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2896,7 +2987,7 @@ func (x *WaitTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitTimes.ProtoReflect.Descriptor instead.
 func (*WaitTimes) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *WaitTimes) GetQueue() *durationpb.Duration {
@@ -2951,7 +3042,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2963,7 +3054,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2976,7 +3067,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ExplainRequest) GetNamespaceId() []byte {
@@ -3040,7 +3131,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3052,7 +3143,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3065,7 +3156,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ExplainResponse) GetNamespaceId() []byte {
@@ -3122,7 +3213,7 @@ type BlockExplanation struct {
 
 func (x *BlockExplanation) Reset() {
 	*x = BlockExplanation{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3134,7 +3225,7 @@ func (x *BlockExplanation) String() string {
 func (*BlockExplanation) ProtoMessage() {}
 
 func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3147,7 +3238,7 @@ func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockExplanation.ProtoReflect.Descriptor instead.
 func (*BlockExplanation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *BlockExplanation) GetBlockHash() []byte {
@@ -3196,7 +3287,7 @@ type ListMissesRequest struct {
 
 func (x *ListMissesRequest) Reset() {
 	*x = ListMissesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3208,7 +3299,7 @@ func (x *ListMissesRequest) String() string {
 func (*ListMissesRequest) ProtoMessage() {}
 
 func (x *ListMissesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3221,7 +3312,7 @@ func (x *ListMissesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMissesRequest.ProtoReflect.Descriptor instead.
 func (*ListMissesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListMissesRequest) GetSelector() *NamespaceSelector {
@@ -3244,7 +3335,7 @@ type ListMissesResponse struct {
 
 func (x *ListMissesResponse) Reset() {
 	*x = ListMissesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3256,7 +3347,7 @@ func (x *ListMissesResponse) String() string {
 func (*ListMissesResponse) ProtoMessage() {}
 
 func (x *ListMissesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3269,7 +3360,7 @@ func (x *ListMissesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMissesResponse.ProtoReflect.Descriptor instead.
 func (*ListMissesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListMissesResponse) GetMisses() []*PromptMiss {
@@ -3313,7 +3404,7 @@ type PromptMiss struct {
 
 func (x *PromptMiss) Reset() {
 	*x = PromptMiss{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3325,7 +3416,7 @@ func (x *PromptMiss) String() string {
 func (*PromptMiss) ProtoMessage() {}
 
 func (x *PromptMiss) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3338,7 +3429,7 @@ func (x *PromptMiss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromptMiss.ProtoReflect.Descriptor instead.
 func (*PromptMiss) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PromptMiss) GetAt() *timestamppb.Timestamp {
@@ -3413,7 +3504,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3425,7 +3516,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3438,7 +3529,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 // SaveSnapshotResponse is one chunk of a snapshot.
@@ -3452,7 +3543,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3464,7 +3555,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3477,7 +3568,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -3498,7 +3589,7 @@ type RestoreSnapshotRequest struct {
 
 func (x *RestoreSnapshotRequest) Reset() {
 	*x = RestoreSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3510,7 +3601,7 @@ func (x *RestoreSnapshotRequest) String() string {
 func (*RestoreSnapshotRequest) ProtoMessage() {}
 
 func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3523,7 +3614,7 @@ func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RestoreSnapshotRequest) GetData() []byte {
@@ -3546,7 +3637,7 @@ type RestoreSnapshotResponse struct {
 
 func (x *RestoreSnapshotResponse) Reset() {
 	*x = RestoreSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3558,7 +3649,7 @@ func (x *RestoreSnapshotResponse) String() string {
 func (*RestoreSnapshotResponse) ProtoMessage() {}
 
 func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3571,7 +3662,7 @@ func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RestoreSnapshotResponse) GetNodes() uint32 {
@@ -3605,7 +3696,7 @@ type PlannedStep struct {
 
 func (x *PlannedStep) Reset() {
 	*x = PlannedStep{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3617,7 +3708,7 @@ func (x *PlannedStep) String() string {
 func (*PlannedStep) ProtoMessage() {}
 
 func (x *PlannedStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3630,7 +3721,7 @@ func (x *PlannedStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedStep.ProtoReflect.Descriptor instead.
 func (*PlannedStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PlannedStep) GetStep() *PlanStep {
@@ -3679,7 +3770,7 @@ type UnplacedData struct {
 
 func (x *UnplacedData) Reset() {
 	*x = UnplacedData{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3691,7 +3782,7 @@ func (x *UnplacedData) String() string {
 func (*UnplacedData) ProtoMessage() {}
 
 func (x *UnplacedData) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3704,7 +3795,7 @@ func (x *UnplacedData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnplacedData.ProtoReflect.Descriptor instead.
 func (*UnplacedData) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *UnplacedData) GetSession() string {
@@ -3754,7 +3845,7 @@ type PlanProposal struct {
 
 func (x *PlanProposal) Reset() {
 	*x = PlanProposal{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3766,7 +3857,7 @@ func (x *PlanProposal) String() string {
 func (*PlanProposal) ProtoMessage() {}
 
 func (x *PlanProposal) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3779,7 +3870,7 @@ func (x *PlanProposal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProposal.ProtoReflect.Descriptor instead.
 func (*PlanProposal) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PlanProposal) GetSteps() []*PlannedStep {
@@ -3836,7 +3927,7 @@ type PlanProgress struct {
 
 func (x *PlanProgress) Reset() {
 	*x = PlanProgress{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3848,7 +3939,7 @@ func (x *PlanProgress) String() string {
 func (*PlanProgress) ProtoMessage() {}
 
 func (x *PlanProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3861,7 +3952,7 @@ func (x *PlanProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProgress.ProtoReflect.Descriptor instead.
 func (*PlanProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PlanProgress) GetBytes() uint64 {
@@ -3916,7 +4007,7 @@ type PlanStatus struct {
 
 func (x *PlanStatus) Reset() {
 	*x = PlanStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3928,7 +4019,7 @@ func (x *PlanStatus) String() string {
 func (*PlanStatus) ProtoMessage() {}
 
 func (x *PlanStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3941,7 +4032,7 @@ func (x *PlanStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStatus.ProtoReflect.Descriptor instead.
 func (*PlanStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *PlanStatus) GetRecord() *PlanRecord {
@@ -3987,7 +4078,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3999,7 +4090,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4012,7 +4103,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DrainNodeRequest) GetNode() string {
@@ -4052,7 +4143,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4064,7 +4155,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4077,7 +4168,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DrainNodeResponse) GetMessage() isDrainNodeResponse_Message {
@@ -4134,7 +4225,7 @@ type UndrainNodeRequest struct {
 
 func (x *UndrainNodeRequest) Reset() {
 	*x = UndrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4146,7 +4237,7 @@ func (x *UndrainNodeRequest) String() string {
 func (*UndrainNodeRequest) ProtoMessage() {}
 
 func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4159,7 +4250,7 @@ func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*UndrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *UndrainNodeRequest) GetNode() string {
@@ -4184,7 +4275,7 @@ type UndrainNodeResponse struct {
 
 func (x *UndrainNodeResponse) Reset() {
 	*x = UndrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4196,7 +4287,7 @@ func (x *UndrainNodeResponse) String() string {
 func (*UndrainNodeResponse) ProtoMessage() {}
 
 func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4209,7 +4300,7 @@ func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*UndrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *UndrainNodeResponse) GetNode() []byte {
@@ -4256,7 +4347,7 @@ type PlanRebalanceRequest struct {
 
 func (x *PlanRebalanceRequest) Reset() {
 	*x = PlanRebalanceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4268,7 +4359,7 @@ func (x *PlanRebalanceRequest) String() string {
 func (*PlanRebalanceRequest) ProtoMessage() {}
 
 func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4281,7 +4372,7 @@ func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceRequest.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PlanRebalanceRequest) GetWeightBytes() float64 {
@@ -4344,7 +4435,7 @@ type PlanRebalanceResponse struct {
 
 func (x *PlanRebalanceResponse) Reset() {
 	*x = PlanRebalanceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4356,7 +4447,7 @@ func (x *PlanRebalanceResponse) String() string {
 func (*PlanRebalanceResponse) ProtoMessage() {}
 
 func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4369,7 +4460,7 @@ func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceResponse.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PlanRebalanceResponse) GetProposal() *PlanProposal {
@@ -4392,7 +4483,7 @@ type ApplyPlanRequest struct {
 
 func (x *ApplyPlanRequest) Reset() {
 	*x = ApplyPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4404,7 +4495,7 @@ func (x *ApplyPlanRequest) String() string {
 func (*ApplyPlanRequest) ProtoMessage() {}
 
 func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4417,7 +4508,7 @@ func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ApplyPlanRequest) GetSteps() []*PlanStep {
@@ -4445,7 +4536,7 @@ type ApplyPlanResponse struct {
 
 func (x *ApplyPlanResponse) Reset() {
 	*x = ApplyPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4457,7 +4548,7 @@ func (x *ApplyPlanResponse) String() string {
 func (*ApplyPlanResponse) ProtoMessage() {}
 
 func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4470,7 +4561,7 @@ func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ApplyPlanResponse) GetPlan() []byte {
@@ -4493,7 +4584,7 @@ type GetPlanRequest struct {
 
 func (x *GetPlanRequest) Reset() {
 	*x = GetPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4505,7 +4596,7 @@ func (x *GetPlanRequest) String() string {
 func (*GetPlanRequest) ProtoMessage() {}
 
 func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4518,7 +4609,7 @@ func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *GetPlanRequest) GetPlan() []byte {
@@ -4546,7 +4637,7 @@ type GetPlanResponse struct {
 
 func (x *GetPlanResponse) Reset() {
 	*x = GetPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4558,7 +4649,7 @@ func (x *GetPlanResponse) String() string {
 func (*GetPlanResponse) ProtoMessage() {}
 
 func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4571,7 +4662,7 @@ func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanResponse.ProtoReflect.Descriptor instead.
 func (*GetPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GetPlanResponse) GetStatus() *PlanStatus {
@@ -4592,7 +4683,7 @@ type ListPlansRequest struct {
 
 func (x *ListPlansRequest) Reset() {
 	*x = ListPlansRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4604,7 +4695,7 @@ func (x *ListPlansRequest) String() string {
 func (*ListPlansRequest) ProtoMessage() {}
 
 func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4617,7 +4708,7 @@ func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansRequest.ProtoReflect.Descriptor instead.
 func (*ListPlansRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ListPlansRequest) GetIncludeEnded() bool {
@@ -4638,7 +4729,7 @@ type ListPlansResponse struct {
 
 func (x *ListPlansResponse) Reset() {
 	*x = ListPlansResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4650,7 +4741,7 @@ func (x *ListPlansResponse) String() string {
 func (*ListPlansResponse) ProtoMessage() {}
 
 func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4663,7 +4754,7 @@ func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansResponse.ProtoReflect.Descriptor instead.
 func (*ListPlansResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ListPlansResponse) GetPlans() []*PlanStatus {
@@ -4684,7 +4775,7 @@ type CancelPlanRequest struct {
 
 func (x *CancelPlanRequest) Reset() {
 	*x = CancelPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4696,7 +4787,7 @@ func (x *CancelPlanRequest) String() string {
 func (*CancelPlanRequest) ProtoMessage() {}
 
 func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4709,7 +4800,7 @@ func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanRequest.ProtoReflect.Descriptor instead.
 func (*CancelPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *CancelPlanRequest) GetPlan() []byte {
@@ -4730,7 +4821,7 @@ type CancelPlanResponse struct {
 
 func (x *CancelPlanResponse) Reset() {
 	*x = CancelPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4742,7 +4833,7 @@ func (x *CancelPlanResponse) String() string {
 func (*CancelPlanResponse) ProtoMessage() {}
 
 func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4755,7 +4846,7 @@ func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanResponse.ProtoReflect.Descriptor instead.
 func (*CancelPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *CancelPlanResponse) GetStatus() *PlanStatus {
@@ -4778,7 +4869,7 @@ type ListAuditRequest struct {
 
 func (x *ListAuditRequest) Reset() {
 	*x = ListAuditRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4790,7 +4881,7 @@ func (x *ListAuditRequest) String() string {
 func (*ListAuditRequest) ProtoMessage() {}
 
 func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4803,7 +4894,7 @@ func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditRequest.ProtoReflect.Descriptor instead.
 func (*ListAuditRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListAuditRequest) GetSince() *timestamppb.Timestamp {
@@ -4831,7 +4922,7 @@ type ListAuditResponse struct {
 
 func (x *ListAuditResponse) Reset() {
 	*x = ListAuditResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4843,7 +4934,7 @@ func (x *ListAuditResponse) String() string {
 func (*ListAuditResponse) ProtoMessage() {}
 
 func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4856,7 +4947,7 @@ func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditResponse.ProtoReflect.Descriptor instead.
 func (*ListAuditResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListAuditResponse) GetRecords() []*AuditRecord {
@@ -4881,7 +4972,7 @@ type RecordTraceRequest struct {
 
 func (x *RecordTraceRequest) Reset() {
 	*x = RecordTraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4893,7 +4984,7 @@ func (x *RecordTraceRequest) String() string {
 func (*RecordTraceRequest) ProtoMessage() {}
 
 func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4906,7 +4997,7 @@ func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceRequest.ProtoReflect.Descriptor instead.
 func (*RecordTraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *RecordTraceRequest) GetSelector() *NamespaceSelector {
@@ -4945,7 +5036,7 @@ type RecordTraceResponse struct {
 
 func (x *RecordTraceResponse) Reset() {
 	*x = RecordTraceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4957,7 +5048,7 @@ func (x *RecordTraceResponse) String() string {
 func (*RecordTraceResponse) ProtoMessage() {}
 
 func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4970,7 +5061,7 @@ func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceResponse.ProtoReflect.Descriptor instead.
 func (*RecordTraceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RecordTraceResponse) GetRequest() *TraceRequest {
@@ -5011,7 +5102,7 @@ type TraceRequest struct {
 
 func (x *TraceRequest) Reset() {
 	*x = TraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5023,7 +5114,7 @@ func (x *TraceRequest) String() string {
 func (*TraceRequest) ProtoMessage() {}
 
 func (x *TraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5036,7 +5127,7 @@ func (x *TraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRequest.ProtoReflect.Descriptor instead.
 func (*TraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *TraceRequest) GetTimestampMs() uint32 {
@@ -5080,7 +5171,7 @@ type VerifyClaimsRequest struct {
 
 func (x *VerifyClaimsRequest) Reset() {
 	*x = VerifyClaimsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5092,7 +5183,7 @@ func (x *VerifyClaimsRequest) String() string {
 func (*VerifyClaimsRequest) ProtoMessage() {}
 
 func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5105,7 +5196,7 @@ func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *VerifyClaimsRequest) GetNode() []byte {
@@ -5141,7 +5232,7 @@ type VerifyClaimsResponse struct {
 
 func (x *VerifyClaimsResponse) Reset() {
 	*x = VerifyClaimsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5153,7 +5244,7 @@ func (x *VerifyClaimsResponse) String() string {
 func (*VerifyClaimsResponse) ProtoMessage() {}
 
 func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5166,7 +5257,7 @@ func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsResponse.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *VerifyClaimsResponse) GetBlocks() uint64 {
@@ -5222,7 +5313,7 @@ type ScrubPagesRequest struct {
 
 func (x *ScrubPagesRequest) Reset() {
 	*x = ScrubPagesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5234,7 +5325,7 @@ func (x *ScrubPagesRequest) String() string {
 func (*ScrubPagesRequest) ProtoMessage() {}
 
 func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5247,7 +5338,7 @@ func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesRequest.ProtoReflect.Descriptor instead.
 func (*ScrubPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ScrubPagesRequest) GetNode() []byte {
@@ -5299,7 +5390,7 @@ type ScrubPagesResponse struct {
 
 func (x *ScrubPagesResponse) Reset() {
 	*x = ScrubPagesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5311,7 +5402,7 @@ func (x *ScrubPagesResponse) String() string {
 func (*ScrubPagesResponse) ProtoMessage() {}
 
 func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5324,7 +5415,7 @@ func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesResponse.ProtoReflect.Descriptor instead.
 func (*ScrubPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ScrubPagesResponse) GetNextCursor() uint64 {
@@ -5380,7 +5471,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5392,7 +5483,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5405,7 +5496,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ListNamespacesRequest) GetSelector() *NamespaceSelector {
@@ -5432,7 +5523,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5444,7 +5535,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5457,7 +5548,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceStatus {
@@ -5507,7 +5598,7 @@ type StorageUsage struct {
 
 func (x *StorageUsage) Reset() {
 	*x = StorageUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5519,7 +5610,7 @@ func (x *StorageUsage) String() string {
 func (*StorageUsage) ProtoMessage() {}
 
 func (x *StorageUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5532,7 +5623,7 @@ func (x *StorageUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageUsage.ProtoReflect.Descriptor instead.
 func (*StorageUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *StorageUsage) GetBlocks() uint64 {
@@ -5595,7 +5686,7 @@ type NamespaceStatus struct {
 
 func (x *NamespaceStatus) Reset() {
 	*x = NamespaceStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5607,7 +5698,7 @@ func (x *NamespaceStatus) String() string {
 func (*NamespaceStatus) ProtoMessage() {}
 
 func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5620,7 +5711,7 @@ func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceStatus.ProtoReflect.Descriptor instead.
 func (*NamespaceStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *NamespaceStatus) GetNamespaceId() []byte {
@@ -5688,7 +5779,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5700,7 +5791,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5713,7 +5804,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 // ListTenantsResponse is the response of ListTenants.
@@ -5731,7 +5822,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5743,7 +5834,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5756,7 +5847,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*TenantStatus {
@@ -5801,7 +5892,7 @@ type EngineURL struct {
 
 func (x *EngineURL) Reset() {
 	*x = EngineURL{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5813,7 +5904,7 @@ func (x *EngineURL) String() string {
 func (*EngineURL) ProtoMessage() {}
 
 func (x *EngineURL) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5826,7 +5917,7 @@ func (x *EngineURL) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EngineURL.ProtoReflect.Descriptor instead.
 func (*EngineURL) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *EngineURL) GetTenant() string {
@@ -5893,7 +5984,7 @@ type TenantStatus struct {
 
 func (x *TenantStatus) Reset() {
 	*x = TenantStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5905,7 +5996,7 @@ func (x *TenantStatus) String() string {
 func (*TenantStatus) ProtoMessage() {}
 
 func (x *TenantStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5918,7 +6009,7 @@ func (x *TenantStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStatus.ProtoReflect.Descriptor instead.
 func (*TenantStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *TenantStatus) GetName() string {
@@ -5976,7 +6067,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5988,7 +6079,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6001,7 +6092,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *PurgeRequest) GetSelector() *NamespaceSelector {
@@ -6029,7 +6120,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6041,7 +6132,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6054,7 +6145,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *PurgeResponse) GetGeneration() uint64 {
@@ -6075,7 +6166,7 @@ type GetPurgeStatusRequest struct {
 
 func (x *GetPurgeStatusRequest) Reset() {
 	*x = GetPurgeStatusRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6087,7 +6178,7 @@ func (x *GetPurgeStatusRequest) String() string {
 func (*GetPurgeStatusRequest) ProtoMessage() {}
 
 func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6100,7 +6191,7 @@ func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *GetPurgeStatusRequest) GetGeneration() uint64 {
@@ -6123,7 +6214,7 @@ type GetPurgeStatusResponse struct {
 
 func (x *GetPurgeStatusResponse) Reset() {
 	*x = GetPurgeStatusResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6135,7 +6226,7 @@ func (x *GetPurgeStatusResponse) String() string {
 func (*GetPurgeStatusResponse) ProtoMessage() {}
 
 func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6148,7 +6239,7 @@ func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *GetPurgeStatusResponse) GetGeneration() uint64 {
@@ -6189,7 +6280,7 @@ type NodePurgeStatus struct {
 
 func (x *NodePurgeStatus) Reset() {
 	*x = NodePurgeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6201,7 +6292,7 @@ func (x *NodePurgeStatus) String() string {
 func (*NodePurgeStatus) ProtoMessage() {}
 
 func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6214,7 +6305,7 @@ func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodePurgeStatus.ProtoReflect.Descriptor instead.
 func (*NodePurgeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *NodePurgeStatus) GetNode() []byte {
@@ -6328,7 +6419,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x06origin\x18\x03 \x01(\tR\x06origin\"\x12\n" +
 	"\x10ListTiersRequest\"@\n" +
 	"\x11ListTiersResponse\x12+\n" +
-	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\"\xf3\x05\n" +
+	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\"\x9e\x06\n" +
 	"\n" +
 	"TierStatus\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x14\n" +
@@ -6356,7 +6447,15 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x06device\x18\x13 \x01(\tR\x06device\x12-\n" +
 	"\x12dropped_writebacks\x18\x14 \x01(\x04R\x11droppedWritebacks\x12+\n" +
 	"\x05disks\x18\x15 \x03(\v2\x15.kvtier.v1.DiskStatusR\x05disks\x12/\n" +
-	"\adevices\x18\x16 \x03(\v2\x15.kvtier.v1.TierStatusR\adevices\"\xf0\x03\n" +
+	"\adevices\x18\x16 \x03(\v2\x15.kvtier.v1.TierStatusR\adevices\x12)\n" +
+	"\x04pool\x18\x17 \x01(\v2\x15.kvtier.v1.PoolStatusR\x04pool\"\xcf\x01\n" +
+	"\n" +
+	"PoolStatus\x12'\n" +
+	"\x0fspill_bandwidth\x18\x01 \x01(\x04R\x0espillBandwidth\x12#\n" +
+	"\rspilled_bytes\x18\x02 \x01(\x04R\fspilledBytes\x12%\n" +
+	"\x0ereceived_bytes\x18\x03 \x01(\x04R\rreceivedBytes\x12'\n" +
+	"\x0fduplicate_bytes\x18\x04 \x01(\x04R\x0eduplicateBytes\x12#\n" +
+	"\rrefused_bytes\x18\x05 \x01(\x04R\frefusedBytes\"\xf0\x03\n" +
 	"\n" +
 	"DiskStatus\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x14\n" +
@@ -6826,7 +6925,7 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 83)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Verdict)(0),                    // 0: kvtier.v1.Verdict
 	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
@@ -6836,226 +6935,228 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*ListTiersRequest)(nil),        // 5: kvtier.v1.ListTiersRequest
 	(*ListTiersResponse)(nil),       // 6: kvtier.v1.ListTiersResponse
 	(*TierStatus)(nil),              // 7: kvtier.v1.TierStatus
-	(*DiskStatus)(nil),              // 8: kvtier.v1.DiskStatus
-	(*ListBlocksRequest)(nil),       // 9: kvtier.v1.ListBlocksRequest
-	(*ListBlocksResponse)(nil),      // 10: kvtier.v1.ListBlocksResponse
-	(*GetBlockRequest)(nil),         // 11: kvtier.v1.GetBlockRequest
-	(*GetBlockResponse)(nil),        // 12: kvtier.v1.GetBlockResponse
-	(*BlockInfo)(nil),               // 13: kvtier.v1.BlockInfo
-	(*PageInfo)(nil),                // 14: kvtier.v1.PageInfo
-	(*AttachmentInfo)(nil),          // 15: kvtier.v1.AttachmentInfo
-	(*InitClusterRequest)(nil),      // 16: kvtier.v1.InitClusterRequest
-	(*InitClusterResponse)(nil),     // 17: kvtier.v1.InitClusterResponse
-	(*RemoveNodeRequest)(nil),       // 18: kvtier.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),      // 19: kvtier.v1.RemoveNodeResponse
-	(*GetHealthRequest)(nil),        // 20: kvtier.v1.GetHealthRequest
-	(*GetHealthResponse)(nil),       // 21: kvtier.v1.GetHealthResponse
-	(*ListNodesRequest)(nil),        // 22: kvtier.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 23: kvtier.v1.ListNodesResponse
-	(*NodeStatus)(nil),              // 24: kvtier.v1.NodeStatus
-	(*NodeTraffic)(nil),             // 25: kvtier.v1.NodeTraffic
-	(*LatencyBucket)(nil),           // 26: kvtier.v1.LatencyBucket
-	(*ModelUsage)(nil),              // 27: kvtier.v1.ModelUsage
-	(*CacheUsage)(nil),              // 28: kvtier.v1.CacheUsage
-	(*WaitTimes)(nil),               // 29: kvtier.v1.WaitTimes
-	(*ExplainRequest)(nil),          // 30: kvtier.v1.ExplainRequest
-	(*ExplainResponse)(nil),         // 31: kvtier.v1.ExplainResponse
-	(*BlockExplanation)(nil),        // 32: kvtier.v1.BlockExplanation
-	(*ListMissesRequest)(nil),       // 33: kvtier.v1.ListMissesRequest
-	(*ListMissesResponse)(nil),      // 34: kvtier.v1.ListMissesResponse
-	(*PromptMiss)(nil),              // 35: kvtier.v1.PromptMiss
-	(*SaveSnapshotRequest)(nil),     // 36: kvtier.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),    // 37: kvtier.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),  // 38: kvtier.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil), // 39: kvtier.v1.RestoreSnapshotResponse
-	(*PlannedStep)(nil),             // 40: kvtier.v1.PlannedStep
-	(*UnplacedData)(nil),            // 41: kvtier.v1.UnplacedData
-	(*PlanProposal)(nil),            // 42: kvtier.v1.PlanProposal
-	(*PlanProgress)(nil),            // 43: kvtier.v1.PlanProgress
-	(*PlanStatus)(nil),              // 44: kvtier.v1.PlanStatus
-	(*DrainNodeRequest)(nil),        // 45: kvtier.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),       // 46: kvtier.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),      // 47: kvtier.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),     // 48: kvtier.v1.UndrainNodeResponse
-	(*PlanRebalanceRequest)(nil),    // 49: kvtier.v1.PlanRebalanceRequest
-	(*PlanRebalanceResponse)(nil),   // 50: kvtier.v1.PlanRebalanceResponse
-	(*ApplyPlanRequest)(nil),        // 51: kvtier.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),       // 52: kvtier.v1.ApplyPlanResponse
-	(*GetPlanRequest)(nil),          // 53: kvtier.v1.GetPlanRequest
-	(*GetPlanResponse)(nil),         // 54: kvtier.v1.GetPlanResponse
-	(*ListPlansRequest)(nil),        // 55: kvtier.v1.ListPlansRequest
-	(*ListPlansResponse)(nil),       // 56: kvtier.v1.ListPlansResponse
-	(*CancelPlanRequest)(nil),       // 57: kvtier.v1.CancelPlanRequest
-	(*CancelPlanResponse)(nil),      // 58: kvtier.v1.CancelPlanResponse
-	(*ListAuditRequest)(nil),        // 59: kvtier.v1.ListAuditRequest
-	(*ListAuditResponse)(nil),       // 60: kvtier.v1.ListAuditResponse
-	(*RecordTraceRequest)(nil),      // 61: kvtier.v1.RecordTraceRequest
-	(*RecordTraceResponse)(nil),     // 62: kvtier.v1.RecordTraceResponse
-	(*TraceRequest)(nil),            // 63: kvtier.v1.TraceRequest
-	(*VerifyClaimsRequest)(nil),     // 64: kvtier.v1.VerifyClaimsRequest
-	(*VerifyClaimsResponse)(nil),    // 65: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesRequest)(nil),       // 66: kvtier.v1.ScrubPagesRequest
-	(*ScrubPagesResponse)(nil),      // 67: kvtier.v1.ScrubPagesResponse
-	(*ListNamespacesRequest)(nil),   // 68: kvtier.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 69: kvtier.v1.ListNamespacesResponse
-	(*StorageUsage)(nil),            // 70: kvtier.v1.StorageUsage
-	(*NamespaceStatus)(nil),         // 71: kvtier.v1.NamespaceStatus
-	(*ListTenantsRequest)(nil),      // 72: kvtier.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),     // 73: kvtier.v1.ListTenantsResponse
-	(*EngineURL)(nil),               // 74: kvtier.v1.EngineURL
-	(*TenantStatus)(nil),            // 75: kvtier.v1.TenantStatus
-	(*PurgeRequest)(nil),            // 76: kvtier.v1.PurgeRequest
-	(*PurgeResponse)(nil),           // 77: kvtier.v1.PurgeResponse
-	(*GetPurgeStatusRequest)(nil),   // 78: kvtier.v1.GetPurgeStatusRequest
-	(*GetPurgeStatusResponse)(nil),  // 79: kvtier.v1.GetPurgeStatusResponse
-	(*NodePurgeStatus)(nil),         // 80: kvtier.v1.NodePurgeStatus
-	nil,                             // 81: kvtier.v1.GetStatusResponse.CountersEntry
-	nil,                             // 82: kvtier.v1.CacheUsage.MissedTokensEntry
-	(*timestamppb.Timestamp)(nil),   // 83: google.protobuf.Timestamp
-	(Tier)(0),                       // 84: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 85: google.protobuf.Duration
-	(*NamespaceSelector)(nil),       // 86: kvtier.v1.NamespaceSelector
-	(Reason)(0),                     // 87: kvtier.v1.Reason
-	(*PlanStep)(nil),                // 88: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 89: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 90: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 91: kvtier.v1.AuditRecord
+	(*PoolStatus)(nil),              // 8: kvtier.v1.PoolStatus
+	(*DiskStatus)(nil),              // 9: kvtier.v1.DiskStatus
+	(*ListBlocksRequest)(nil),       // 10: kvtier.v1.ListBlocksRequest
+	(*ListBlocksResponse)(nil),      // 11: kvtier.v1.ListBlocksResponse
+	(*GetBlockRequest)(nil),         // 12: kvtier.v1.GetBlockRequest
+	(*GetBlockResponse)(nil),        // 13: kvtier.v1.GetBlockResponse
+	(*BlockInfo)(nil),               // 14: kvtier.v1.BlockInfo
+	(*PageInfo)(nil),                // 15: kvtier.v1.PageInfo
+	(*AttachmentInfo)(nil),          // 16: kvtier.v1.AttachmentInfo
+	(*InitClusterRequest)(nil),      // 17: kvtier.v1.InitClusterRequest
+	(*InitClusterResponse)(nil),     // 18: kvtier.v1.InitClusterResponse
+	(*RemoveNodeRequest)(nil),       // 19: kvtier.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),      // 20: kvtier.v1.RemoveNodeResponse
+	(*GetHealthRequest)(nil),        // 21: kvtier.v1.GetHealthRequest
+	(*GetHealthResponse)(nil),       // 22: kvtier.v1.GetHealthResponse
+	(*ListNodesRequest)(nil),        // 23: kvtier.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 24: kvtier.v1.ListNodesResponse
+	(*NodeStatus)(nil),              // 25: kvtier.v1.NodeStatus
+	(*NodeTraffic)(nil),             // 26: kvtier.v1.NodeTraffic
+	(*LatencyBucket)(nil),           // 27: kvtier.v1.LatencyBucket
+	(*ModelUsage)(nil),              // 28: kvtier.v1.ModelUsage
+	(*CacheUsage)(nil),              // 29: kvtier.v1.CacheUsage
+	(*WaitTimes)(nil),               // 30: kvtier.v1.WaitTimes
+	(*ExplainRequest)(nil),          // 31: kvtier.v1.ExplainRequest
+	(*ExplainResponse)(nil),         // 32: kvtier.v1.ExplainResponse
+	(*BlockExplanation)(nil),        // 33: kvtier.v1.BlockExplanation
+	(*ListMissesRequest)(nil),       // 34: kvtier.v1.ListMissesRequest
+	(*ListMissesResponse)(nil),      // 35: kvtier.v1.ListMissesResponse
+	(*PromptMiss)(nil),              // 36: kvtier.v1.PromptMiss
+	(*SaveSnapshotRequest)(nil),     // 37: kvtier.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),    // 38: kvtier.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),  // 39: kvtier.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil), // 40: kvtier.v1.RestoreSnapshotResponse
+	(*PlannedStep)(nil),             // 41: kvtier.v1.PlannedStep
+	(*UnplacedData)(nil),            // 42: kvtier.v1.UnplacedData
+	(*PlanProposal)(nil),            // 43: kvtier.v1.PlanProposal
+	(*PlanProgress)(nil),            // 44: kvtier.v1.PlanProgress
+	(*PlanStatus)(nil),              // 45: kvtier.v1.PlanStatus
+	(*DrainNodeRequest)(nil),        // 46: kvtier.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),       // 47: kvtier.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),      // 48: kvtier.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),     // 49: kvtier.v1.UndrainNodeResponse
+	(*PlanRebalanceRequest)(nil),    // 50: kvtier.v1.PlanRebalanceRequest
+	(*PlanRebalanceResponse)(nil),   // 51: kvtier.v1.PlanRebalanceResponse
+	(*ApplyPlanRequest)(nil),        // 52: kvtier.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),       // 53: kvtier.v1.ApplyPlanResponse
+	(*GetPlanRequest)(nil),          // 54: kvtier.v1.GetPlanRequest
+	(*GetPlanResponse)(nil),         // 55: kvtier.v1.GetPlanResponse
+	(*ListPlansRequest)(nil),        // 56: kvtier.v1.ListPlansRequest
+	(*ListPlansResponse)(nil),       // 57: kvtier.v1.ListPlansResponse
+	(*CancelPlanRequest)(nil),       // 58: kvtier.v1.CancelPlanRequest
+	(*CancelPlanResponse)(nil),      // 59: kvtier.v1.CancelPlanResponse
+	(*ListAuditRequest)(nil),        // 60: kvtier.v1.ListAuditRequest
+	(*ListAuditResponse)(nil),       // 61: kvtier.v1.ListAuditResponse
+	(*RecordTraceRequest)(nil),      // 62: kvtier.v1.RecordTraceRequest
+	(*RecordTraceResponse)(nil),     // 63: kvtier.v1.RecordTraceResponse
+	(*TraceRequest)(nil),            // 64: kvtier.v1.TraceRequest
+	(*VerifyClaimsRequest)(nil),     // 65: kvtier.v1.VerifyClaimsRequest
+	(*VerifyClaimsResponse)(nil),    // 66: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesRequest)(nil),       // 67: kvtier.v1.ScrubPagesRequest
+	(*ScrubPagesResponse)(nil),      // 68: kvtier.v1.ScrubPagesResponse
+	(*ListNamespacesRequest)(nil),   // 69: kvtier.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 70: kvtier.v1.ListNamespacesResponse
+	(*StorageUsage)(nil),            // 71: kvtier.v1.StorageUsage
+	(*NamespaceStatus)(nil),         // 72: kvtier.v1.NamespaceStatus
+	(*ListTenantsRequest)(nil),      // 73: kvtier.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),     // 74: kvtier.v1.ListTenantsResponse
+	(*EngineURL)(nil),               // 75: kvtier.v1.EngineURL
+	(*TenantStatus)(nil),            // 76: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 77: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 78: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 79: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 80: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 81: kvtier.v1.NodePurgeStatus
+	nil,                             // 82: kvtier.v1.GetStatusResponse.CountersEntry
+	nil,                             // 83: kvtier.v1.CacheUsage.MissedTokensEntry
+	(*timestamppb.Timestamp)(nil),   // 84: google.protobuf.Timestamp
+	(Tier)(0),                       // 85: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 86: google.protobuf.Duration
+	(*NamespaceSelector)(nil),       // 87: kvtier.v1.NamespaceSelector
+	(Reason)(0),                     // 88: kvtier.v1.Reason
+	(*PlanStep)(nil),                // 89: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 90: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 91: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 92: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	83,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	81,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	84,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	82,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
 	4,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
 	7,   // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
 	3,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
-	15,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
+	16,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
 	7,   // 6: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	84,  // 7: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
-	8,   // 8: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
+	85,  // 7: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	9,   // 8: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
 	7,   // 9: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	84,  // 10: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	13,  // 11: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
-	13,  // 12: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
-	14,  // 13: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	84,  // 14: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	85,  // 15: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	85,  // 16: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	84,  // 17: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	85,  // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	85,  // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	24,  // 20: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	83,  // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
-	7,   // 22: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	85,  // 23: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
-	25,  // 24: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	28,  // 25: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
-	27,  // 26: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
-	26,  // 27: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
-	28,  // 28: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
-	82,  // 29: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
-	29,  // 30: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
-	29,  // 31: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
-	85,  // 32: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
-	85,  // 33: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
-	85,  // 34: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
-	85,  // 35: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
-	83,  // 36: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
-	32,  // 37: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
-	0,   // 38: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	32,  // 39: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
-	86,  // 40: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	35,  // 41: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
-	83,  // 42: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
-	87,  // 43: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
-	88,  // 44: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	40,  // 45: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	41,  // 46: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
-	85,  // 47: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	85,  // 48: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	89,  // 49: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	43,  // 50: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	90,  // 51: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	42,  // 52: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	44,  // 53: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	90,  // 54: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	42,  // 55: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	88,  // 56: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	90,  // 57: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	44,  // 58: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	44,  // 59: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	44,  // 60: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	83,  // 61: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	91,  // 62: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	86,  // 63: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	85,  // 64: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
-	63,  // 65: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	86,  // 66: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	71,  // 67: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	70,  // 68: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	75,  // 69: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	74,  // 70: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
-	83,  // 71: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
-	70,  // 72: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	86,  // 73: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	80,  // 74: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
-	1,   // 75: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	5,   // 76: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	9,   // 77: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	11,  // 78: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	22,  // 79: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	16,  // 80: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	18,  // 81: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	20,  // 82: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	30,  // 83: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	33,  // 84: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
-	36,  // 85: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	38,  // 86: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	45,  // 87: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	47,  // 88: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	49,  // 89: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	51,  // 90: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	53,  // 91: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	55,  // 92: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	57,  // 93: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	59,  // 94: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	68,  // 95: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	72,  // 96: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	76,  // 97: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	78,  // 98: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	61,  // 99: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	64,  // 100: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	66,  // 101: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	2,   // 102: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	6,   // 103: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	10,  // 104: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	12,  // 105: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	23,  // 106: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	17,  // 107: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	19,  // 108: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	21,  // 109: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	31,  // 110: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	34,  // 111: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
-	37,  // 112: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	39,  // 113: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	46,  // 114: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	48,  // 115: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	50,  // 116: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	52,  // 117: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	54,  // 118: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	56,  // 119: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	58,  // 120: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	60,  // 121: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	69,  // 122: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	73,  // 123: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	77,  // 124: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	79,  // 125: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	62,  // 126: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	65,  // 127: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	67,  // 128: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	102, // [102:129] is the sub-list for method output_type
-	75,  // [75:102] is the sub-list for method input_type
-	75,  // [75:75] is the sub-list for extension type_name
-	75,  // [75:75] is the sub-list for extension extendee
-	0,   // [0:75] is the sub-list for field type_name
+	8,   // 10: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
+	85,  // 11: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	14,  // 12: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
+	14,  // 13: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
+	15,  // 14: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
+	85,  // 15: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	86,  // 16: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	86,  // 17: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	85,  // 18: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	86,  // 19: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	86,  // 20: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	25,  // 21: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	84,  // 22: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	7,   // 23: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
+	86,  // 24: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
+	26,  // 25: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	29,  // 26: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
+	28,  // 27: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
+	27,  // 28: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
+	29,  // 29: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
+	83,  // 30: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	30,  // 31: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
+	30,  // 32: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
+	86,  // 33: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	86,  // 34: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	86,  // 35: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	86,  // 36: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	84,  // 37: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
+	33,  // 38: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	0,   // 39: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
+	33,  // 40: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
+	87,  // 41: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	36,  // 42: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
+	84,  // 43: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
+	88,  // 44: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
+	89,  // 45: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	41,  // 46: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	42,  // 47: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
+	86,  // 48: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	86,  // 49: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	90,  // 50: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	44,  // 51: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	91,  // 52: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	43,  // 53: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	45,  // 54: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	91,  // 55: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	43,  // 56: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	89,  // 57: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	91,  // 58: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	45,  // 59: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	45,  // 60: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	45,  // 61: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	84,  // 62: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	92,  // 63: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	87,  // 64: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	86,  // 65: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	64,  // 66: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	87,  // 67: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	72,  // 68: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	71,  // 69: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	76,  // 70: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	75,  // 71: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
+	84,  // 72: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
+	71,  // 73: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	87,  // 74: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	81,  // 75: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	1,   // 76: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	5,   // 77: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	10,  // 78: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	12,  // 79: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	23,  // 80: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	17,  // 81: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
+	19,  // 82: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	21,  // 83: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	31,  // 84: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	34,  // 85: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
+	37,  // 86: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	39,  // 87: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	46,  // 88: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	48,  // 89: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	50,  // 90: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	52,  // 91: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	54,  // 92: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	56,  // 93: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	58,  // 94: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	60,  // 95: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	69,  // 96: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	73,  // 97: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	77,  // 98: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	79,  // 99: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	62,  // 100: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	65,  // 101: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	67,  // 102: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	2,   // 103: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	6,   // 104: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	11,  // 105: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	13,  // 106: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	24,  // 107: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	18,  // 108: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	20,  // 109: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	22,  // 110: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	32,  // 111: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	35,  // 112: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
+	38,  // 113: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	40,  // 114: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	47,  // 115: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	49,  // 116: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	51,  // 117: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	53,  // 118: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	55,  // 119: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	57,  // 120: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	59,  // 121: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	61,  // 122: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	70,  // 123: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	74,  // 124: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	78,  // 125: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	80,  // 126: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	63,  // 127: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	66,  // 128: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	68,  // 129: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	103, // [103:130] is the sub-list for method output_type
+	76,  // [76:103] is the sub-list for method input_type
+	76,  // [76:76] is the sub-list for extension type_name
+	76,  // [76:76] is the sub-list for extension extendee
+	0,   // [0:76] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -7065,7 +7166,7 @@ func file_kvtier_v1_admin_proto_init() {
 	}
 	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_types_proto_init()
-	file_kvtier_v1_admin_proto_msgTypes[45].OneofWrappers = []any{
+	file_kvtier_v1_admin_proto_msgTypes[46].OneofWrappers = []any{
 		(*DrainNodeResponse_Proposal)(nil),
 		(*DrainNodeResponse_Status)(nil),
 	}
@@ -7075,7 +7176,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   82,
+			NumMessages:   83,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

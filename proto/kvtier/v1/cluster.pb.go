@@ -40,6 +40,8 @@ const (
 	AbsenceCause_ABSENCE_CAUSE_LEASE_LOST AbsenceCause = 4
 	// Still being written.
 	AbsenceCause_ABSENCE_CAUSE_BEING_WRITTEN AbsenceCause = 5
+	// Evicted after another node had promised to keep it.
+	AbsenceCause_ABSENCE_CAUSE_HANDED_OVER AbsenceCause = 6
 )
 
 // Enum value maps for AbsenceCause.
@@ -51,6 +53,7 @@ var (
 		3: "ABSENCE_CAUSE_UNFINISHED",
 		4: "ABSENCE_CAUSE_LEASE_LOST",
 		5: "ABSENCE_CAUSE_BEING_WRITTEN",
+		6: "ABSENCE_CAUSE_HANDED_OVER",
 	}
 	AbsenceCause_value = map[string]int32{
 		"ABSENCE_CAUSE_UNSPECIFIED":   0,
@@ -59,6 +62,7 @@ var (
 		"ABSENCE_CAUSE_UNFINISHED":    3,
 		"ABSENCE_CAUSE_LEASE_LOST":    4,
 		"ABSENCE_CAUSE_BEING_WRITTEN": 5,
+		"ABSENCE_CAUSE_HANDED_OVER":   6,
 	}
 )
 
@@ -593,14 +597,15 @@ const file_kvtier_v1_cluster_proto_rawDesc = "" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x18\n" +
 	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1c\n" +
 	"\tunclaimed\x18\x04 \x01(\bR\tunclaimed\x12\x16\n" +
-	"\x06listed\x18\x05 \x01(\bR\x06listed*\xc0\x01\n" +
+	"\x06listed\x18\x05 \x01(\bR\x06listed*\xdf\x01\n" +
 	"\fAbsenceCause\x12\x1d\n" +
 	"\x19ABSENCE_CAUSE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15ABSENCE_CAUSE_EVICTED\x10\x01\x12\x19\n" +
 	"\x15ABSENCE_CAUSE_DROPPED\x10\x02\x12\x1c\n" +
 	"\x18ABSENCE_CAUSE_UNFINISHED\x10\x03\x12\x1c\n" +
 	"\x18ABSENCE_CAUSE_LEASE_LOST\x10\x04\x12\x1f\n" +
-	"\x1bABSENCE_CAUSE_BEING_WRITTEN\x10\x052O\n" +
+	"\x1bABSENCE_CAUSE_BEING_WRITTEN\x10\x05\x12\x1d\n" +
+	"\x19ABSENCE_CAUSE_HANDED_OVER\x10\x062O\n" +
 	"\x0eClusterService\x12=\n" +
 	"\x06Locate\x12\x18.kvtier.v1.LocateRequest\x1a\x19.kvtier.v1.LocateResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
 

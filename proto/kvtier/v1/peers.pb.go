@@ -695,6 +695,235 @@ func (x *PullBlocksResponse) GetReasons() []byte {
 	return nil
 }
 
+// OfferBlocksRequest is the request of PeerService.OfferBlocks.
+type OfferBlocksRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Canonical encoding of the namespace.
+	Namespace []byte `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	// The namespace's generation on the caller. It must equal the receiver's.
+	Generation uint64 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	// Part set of every block.
+	Parts []uint64 `protobuf:"varint,3,rep,packed,name=parts,proto3" json:"parts,omitempty"`
+	// At most 8,192.
+	Blocks []*OfferedBlock `protobuf:"bytes,4,rep,name=blocks,proto3" json:"blocks,omitempty"`
+	// Time for which the coldest quarter of the tenant's blocks on the caller has been idle.
+	HorizonMs uint64 `protobuf:"varint,5,opt,name=horizon_ms,json=horizonMs,proto3" json:"horizon_ms,omitempty"`
+	// Fetch the blocks that the receiver lacks, if it has free or colder space.
+	Spill         bool `protobuf:"varint,6,opt,name=spill,proto3" json:"spill,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OfferBlocksRequest) Reset() {
+	*x = OfferBlocksRequest{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OfferBlocksRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OfferBlocksRequest) ProtoMessage() {}
+
+func (x *OfferBlocksRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OfferBlocksRequest.ProtoReflect.Descriptor instead.
+func (*OfferBlocksRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *OfferBlocksRequest) GetNamespace() []byte {
+	if x != nil {
+		return x.Namespace
+	}
+	return nil
+}
+
+func (x *OfferBlocksRequest) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *OfferBlocksRequest) GetParts() []uint64 {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+func (x *OfferBlocksRequest) GetBlocks() []*OfferedBlock {
+	if x != nil {
+		return x.Blocks
+	}
+	return nil
+}
+
+func (x *OfferBlocksRequest) GetHorizonMs() uint64 {
+	if x != nil {
+		return x.HorizonMs
+	}
+	return 0
+}
+
+func (x *OfferBlocksRequest) GetSpill() bool {
+	if x != nil {
+		return x.Spill
+	}
+	return false
+}
+
+// OfferedBlock is one block of an OfferBlocksRequest.
+type OfferedBlock struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Block hash, 32 bytes.
+	BlockHash []byte `protobuf:"bytes,1,opt,name=block_hash,json=blockHash,proto3" json:"block_hash,omitempty"`
+	// Hash of its parent, 32 bytes; zero if unknown.
+	ParentHash []byte `protobuf:"bytes,2,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
+	// Position in its chain.
+	Position uint32 `protobuf:"varint,3,opt,name=position,proto3" json:"position,omitempty"`
+	// Time since its last use.
+	IdleMs uint64 `protobuf:"varint,4,opt,name=idle_ms,json=idleMs,proto3" json:"idle_ms,omitempty"`
+	// Hits so far.
+	Hits          uint32 `protobuf:"varint,5,opt,name=hits,proto3" json:"hits,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OfferedBlock) Reset() {
+	*x = OfferedBlock{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OfferedBlock) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OfferedBlock) ProtoMessage() {}
+
+func (x *OfferedBlock) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OfferedBlock.ProtoReflect.Descriptor instead.
+func (*OfferedBlock) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *OfferedBlock) GetBlockHash() []byte {
+	if x != nil {
+		return x.BlockHash
+	}
+	return nil
+}
+
+func (x *OfferedBlock) GetParentHash() []byte {
+	if x != nil {
+		return x.ParentHash
+	}
+	return nil
+}
+
+func (x *OfferedBlock) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *OfferedBlock) GetIdleMs() uint64 {
+	if x != nil {
+		return x.IdleMs
+	}
+	return 0
+}
+
+func (x *OfferedBlock) GetHits() uint32 {
+	if x != nil {
+		return x.Hits
+	}
+	return 0
+}
+
+// OfferBlocksResponse is the response of PeerService.OfferBlocks.
+type OfferBlocksResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Per block: the receiver holds it, and will not drop it for the sake of another copy without asking
+	// that copy's holder. Empty: the receiver refuses the offer.
+	Kept []bool `protobuf:"varint,1,rep,packed,name=kept,proto3" json:"kept,omitempty"`
+	// Bytes that this call transferred and verified.
+	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OfferBlocksResponse) Reset() {
+	*x = OfferBlocksResponse{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OfferBlocksResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OfferBlocksResponse) ProtoMessage() {}
+
+func (x *OfferBlocksResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OfferBlocksResponse.ProtoReflect.Descriptor instead.
+func (*OfferBlocksResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *OfferBlocksResponse) GetKept() []bool {
+	if x != nil {
+		return x.Kept
+	}
+	return nil
+}
+
+func (x *OfferBlocksResponse) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 // BlockSettings holds the retention and the pin that clients have set on one block.
 type BlockSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -714,7 +943,7 @@ type BlockSettings struct {
 
 func (x *BlockSettings) Reset() {
 	*x = BlockSettings{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -726,7 +955,7 @@ func (x *BlockSettings) String() string {
 func (*BlockSettings) ProtoMessage() {}
 
 func (x *BlockSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -739,7 +968,7 @@ func (x *BlockSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockSettings.ProtoReflect.Descriptor instead.
 func (*BlockSettings) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BlockSettings) GetBlockHash() []byte {
@@ -790,7 +1019,7 @@ type MergeBlockSettingsRequest struct {
 
 func (x *MergeBlockSettingsRequest) Reset() {
 	*x = MergeBlockSettingsRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -802,7 +1031,7 @@ func (x *MergeBlockSettingsRequest) String() string {
 func (*MergeBlockSettingsRequest) ProtoMessage() {}
 
 func (x *MergeBlockSettingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -815,7 +1044,7 @@ func (x *MergeBlockSettingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeBlockSettingsRequest.ProtoReflect.Descriptor instead.
 func (*MergeBlockSettingsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *MergeBlockSettingsRequest) GetNamespaceId() []byte {
@@ -843,7 +1072,7 @@ type MergeBlockSettingsResponse struct {
 
 func (x *MergeBlockSettingsResponse) Reset() {
 	*x = MergeBlockSettingsResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -855,7 +1084,7 @@ func (x *MergeBlockSettingsResponse) String() string {
 func (*MergeBlockSettingsResponse) ProtoMessage() {}
 
 func (x *MergeBlockSettingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -868,7 +1097,7 @@ func (x *MergeBlockSettingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeBlockSettingsResponse.ProtoReflect.Descriptor instead.
 func (*MergeBlockSettingsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MergeBlockSettingsResponse) GetApplied() []bool {
@@ -889,7 +1118,7 @@ type ProbeBandwidthRequest struct {
 
 func (x *ProbeBandwidthRequest) Reset() {
 	*x = ProbeBandwidthRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -901,7 +1130,7 @@ func (x *ProbeBandwidthRequest) String() string {
 func (*ProbeBandwidthRequest) ProtoMessage() {}
 
 func (x *ProbeBandwidthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -914,7 +1143,7 @@ func (x *ProbeBandwidthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeBandwidthRequest.ProtoReflect.Descriptor instead.
 func (*ProbeBandwidthRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ProbeBandwidthRequest) GetPadding() []byte {
@@ -935,7 +1164,7 @@ type ProbeBandwidthResponse struct {
 
 func (x *ProbeBandwidthResponse) Reset() {
 	*x = ProbeBandwidthResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -947,7 +1176,7 @@ func (x *ProbeBandwidthResponse) String() string {
 func (*ProbeBandwidthResponse) ProtoMessage() {}
 
 func (x *ProbeBandwidthResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -960,7 +1189,7 @@ func (x *ProbeBandwidthResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeBandwidthResponse.ProtoReflect.Descriptor instead.
 func (*ProbeBandwidthResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ProbeBandwidthResponse) GetBytesPerSecond() float64 {
@@ -987,7 +1216,7 @@ type PutSessionHashesRequest struct {
 
 func (x *PutSessionHashesRequest) Reset() {
 	*x = PutSessionHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -999,7 +1228,7 @@ func (x *PutSessionHashesRequest) String() string {
 func (*PutSessionHashesRequest) ProtoMessage() {}
 
 func (x *PutSessionHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1012,7 +1241,7 @@ func (x *PutSessionHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutSessionHashesRequest.ProtoReflect.Descriptor instead.
 func (*PutSessionHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PutSessionHashesRequest) GetSession() string {
@@ -1052,7 +1281,7 @@ type PutSessionHashesResponse struct {
 
 func (x *PutSessionHashesResponse) Reset() {
 	*x = PutSessionHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1064,7 +1293,7 @@ func (x *PutSessionHashesResponse) String() string {
 func (*PutSessionHashesResponse) ProtoMessage() {}
 
 func (x *PutSessionHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1077,7 +1306,7 @@ func (x *PutSessionHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutSessionHashesResponse.ProtoReflect.Descriptor instead.
 func (*PutSessionHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{20}
 }
 
 // GetSessionHashesRequest is the request of PeerService.GetSessionHashes.
@@ -1098,7 +1327,7 @@ type GetSessionHashesRequest struct {
 
 func (x *GetSessionHashesRequest) Reset() {
 	*x = GetSessionHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1110,7 +1339,7 @@ func (x *GetSessionHashesRequest) String() string {
 func (*GetSessionHashesRequest) ProtoMessage() {}
 
 func (x *GetSessionHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1123,7 +1352,7 @@ func (x *GetSessionHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionHashesRequest.ProtoReflect.Descriptor instead.
 func (*GetSessionHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetSessionHashesRequest) GetSession() string {
@@ -1165,7 +1394,7 @@ type GetSessionHashesResponse struct {
 
 func (x *GetSessionHashesResponse) Reset() {
 	*x = GetSessionHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1177,7 +1406,7 @@ func (x *GetSessionHashesResponse) String() string {
 func (*GetSessionHashesResponse) ProtoMessage() {}
 
 func (x *GetSessionHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1190,7 +1419,7 @@ func (x *GetSessionHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionHashesResponse.ProtoReflect.Descriptor instead.
 func (*GetSessionHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetSessionHashesResponse) GetBlockHashes() []byte {
@@ -1211,7 +1440,7 @@ type NotifyOwnerRequest struct {
 
 func (x *NotifyOwnerRequest) Reset() {
 	*x = NotifyOwnerRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1223,7 +1452,7 @@ func (x *NotifyOwnerRequest) String() string {
 func (*NotifyOwnerRequest) ProtoMessage() {}
 
 func (x *NotifyOwnerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1236,7 +1465,7 @@ func (x *NotifyOwnerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotifyOwnerRequest.ProtoReflect.Descriptor instead.
 func (*NotifyOwnerRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *NotifyOwnerRequest) GetRecord() *SessionRecord {
@@ -1255,7 +1484,7 @@ type NotifyOwnerResponse struct {
 
 func (x *NotifyOwnerResponse) Reset() {
 	*x = NotifyOwnerResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1267,7 +1496,7 @@ func (x *NotifyOwnerResponse) String() string {
 func (*NotifyOwnerResponse) ProtoMessage() {}
 
 func (x *NotifyOwnerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1280,7 +1509,7 @@ func (x *NotifyOwnerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotifyOwnerResponse.ProtoReflect.Descriptor instead.
 func (*NotifyOwnerResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{24}
 }
 
 // GetSessionUsageRequest is the request of PeerService.GetSessionUsage.
@@ -1294,7 +1523,7 @@ type GetSessionUsageRequest struct {
 
 func (x *GetSessionUsageRequest) Reset() {
 	*x = GetSessionUsageRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1306,7 +1535,7 @@ func (x *GetSessionUsageRequest) String() string {
 func (*GetSessionUsageRequest) ProtoMessage() {}
 
 func (x *GetSessionUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1319,7 +1548,7 @@ func (x *GetSessionUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionUsageRequest.ProtoReflect.Descriptor instead.
 func (*GetSessionUsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetSessionUsageRequest) GetSessions() []string {
@@ -1340,7 +1569,7 @@ type GetSessionUsageResponse struct {
 
 func (x *GetSessionUsageResponse) Reset() {
 	*x = GetSessionUsageResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1352,7 +1581,7 @@ func (x *GetSessionUsageResponse) String() string {
 func (*GetSessionUsageResponse) ProtoMessage() {}
 
 func (x *GetSessionUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1365,7 +1594,7 @@ func (x *GetSessionUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionUsageResponse.ProtoReflect.Descriptor instead.
 func (*GetSessionUsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetSessionUsageResponse) GetSessions() []*SessionUsage {
@@ -1388,7 +1617,7 @@ type GetMigrationRequest struct {
 
 func (x *GetMigrationRequest) Reset() {
 	*x = GetMigrationRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1400,7 +1629,7 @@ func (x *GetMigrationRequest) String() string {
 func (*GetMigrationRequest) ProtoMessage() {}
 
 func (x *GetMigrationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1413,7 +1642,7 @@ func (x *GetMigrationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMigrationRequest.ProtoReflect.Descriptor instead.
 func (*GetMigrationRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *GetMigrationRequest) GetSession() string {
@@ -1441,7 +1670,7 @@ type GetNodeUsageRequest struct {
 
 func (x *GetNodeUsageRequest) Reset() {
 	*x = GetNodeUsageRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1453,7 +1682,7 @@ func (x *GetNodeUsageRequest) String() string {
 func (*GetNodeUsageRequest) ProtoMessage() {}
 
 func (x *GetNodeUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1466,7 +1695,7 @@ func (x *GetNodeUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeUsageRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeUsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetNodeUsageRequest) GetHotWindowMs() uint64 {
@@ -1495,7 +1724,7 @@ type GetNodeUsageResponse struct {
 
 func (x *GetNodeUsageResponse) Reset() {
 	*x = GetNodeUsageResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1507,7 +1736,7 @@ func (x *GetNodeUsageResponse) String() string {
 func (*GetNodeUsageResponse) ProtoMessage() {}
 
 func (x *GetNodeUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1520,7 +1749,7 @@ func (x *GetNodeUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeUsageResponse.ProtoReflect.Descriptor instead.
 func (*GetNodeUsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetNodeUsageResponse) GetTiers() []*TierUse {
@@ -1581,7 +1810,7 @@ type EvacuateRequest struct {
 
 func (x *EvacuateRequest) Reset() {
 	*x = EvacuateRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1593,7 +1822,7 @@ func (x *EvacuateRequest) String() string {
 func (*EvacuateRequest) ProtoMessage() {}
 
 func (x *EvacuateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1606,7 +1835,7 @@ func (x *EvacuateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateRequest.ProtoReflect.Descriptor instead.
 func (*EvacuateRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *EvacuateRequest) GetPlan() []byte {
@@ -1687,7 +1916,7 @@ type EvacuateResponse struct {
 
 func (x *EvacuateResponse) Reset() {
 	*x = EvacuateResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1699,7 +1928,7 @@ func (x *EvacuateResponse) String() string {
 func (*EvacuateResponse) ProtoMessage() {}
 
 func (x *EvacuateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1712,7 +1941,7 @@ func (x *EvacuateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateResponse.ProtoReflect.Descriptor instead.
 func (*EvacuateResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *EvacuateResponse) GetEnded() bool {
@@ -1796,7 +2025,7 @@ type GetPlanProgressRequest struct {
 
 func (x *GetPlanProgressRequest) Reset() {
 	*x = GetPlanProgressRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1808,7 +2037,7 @@ func (x *GetPlanProgressRequest) String() string {
 func (*GetPlanProgressRequest) ProtoMessage() {}
 
 func (x *GetPlanProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1821,7 +2050,7 @@ func (x *GetPlanProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanProgressRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanProgressRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetPlanProgressRequest) GetPlan() []byte {
@@ -1840,7 +2069,7 @@ type GetNodeStatusRequest struct {
 
 func (x *GetNodeStatusRequest) Reset() {
 	*x = GetNodeStatusRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1852,7 +2081,7 @@ func (x *GetNodeStatusRequest) String() string {
 func (*GetNodeStatusRequest) ProtoMessage() {}
 
 func (x *GetNodeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1865,7 +2094,7 @@ func (x *GetNodeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{33}
 }
 
 // ListInstancesRequest is the request of PeerService.ListInstances.
@@ -1881,7 +2110,7 @@ type ListInstancesRequest struct {
 
 func (x *ListInstancesRequest) Reset() {
 	*x = ListInstancesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1893,7 +2122,7 @@ func (x *ListInstancesRequest) String() string {
 func (*ListInstancesRequest) ProtoMessage() {}
 
 func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1906,7 +2135,7 @@ func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesRequest.ProtoReflect.Descriptor instead.
 func (*ListInstancesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListInstancesRequest) GetTenant() string {
@@ -1936,7 +2165,7 @@ type ListInstancesResponse struct {
 
 func (x *ListInstancesResponse) Reset() {
 	*x = ListInstancesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1948,7 +2177,7 @@ func (x *ListInstancesResponse) String() string {
 func (*ListInstancesResponse) ProtoMessage() {}
 
 func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1961,7 +2190,7 @@ func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesResponse.ProtoReflect.Descriptor instead.
 func (*ListInstancesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListInstancesResponse) GetInstances() []*EngineInstance {
@@ -1991,7 +2220,7 @@ type ResolveEventHashesRequest struct {
 
 func (x *ResolveEventHashesRequest) Reset() {
 	*x = ResolveEventHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2003,7 +2232,7 @@ func (x *ResolveEventHashesRequest) String() string {
 func (*ResolveEventHashesRequest) ProtoMessage() {}
 
 func (x *ResolveEventHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2016,7 +2245,7 @@ func (x *ResolveEventHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveEventHashesRequest.ProtoReflect.Descriptor instead.
 func (*ResolveEventHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ResolveEventHashesRequest) GetNamespaceId() []byte {
@@ -2044,7 +2273,7 @@ type ResolveEventHashesResponse struct {
 
 func (x *ResolveEventHashesResponse) Reset() {
 	*x = ResolveEventHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2056,7 +2285,7 @@ func (x *ResolveEventHashesResponse) String() string {
 func (*ResolveEventHashesResponse) ProtoMessage() {}
 
 func (x *ResolveEventHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2069,7 +2298,7 @@ func (x *ResolveEventHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveEventHashesResponse.ProtoReflect.Descriptor instead.
 func (*ResolveEventHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ResolveEventHashesResponse) GetBlockHashes() []byte {
@@ -2096,7 +2325,7 @@ type SessionUsage struct {
 
 func (x *SessionUsage) Reset() {
 	*x = SessionUsage{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2108,7 +2337,7 @@ func (x *SessionUsage) String() string {
 func (*SessionUsage) ProtoMessage() {}
 
 func (x *SessionUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2121,7 +2350,7 @@ func (x *SessionUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionUsage.ProtoReflect.Descriptor instead.
 func (*SessionUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SessionUsage) GetTiers() []*TierUsage {
@@ -2173,7 +2402,7 @@ type SharedRun struct {
 
 func (x *SharedRun) Reset() {
 	*x = SharedRun{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2185,7 +2414,7 @@ func (x *SharedRun) String() string {
 func (*SharedRun) ProtoMessage() {}
 
 func (x *SharedRun) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2198,7 +2427,7 @@ func (x *SharedRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedRun.ProtoReflect.Descriptor instead.
 func (*SharedRun) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SharedRun) GetBefore() uint32 {
@@ -2260,7 +2489,7 @@ type TierUse struct {
 
 func (x *TierUse) Reset() {
 	*x = TierUse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2272,7 +2501,7 @@ func (x *TierUse) String() string {
 func (*TierUse) ProtoMessage() {}
 
 func (x *TierUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2285,7 +2514,7 @@ func (x *TierUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierUse.ProtoReflect.Descriptor instead.
 func (*TierUse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *TierUse) GetTier() Tier {
@@ -2329,7 +2558,7 @@ type EvacuateTarget struct {
 
 func (x *EvacuateTarget) Reset() {
 	*x = EvacuateTarget{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2341,7 +2570,7 @@ func (x *EvacuateTarget) String() string {
 func (*EvacuateTarget) ProtoMessage() {}
 
 func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2354,7 +2583,7 @@ func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateTarget.ProtoReflect.Descriptor instead.
 func (*EvacuateTarget) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *EvacuateTarget) GetNode() []byte {
@@ -2380,7 +2609,7 @@ type GetLocalPurgesRequest struct {
 
 func (x *GetLocalPurgesRequest) Reset() {
 	*x = GetLocalPurgesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2392,7 +2621,7 @@ func (x *GetLocalPurgesRequest) String() string {
 func (*GetLocalPurgesRequest) ProtoMessage() {}
 
 func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2405,7 +2634,7 @@ func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesRequest.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{42}
 }
 
 // GetLocalPurgesResponse is the response of PeerService.GetLocalPurges.
@@ -2421,7 +2650,7 @@ type GetLocalPurgesResponse struct {
 
 func (x *GetLocalPurgesResponse) Reset() {
 	*x = GetLocalPurgesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2433,7 +2662,7 @@ func (x *GetLocalPurgesResponse) String() string {
 func (*GetLocalPurgesResponse) ProtoMessage() {}
 
 func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2446,7 +2675,7 @@ func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesResponse.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GetLocalPurgesResponse) GetPurges() []*PurgeRecord {
@@ -2482,7 +2711,7 @@ type HintSessionRequest struct {
 
 func (x *HintSessionRequest) Reset() {
 	*x = HintSessionRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2494,7 +2723,7 @@ func (x *HintSessionRequest) String() string {
 func (*HintSessionRequest) ProtoMessage() {}
 
 func (x *HintSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2507,7 +2736,7 @@ func (x *HintSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HintSessionRequest.ProtoReflect.Descriptor instead.
 func (*HintSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *HintSessionRequest) GetSession() string {
@@ -2558,7 +2787,7 @@ type HintSessionResponse struct {
 
 func (x *HintSessionResponse) Reset() {
 	*x = HintSessionResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2570,7 +2799,7 @@ func (x *HintSessionResponse) String() string {
 func (*HintSessionResponse) ProtoMessage() {}
 
 func (x *HintSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2583,7 +2812,7 @@ func (x *HintSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HintSessionResponse.ProtoReflect.Descriptor instead.
 func (*HintSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *HintSessionResponse) GetBlocks() uint64 {
@@ -2645,7 +2874,28 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\rparent_hashes\x18\x06 \x01(\fR\fparentHashes\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
-	"\areasons\x18\x02 \x01(\fR\areasons\"\xb2\x01\n" +
+	"\areasons\x18\x02 \x01(\fR\areasons\"\xce\x01\n" +
+	"\x12OfferBlocksRequest\x12\x1c\n" +
+	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x02 \x01(\x04R\n" +
+	"generation\x12\x14\n" +
+	"\x05parts\x18\x03 \x03(\x04R\x05parts\x12/\n" +
+	"\x06blocks\x18\x04 \x03(\v2\x17.kvtier.v1.OfferedBlockR\x06blocks\x12\x1d\n" +
+	"\n" +
+	"horizon_ms\x18\x05 \x01(\x04R\thorizonMs\x12\x14\n" +
+	"\x05spill\x18\x06 \x01(\bR\x05spill\"\x97\x01\n" +
+	"\fOfferedBlock\x12\x1d\n" +
+	"\n" +
+	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1f\n" +
+	"\vparent_hash\x18\x02 \x01(\fR\n" +
+	"parentHash\x12\x1a\n" +
+	"\bposition\x18\x03 \x01(\rR\bposition\x12\x17\n" +
+	"\aidle_ms\x18\x04 \x01(\x04R\x06idleMs\x12\x12\n" +
+	"\x04hits\x18\x05 \x01(\rR\x04hits\"?\n" +
+	"\x13OfferBlocksResponse\x12\x12\n" +
+	"\x04kept\x18\x01 \x03(\bR\x04kept\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xb2\x01\n" +
 	"\rBlockSettings\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1a\n" +
@@ -2765,14 +3015,15 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\trequester\x18\x05 \x01(\tR\trequester\"V\n" +
 	"\x13HintSessionResponse\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12'\n" +
-	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks2\xd5\x13\n" +
+	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks2\xa3\x14\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
 	"\rGetHeldBlocks\x12\x1f.kvtier.v1.GetHeldBlocksRequest\x1a .kvtier.v1.GetHeldBlocksResponse\x12X\n" +
 	"\x0fGetMissingParts\x12!.kvtier.v1.GetMissingPartsRequest\x1a\".kvtier.v1.GetMissingPartsResponse\x12I\n" +
 	"\n" +
-	"PullBlocks\x12\x1c.kvtier.v1.PullBlocksRequest\x1a\x1d.kvtier.v1.PullBlocksResponse\x12a\n" +
+	"PullBlocks\x12\x1c.kvtier.v1.PullBlocksRequest\x1a\x1d.kvtier.v1.PullBlocksResponse\x12L\n" +
+	"\vOfferBlocks\x12\x1d.kvtier.v1.OfferBlocksRequest\x1a\x1e.kvtier.v1.OfferBlocksResponse\x12a\n" +
 	"\x12MergeBlockSettings\x12$.kvtier.v1.MergeBlockSettingsRequest\x1a%.kvtier.v1.MergeBlockSettingsResponse\x12U\n" +
 	"\x0eProbeBandwidth\x12 .kvtier.v1.ProbeBandwidthRequest\x1a!.kvtier.v1.ProbeBandwidthResponse\x12[\n" +
 	"\x10PutSessionHashes\x12\".kvtier.v1.PutSessionHashesRequest\x1a#.kvtier.v1.PutSessionHashesResponse\x12[\n" +
@@ -2813,7 +3064,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_peers_proto_rawDescData
 }
 
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*ProposeRequest)(nil),             // 0: kvtier.v1.ProposeRequest
 	(*ProposeResponse)(nil),            // 1: kvtier.v1.ProposeResponse
@@ -2826,155 +3077,161 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*GetMissingPartsResponse)(nil),    // 8: kvtier.v1.GetMissingPartsResponse
 	(*PullBlocksRequest)(nil),          // 9: kvtier.v1.PullBlocksRequest
 	(*PullBlocksResponse)(nil),         // 10: kvtier.v1.PullBlocksResponse
-	(*BlockSettings)(nil),              // 11: kvtier.v1.BlockSettings
-	(*MergeBlockSettingsRequest)(nil),  // 12: kvtier.v1.MergeBlockSettingsRequest
-	(*MergeBlockSettingsResponse)(nil), // 13: kvtier.v1.MergeBlockSettingsResponse
-	(*ProbeBandwidthRequest)(nil),      // 14: kvtier.v1.ProbeBandwidthRequest
-	(*ProbeBandwidthResponse)(nil),     // 15: kvtier.v1.ProbeBandwidthResponse
-	(*PutSessionHashesRequest)(nil),    // 16: kvtier.v1.PutSessionHashesRequest
-	(*PutSessionHashesResponse)(nil),   // 17: kvtier.v1.PutSessionHashesResponse
-	(*GetSessionHashesRequest)(nil),    // 18: kvtier.v1.GetSessionHashesRequest
-	(*GetSessionHashesResponse)(nil),   // 19: kvtier.v1.GetSessionHashesResponse
-	(*NotifyOwnerRequest)(nil),         // 20: kvtier.v1.NotifyOwnerRequest
-	(*NotifyOwnerResponse)(nil),        // 21: kvtier.v1.NotifyOwnerResponse
-	(*GetSessionUsageRequest)(nil),     // 22: kvtier.v1.GetSessionUsageRequest
-	(*GetSessionUsageResponse)(nil),    // 23: kvtier.v1.GetSessionUsageResponse
-	(*GetMigrationRequest)(nil),        // 24: kvtier.v1.GetMigrationRequest
-	(*GetNodeUsageRequest)(nil),        // 25: kvtier.v1.GetNodeUsageRequest
-	(*GetNodeUsageResponse)(nil),       // 26: kvtier.v1.GetNodeUsageResponse
-	(*EvacuateRequest)(nil),            // 27: kvtier.v1.EvacuateRequest
-	(*EvacuateResponse)(nil),           // 28: kvtier.v1.EvacuateResponse
-	(*GetPlanProgressRequest)(nil),     // 29: kvtier.v1.GetPlanProgressRequest
-	(*GetNodeStatusRequest)(nil),       // 30: kvtier.v1.GetNodeStatusRequest
-	(*ListInstancesRequest)(nil),       // 31: kvtier.v1.ListInstancesRequest
-	(*ListInstancesResponse)(nil),      // 32: kvtier.v1.ListInstancesResponse
-	(*ResolveEventHashesRequest)(nil),  // 33: kvtier.v1.ResolveEventHashesRequest
-	(*ResolveEventHashesResponse)(nil), // 34: kvtier.v1.ResolveEventHashesResponse
-	(*SessionUsage)(nil),               // 35: kvtier.v1.SessionUsage
-	(*SharedRun)(nil),                  // 36: kvtier.v1.SharedRun
-	(*TierUse)(nil),                    // 37: kvtier.v1.TierUse
-	(*EvacuateTarget)(nil),             // 38: kvtier.v1.EvacuateTarget
-	(*GetLocalPurgesRequest)(nil),      // 39: kvtier.v1.GetLocalPurgesRequest
-	(*GetLocalPurgesResponse)(nil),     // 40: kvtier.v1.GetLocalPurgesResponse
-	(*HintSessionRequest)(nil),         // 41: kvtier.v1.HintSessionRequest
-	(*HintSessionResponse)(nil),        // 42: kvtier.v1.HintSessionResponse
-	(Tier)(0),                          // 43: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 44: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 45: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 46: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 47: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 48: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 49: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 50: kvtier.v1.NodePurgeStatus
-	(*durationpb.Duration)(nil),        // 51: google.protobuf.Duration
-	(*GetSessionRequest)(nil),          // 52: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 53: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 54: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 55: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 56: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 57: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 58: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 59: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 60: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 61: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 62: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 63: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 64: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 65: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 66: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 67: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 68: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 69: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 70: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 71: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 72: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 73: kvtier.v1.ScrubPagesResponse
+	(*OfferBlocksRequest)(nil),         // 11: kvtier.v1.OfferBlocksRequest
+	(*OfferedBlock)(nil),               // 12: kvtier.v1.OfferedBlock
+	(*OfferBlocksResponse)(nil),        // 13: kvtier.v1.OfferBlocksResponse
+	(*BlockSettings)(nil),              // 14: kvtier.v1.BlockSettings
+	(*MergeBlockSettingsRequest)(nil),  // 15: kvtier.v1.MergeBlockSettingsRequest
+	(*MergeBlockSettingsResponse)(nil), // 16: kvtier.v1.MergeBlockSettingsResponse
+	(*ProbeBandwidthRequest)(nil),      // 17: kvtier.v1.ProbeBandwidthRequest
+	(*ProbeBandwidthResponse)(nil),     // 18: kvtier.v1.ProbeBandwidthResponse
+	(*PutSessionHashesRequest)(nil),    // 19: kvtier.v1.PutSessionHashesRequest
+	(*PutSessionHashesResponse)(nil),   // 20: kvtier.v1.PutSessionHashesResponse
+	(*GetSessionHashesRequest)(nil),    // 21: kvtier.v1.GetSessionHashesRequest
+	(*GetSessionHashesResponse)(nil),   // 22: kvtier.v1.GetSessionHashesResponse
+	(*NotifyOwnerRequest)(nil),         // 23: kvtier.v1.NotifyOwnerRequest
+	(*NotifyOwnerResponse)(nil),        // 24: kvtier.v1.NotifyOwnerResponse
+	(*GetSessionUsageRequest)(nil),     // 25: kvtier.v1.GetSessionUsageRequest
+	(*GetSessionUsageResponse)(nil),    // 26: kvtier.v1.GetSessionUsageResponse
+	(*GetMigrationRequest)(nil),        // 27: kvtier.v1.GetMigrationRequest
+	(*GetNodeUsageRequest)(nil),        // 28: kvtier.v1.GetNodeUsageRequest
+	(*GetNodeUsageResponse)(nil),       // 29: kvtier.v1.GetNodeUsageResponse
+	(*EvacuateRequest)(nil),            // 30: kvtier.v1.EvacuateRequest
+	(*EvacuateResponse)(nil),           // 31: kvtier.v1.EvacuateResponse
+	(*GetPlanProgressRequest)(nil),     // 32: kvtier.v1.GetPlanProgressRequest
+	(*GetNodeStatusRequest)(nil),       // 33: kvtier.v1.GetNodeStatusRequest
+	(*ListInstancesRequest)(nil),       // 34: kvtier.v1.ListInstancesRequest
+	(*ListInstancesResponse)(nil),      // 35: kvtier.v1.ListInstancesResponse
+	(*ResolveEventHashesRequest)(nil),  // 36: kvtier.v1.ResolveEventHashesRequest
+	(*ResolveEventHashesResponse)(nil), // 37: kvtier.v1.ResolveEventHashesResponse
+	(*SessionUsage)(nil),               // 38: kvtier.v1.SessionUsage
+	(*SharedRun)(nil),                  // 39: kvtier.v1.SharedRun
+	(*TierUse)(nil),                    // 40: kvtier.v1.TierUse
+	(*EvacuateTarget)(nil),             // 41: kvtier.v1.EvacuateTarget
+	(*GetLocalPurgesRequest)(nil),      // 42: kvtier.v1.GetLocalPurgesRequest
+	(*GetLocalPurgesResponse)(nil),     // 43: kvtier.v1.GetLocalPurgesResponse
+	(*HintSessionRequest)(nil),         // 44: kvtier.v1.HintSessionRequest
+	(*HintSessionResponse)(nil),        // 45: kvtier.v1.HintSessionResponse
+	(Tier)(0),                          // 46: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 47: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 48: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 49: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 50: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 51: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 52: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 53: kvtier.v1.NodePurgeStatus
+	(*durationpb.Duration)(nil),        // 54: google.protobuf.Duration
+	(*GetSessionRequest)(nil),          // 55: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 56: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 57: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 58: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 59: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 60: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 61: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 62: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 63: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 64: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 65: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 66: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 67: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 68: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 69: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 70: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 71: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 72: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 73: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 74: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 75: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 76: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	4,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	43, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	43, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	43, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	11, // 4: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	44, // 5: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	45, // 6: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	35, // 7: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	37, // 8: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	36, // 9: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	38, // 10: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	38, // 11: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	46, // 12: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	47, // 13: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	48, // 14: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	43, // 15: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	49, // 16: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	50, // 17: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	51, // 18: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 19: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	2,  // 20: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	5,  // 21: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	7,  // 22: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	9,  // 23: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	12, // 24: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	14, // 25: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	16, // 26: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	18, // 27: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	20, // 28: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	22, // 29: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	52, // 30: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	53, // 31: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	41, // 32: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	54, // 33: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	55, // 34: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	24, // 35: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	25, // 36: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	27, // 37: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	29, // 38: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	56, // 39: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	30, // 40: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	57, // 41: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	58, // 42: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	59, // 43: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	39, // 44: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	60, // 45: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	61, // 46: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	31, // 47: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	33, // 48: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 49: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 50: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	6,  // 51: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	8,  // 52: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	10, // 53: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	13, // 54: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	15, // 55: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	17, // 56: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	19, // 57: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	21, // 58: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	23, // 59: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	62, // 60: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	63, // 61: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	42, // 62: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	64, // 63: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	65, // 64: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	48, // 65: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	26, // 66: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	28, // 67: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	66, // 68: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	67, // 69: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	68, // 70: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	69, // 71: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	70, // 72: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	71, // 73: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	40, // 74: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	72, // 75: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	73, // 76: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	32, // 77: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	34, // 78: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	49, // [49:79] is the sub-list for method output_type
-	19, // [19:49] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	46, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	46, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	46, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	12, // 4: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
+	14, // 5: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	47, // 6: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	48, // 7: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	38, // 8: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	40, // 9: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	39, // 10: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	41, // 11: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	41, // 12: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	49, // 13: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	50, // 14: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	51, // 15: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	46, // 16: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	52, // 17: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	53, // 18: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	54, // 19: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	0,  // 20: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	2,  // 21: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	5,  // 22: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	7,  // 23: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	9,  // 24: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	11, // 25: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	15, // 26: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	17, // 27: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	19, // 28: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	21, // 29: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	23, // 30: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	25, // 31: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	55, // 32: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	56, // 33: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	44, // 34: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	57, // 35: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	58, // 36: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	27, // 37: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	28, // 38: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	30, // 39: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	32, // 40: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	59, // 41: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	33, // 42: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	60, // 43: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	61, // 44: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	62, // 45: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	42, // 46: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	63, // 47: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	64, // 48: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	34, // 49: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	36, // 50: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 51: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 52: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	6,  // 53: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	8,  // 54: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	10, // 55: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	13, // 56: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	16, // 57: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	18, // 58: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	20, // 59: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	22, // 60: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	24, // 61: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	26, // 62: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	65, // 63: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	66, // 64: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	45, // 65: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	67, // 66: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	68, // 67: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	51, // 68: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	29, // 69: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	31, // 70: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	69, // 71: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	70, // 72: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	71, // 73: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	72, // 74: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	73, // 75: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	74, // 76: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	43, // 77: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	75, // 78: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	76, // 79: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	35, // 80: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	37, // 81: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	51, // [51:82] is the sub-list for method output_type
+	20, // [20:51] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -2993,7 +3250,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   43,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

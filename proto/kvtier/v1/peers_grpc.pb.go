@@ -27,6 +27,7 @@ const (
 	PeerService_GetHeldBlocks_FullMethodName       = "/kvtier.v1.PeerService/GetHeldBlocks"
 	PeerService_GetMissingParts_FullMethodName     = "/kvtier.v1.PeerService/GetMissingParts"
 	PeerService_PullBlocks_FullMethodName          = "/kvtier.v1.PeerService/PullBlocks"
+	PeerService_OfferBlocks_FullMethodName         = "/kvtier.v1.PeerService/OfferBlocks"
 	PeerService_MergeBlockSettings_FullMethodName  = "/kvtier.v1.PeerService/MergeBlockSettings"
 	PeerService_ProbeBandwidth_FullMethodName      = "/kvtier.v1.PeerService/ProbeBandwidth"
 	PeerService_PutSessionHashes_FullMethodName    = "/kvtier.v1.PeerService/PutSessionHashes"
@@ -67,10 +68,13 @@ type PeerServiceClient interface {
 	GetReplicaStatus(ctx context.Context, in *GetReplicaStatusRequest, opts ...grpc.CallOption) (*GetReplicaStatusResponse, error)
 	// GetHeldBlocks reports which parts of the given blocks the receiver holds.
 	GetHeldBlocks(ctx context.Context, in *GetHeldBlocksRequest, opts ...grpc.CallOption) (*GetHeldBlocksResponse, error)
-	// GetMissingParts reports which of the caller's block parts the receiver does not hold.
+	// GetMissingParts reports which of the caller's block parts the receiver does not hold. The
+	// receiver no longer treats the others as duplicates.
 	GetMissingParts(ctx context.Context, in *GetMissingPartsRequest, opts ...grpc.CallOption) (*GetMissingPartsResponse, error)
 	// PullBlocks makes the receiver fetch blocks from the caller over a bulk connection.
 	PullBlocks(ctx context.Context, in *PullBlocksRequest, opts ...grpc.CallOption) (*PullBlocksResponse, error)
+	// OfferBlocks asks the receiver to keep blocks that the caller wants to evict.
+	OfferBlocks(ctx context.Context, in *OfferBlocksRequest, opts ...grpc.CallOption) (*OfferBlocksResponse, error)
 	// MergeBlockSettings applies priorities and pins to the receiver's copies of blocks.
 	MergeBlockSettings(ctx context.Context, in *MergeBlockSettingsRequest, opts ...grpc.CallOption) (*MergeBlockSettingsResponse, error)
 	// ProbeBandwidth discards its payload, so that the caller can time the link.
@@ -178,6 +182,16 @@ func (c *peerServiceClient) PullBlocks(ctx context.Context, in *PullBlocksReques
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PullBlocksResponse)
 	err := c.cc.Invoke(ctx, PeerService_PullBlocks_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peerServiceClient) OfferBlocks(ctx context.Context, in *OfferBlocksRequest, opts ...grpc.CallOption) (*OfferBlocksResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(OfferBlocksResponse)
+	err := c.cc.Invoke(ctx, PeerService_OfferBlocks_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -447,10 +461,13 @@ type PeerServiceServer interface {
 	GetReplicaStatus(context.Context, *GetReplicaStatusRequest) (*GetReplicaStatusResponse, error)
 	// GetHeldBlocks reports which parts of the given blocks the receiver holds.
 	GetHeldBlocks(context.Context, *GetHeldBlocksRequest) (*GetHeldBlocksResponse, error)
-	// GetMissingParts reports which of the caller's block parts the receiver does not hold.
+	// GetMissingParts reports which of the caller's block parts the receiver does not hold. The
+	// receiver no longer treats the others as duplicates.
 	GetMissingParts(context.Context, *GetMissingPartsRequest) (*GetMissingPartsResponse, error)
 	// PullBlocks makes the receiver fetch blocks from the caller over a bulk connection.
 	PullBlocks(context.Context, *PullBlocksRequest) (*PullBlocksResponse, error)
+	// OfferBlocks asks the receiver to keep blocks that the caller wants to evict.
+	OfferBlocks(context.Context, *OfferBlocksRequest) (*OfferBlocksResponse, error)
 	// MergeBlockSettings applies priorities and pins to the receiver's copies of blocks.
 	MergeBlockSettings(context.Context, *MergeBlockSettingsRequest) (*MergeBlockSettingsResponse, error)
 	// ProbeBandwidth discards its payload, so that the caller can time the link.
@@ -528,6 +545,9 @@ func (UnimplementedPeerServiceServer) GetMissingParts(context.Context, *GetMissi
 }
 func (UnimplementedPeerServiceServer) PullBlocks(context.Context, *PullBlocksRequest) (*PullBlocksResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PullBlocks not implemented")
+}
+func (UnimplementedPeerServiceServer) OfferBlocks(context.Context, *OfferBlocksRequest) (*OfferBlocksResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method OfferBlocks not implemented")
 }
 func (UnimplementedPeerServiceServer) MergeBlockSettings(context.Context, *MergeBlockSettingsRequest) (*MergeBlockSettingsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method MergeBlockSettings not implemented")
@@ -711,6 +731,24 @@ func _PeerService_PullBlocks_Handler(srv interface{}, ctx context.Context, dec f
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServiceServer).PullBlocks(ctx, req.(*PullBlocksRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PeerService_OfferBlocks_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(OfferBlocksRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).OfferBlocks(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_OfferBlocks_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).OfferBlocks(ctx, req.(*OfferBlocksRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1191,6 +1229,10 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PullBlocks",
 			Handler:    _PeerService_PullBlocks_Handler,
+		},
+		{
+			MethodName: "OfferBlocks",
+			Handler:    _PeerService_OfferBlocks_Handler,
 		},
 		{
 			MethodName: "MergeBlockSettings",

@@ -289,6 +289,7 @@ type blockEvidence struct {
 	unclaimed           []unclaimedCopy          // parts on peers that the directory does not list
 	removals            []*kvtierv1.BlockHistory // the most recent removal on any node
 	removedOn           []string                 // the node of that removal
+	handedOverBy        []string                 // a node that evicted the block because a peer kept it
 	reshardedFrom       []uint32                 // the tensor-parallel size of the sibling that serves the block, or 0
 
 	// These describe the call as a whole.
@@ -337,6 +338,7 @@ func (e *blockEvidence) collect(ctx context.Context) {
 	e.unclaimed = make([]unclaimedCopy, count)
 	e.removals = make([]*kvtierv1.BlockHistory, count)
 	e.removedOn = make([]string, count)
+	e.handedOverBy = make([]string, count)
 	self := s.Locator.Self()
 	for i := range e.local {
 		if !e.local[i].IsEmpty() {
@@ -566,10 +568,28 @@ func (e *blockEvidence) recordHistory(node string, history *kvtierv1.GetBlockHis
 		if b.GetCause() == kvtierv1.AbsenceCause_ABSENCE_CAUSE_UNSPECIFIED {
 			continue
 		}
-		if e.removals[i] == nil || b.GetAt().AsTime().After(e.removals[i].GetAt().AsTime()) {
+
+		// A node that handed the block over did not lose it, so any other removal explains a miss better.
+		if b.GetCause() == kvtierv1.AbsenceCause_ABSENCE_CAUSE_HANDED_OVER {
+			e.handedOverBy[i] = node
+			if e.removals[i] == nil {
+				e.removals[i], e.removedOn[i] = b, node
+			}
+			continue
+		}
+		isWeaker := e.removals[i] == nil || e.removals[i].GetCause() == kvtierv1.AbsenceCause_ABSENCE_CAUSE_HANDED_OVER
+		if isWeaker || b.GetAt().AsTime().After(e.removals[i].GetAt().AsTime()) {
 			e.removals[i], e.removedOn[i] = b, node
 		}
 	}
+}
+
+// handover returns a remark on the node that spilled block i or gave it up as a duplicate, or "".
+func (e *blockEvidence) handover(i int) string {
+	if e.handedOverBy[i] == "" {
+		return ""
+	}
+	return ", handed over by " + e.handedOverBy[i]
 }
 
 // verdict explains block i. The cases are ordered from best to worst.
@@ -591,7 +611,12 @@ func (e *blockEvidence) verdict(i int) *kvtierv1.BlockExplanation {
 	case e.local[i].Contains(required) && !e.local[i].IsEmpty():
 		return result(kvtierv1.Verdict_VERDICT_HIT_HERE, "in this node's %v", e.tiers[i])
 	case e.reachable[i].Contains(required) && !e.reachable[i].IsEmpty():
-		return result(kvtierv1.Verdict_VERDICT_HIT_REMOTE, "on %s", strings.Join(e.holders[i], " and "))
+		return result(
+			kvtierv1.Verdict_VERDICT_HIT_REMOTE,
+			"on %s%s",
+			strings.Join(e.holders[i], " and "),
+			e.handover(i),
+		)
 	case !e.unclaimed[i].parts.IsEmpty() && e.reachable[i].Union(e.unclaimed[i].parts).Contains(required):
 		reason := "the claim is pending"
 		if e.unclaimed[i].permanent {
@@ -658,11 +683,20 @@ func (e *blockEvidence) explainAbsent(
 		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_LEASE_LOST:
 			return result(kvtierv1.Verdict_VERDICT_LEASE_LOST,
 				"evicted by %s at %s, after an overdue lease was revoked", e.removedOn[i], when)
+		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_HANDED_OVER:
+			return result(kvtierv1.Verdict_VERDICT_EVICTED,
+				"evicted by %s at %s, after handing it over to a peer that no longer has it", e.removedOn[i], when)
 		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_UNFINISHED:
 			return result(kvtierv1.Verdict_VERDICT_PART_MISSING,
 				"dropped by %s at %s because some parts were not committed in time", e.removedOn[i], when)
 		default:
-			return result(kvtierv1.Verdict_VERDICT_EVICTED, "evicted by %s at %s", e.removedOn[i], when)
+			return result(
+				kvtierv1.Verdict_VERDICT_EVICTED,
+				"evicted by %s at %s%s",
+				e.removedOn[i],
+				when,
+				e.handover(i),
+			)
 		}
 	}
 

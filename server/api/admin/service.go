@@ -289,6 +289,7 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 
 	all = append(all, ram)
 	if len(m.Disks) == 0 {
+		ram.Pool = poolStatus(m.Cluster)
 		return all
 	}
 
@@ -303,6 +304,7 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 	nvme.CorruptPages = uint64(stats.CorruptPages + stats.WrongPages)
 	nvme.IoErrors = uint64(stats.LoadErrors + stats.StoreErrors)
 	nvme.DroppedWritebacks = uint64(stats.DroppedWritebacks)
+	nvme.Pool = poolStatus(m.Cluster)
 	for i, scheduled := range s.Hierarchy.Disks() {
 		d := &m.Disks[i]
 		nvme.Disks = append(nvme.Disks, &kvtierv1.DiskStatus{
@@ -324,6 +326,20 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 		})
 	}
 	return append(all, nvme)
+}
+
+// poolStatus returns nil for a node without a cluster.
+func poolStatus(m *metrics.ClusterSnapshot) *kvtierv1.PoolStatus {
+	if m == nil {
+		return nil
+	}
+	return &kvtierv1.PoolStatus{
+		SpillBandwidth: uint64(m.SpillBandwidth),
+		SpilledBytes:   uint64(m.Pool.SpilledBytes),
+		ReceivedBytes:  uint64(m.Pool.ReceivedBytes),
+		DuplicateBytes: uint64(m.Pool.DuplicateBytes),
+		RefusedBytes:   uint64(m.Pool.RefusedBytes),
+	}
 }
 
 // usageStatus returns the status fields that all tiers have in common.

@@ -103,6 +103,8 @@ type ClusterSnapshot struct {
 	IsLeader         bool  // this node is the Raft leader
 	DirectoryClaims  int64 // block location records in the directory
 	MaxClaims        int64
+	SpillBandwidth   int64
+	Pool             cluster.PoolMetrics
 	Directory        directory.Status
 	Claims           directory.ClaimerMetrics
 	Transport        transport.Metrics
@@ -154,6 +156,8 @@ func (m *Monitor) clusterSnapshot() *ClusterSnapshot {
 		Conflicts:       clusterNode.Members().Conflicts(),
 		GossipRefused:   clusterNode.Members().Refused(),
 		UnclaimedBlocks: clusterNode.UnclaimedBlocks(),
+		SpillBandwidth:  clusterNode.SpillBandwidth(),
+		Pool:            clusterNode.PoolMetrics(),
 		Sessions:        m.Sessions.Metrics(),
 	}
 

@@ -184,6 +184,17 @@ var clusterSeries = []series[Snapshot]{
 	scalar("tier_served_absent_pages_total", "Pages requested by peers but not found on this node.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.ServedAbsentPages) }),
 
+	scalar("pool_spilled_bytes_total", "Bytes handed to peers instead of being evicted.",
+		func(m *Snapshot) float64 { return float64(m.Cluster.Pool.SpilledBytes) }),
+	scalar("pool_received_bytes_total", "Bytes that peers spilled to this node.",
+		func(m *Snapshot) float64 { return float64(m.Cluster.Pool.ReceivedBytes) }),
+	scalar("pool_duplicate_bytes_total", "Bytes given up first because a peer confirmed that it keeps them.",
+		func(m *Snapshot) float64 { return float64(m.Cluster.Pool.DuplicateBytes) }),
+	scalar("pool_refused_bytes_total", "Bytes that this node tried to spill, but that no peer kept.",
+		func(m *Snapshot) float64 { return float64(m.Cluster.Pool.RefusedBytes) }),
+	scalar("pool_failed_offers_total", "Calls that asked a peer to keep blocks and ended in an error.",
+		func(m *Snapshot) float64 { return float64(m.Cluster.Pool.FailedOffers) }),
+
 	scalar("transport_received_bytes_total", "Bytes of pages received and verified.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Transport.BytesReceived) }),
 	scalar("transport_rdma_received_bytes_total", "The part of the received bytes that was read by RDMA.",

@@ -29,11 +29,12 @@ type Env struct {
 	ExtraNamespaces []*paging.Namespace
 
 	RAMMiB             int64
-	DiskMiB            int64 // read only once, by Cluster.Start
+	DiskMiB            int64 // read only once, by Cluster.Start; 0 for no disk
 	TickTiers          bool  // run the tiers' periodic maintenance
 	MaxClaims          int64
 	GracePeriod        time.Duration
 	MigrationBandwidth int64
+	SpillBandwidth     int64
 	ClockSkew          map[int]time.Duration // initial skew by node index
 }
 

@@ -122,8 +122,11 @@ func (n *Node) open() (err error) {
 		return err
 	}
 
-	n.Tiers, err = tier.OpenWithDisks(ctx,
-		tier.Config{Arena: n.RAM, Peers: n.Cluster, TrackChanges: true}, n.FaultyDisk)
+	var disks []tier.Durable
+	if n.Disk.Usage().BudgetBytes > 0 {
+		disks = append(disks, n.FaultyDisk)
+	}
+	n.Tiers, err = tier.OpenWithDisks(ctx, tier.Config{Arena: n.RAM, Peers: n.Cluster, TrackChanges: true}, disks...)
 	if err != nil {
 		return err
 	}
@@ -162,6 +165,7 @@ func (n *Node) clusterConfig() cluster.Config {
 		MaxClaims:          n.env.MaxClaims,
 		GracePeriod:        n.env.GracePeriod,
 		MigrationBandwidth: n.env.MigrationBandwidth,
+		SpillBandwidth:     n.env.SpillBandwidth,
 		Gossip: func(address string) (cluster.Members, error) {
 			info := placement.NodeInfo{ID: n.ID, Incarnation: n.Incarnation, Name: name, PeerAddress: address}
 			return n.env.Gossip.Join(n.Index, info), nil

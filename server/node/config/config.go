@@ -86,6 +86,7 @@ type Config struct {
 	PeerConnections    int           `yaml:"peer-connections"`
 	MaxSessions        int           `yaml:"max-sessions"`
 	MigrationBandwidth units.Size    `yaml:"migration-bandwidth"` // bytes per second
+	SpillBandwidth     units.Size    `yaml:"spill-bandwidth"`     // bytes per second; 0 turns spilling off
 
 	// Observability. The log settings are for the program that creates the logger.
 	OTLPEndpoint string `yaml:"otlp-endpoint"`

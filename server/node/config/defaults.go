@@ -14,9 +14,13 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// DefaultSpillBandwidth is the default of the kvtier command, in bytes per second. WithDefaults does not
+// apply it, because 0 turns spilling off.
+const DefaultSpillBandwidth = 1 << 30
+
 // ProcessDefaults returns the defaults of the kvtier command, whose paths depend on the user.
 func ProcessDefaults() Config {
-	c := Config{Dir: DefaultDir(), Socket: DefaultSocket()}.WithDefaults()
+	c := Config{Dir: DefaultDir(), Socket: DefaultSocket(), SpillBandwidth: DefaultSpillBandwidth}.WithDefaults()
 
 	// Clear the defaults that are derived from other settings, which the user may still override.
 	c.FDSocket = ""

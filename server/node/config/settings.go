@@ -123,6 +123,8 @@ func (c *Config) Settings() (all []Setting) {
 	f.IntVar(&c.PeerConnections, "peer-connections", c.PeerConnections,
 		"connections for fetching pages from another node under load; 0 is one per two cores, from 2 to 16")
 	f.IntVar(&c.MaxSessions, "max-sessions", c.MaxSessions, "maximum number of sessions per tenant")
+	f.Var(&c.SpillBandwidth, "spill-bandwidth",
+		"bytes per second that a full node may hand to peers instead of evicting; 0 neither sends nor accepts any")
 	f.Var(&c.MigrationBandwidth, "migration-bandwidth",
 		"total outgoing bytes per second for migrations and drains; 0 is unlimited")
 

@@ -19,6 +19,8 @@ type Cluster struct {
 	// of this request already assigned to each node. If Source is nil, there is no directory and
 	// nodes only use their own cache.
 	Source func(holders []int, load []int64) int
+	// Pool, if set, makes the nodes share the capacity of their last caches. It needs a Source.
+	Pool *Pool
 }
 
 // ClusterResult is the result of ReplayCluster.
@@ -27,6 +29,7 @@ type ClusterResult struct {
 	LocalHits, RemoteHits int64 // together they equal Hits
 	DiskHits              int64 // hits that the source had only on disk
 	DiskWrites            int64 // blocks
+	Spilled               int64 // blocks handed to peers
 }
 
 const maxClusterNodes = 1024
@@ -60,6 +63,14 @@ func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResu
 		s.nodes = append(s.nodes, n)
 	}
 
+	if c.Pool != nil && c.Nodes > 1 {
+		var last []*cache
+		for _, n := range s.nodes {
+			last = append(last, n[len(n)-1])
+		}
+		s.pool = newPool(*c.Pool, last, t, &res)
+	}
+
 	for i := range t.Requests {
 		s.serve(c.Route(i), &t.Requests[i])
 	}
@@ -78,10 +89,7 @@ type nodeCaches []*cache
 
 // tierOf returns the index of the first cache that has a block, or -1.
 func (n nodeCaches) tierOf(block uint64) int {
-	return slices.IndexFunc(n, func(c *cache) bool {
-		_, ok := c.ids[block]
-		return ok
-	})
+	return slices.IndexFunc(n, func(c *cache) bool { return c.has(block) })
 }
 
 // clusterReplay is the state of one ReplayCluster call.
@@ -91,6 +99,7 @@ type clusterReplay struct {
 	res       *ClusterResult
 	headFirst bool // a request's blocks are accessed first to last; see policy.HeadFirst
 	nodes     []nodeCaches
+	pool      *pool // may be nil
 
 	// Scratch space for the current request.
 	load    []int64
@@ -103,6 +112,10 @@ func (s *clusterReplay) serve(node int, request *Request) {
 	chain := s.trace.chain(request)
 	s.sources = s.sources[:0]
 	clear(s.load)
+	if s.pool != nil {
+		s.pool.startRequest(node, request)
+		defer s.pool.spillVictims()
+	}
 
 	// Find a source for each block. Only the blocks before the first miss count as hits.
 	inPrefix, local := true, int64(0)
@@ -139,15 +152,20 @@ func (s *clusterReplay) serve(node int, request *Request) {
 			i = len(chain) - 1 - i
 		}
 		if i < len(s.sources) && s.sources[i] != node {
-			source := s.nodes[s.sources[i]]
-			c := source[source.tierOf(chain[i])]
-			c.policy.Hit(c.ids[chain[i]], policy.Access{Position: int32(i)})
+			for _, c := range s.nodes[s.sources[i]] {
+				if id, ok := c.ids[chain[i]]; ok {
+					c.hit(id, policy.Access{Position: int32(i)})
+				}
+			}
 		}
 	}
 
 	for i := range chain {
 		if !s.headFirst {
 			i = len(chain) - 1 - i
+		}
+		if s.pool != nil {
+			s.pool.noteCopy(node, chain[i])
 		}
 		for _, c := range s.nodes[node] {
 			c.access(chain, i)

@@ -119,3 +119,43 @@ func TestInvalidClusters(t *testing.T) {
 		}
 	}
 }
+
+// A pool uses idle nodes within its rate, wastes less on duplicates, and spills little under an even load.
+func TestPoolApproachesOneCache(t *testing.T) {
+	const nodes, capacity = 4, 4000
+	tr := Chat().Generate(1, 512)
+	tr.Requests = tr.Requests[:4000]
+	one, err := Replay(policy.Default, nodes*capacity, tr)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	replay := func(engineNodes int, pool *Pool) (ratio float64, res ClusterResult) {
+		route, _ := NewRoute(RouteRandom, engineNodes, 1, tr.Requests)
+		res, err := ReplayCluster(policy.Default, capacity, tr,
+			Cluster{Nodes: nodes, Route: route, Source: firstHolder, Pool: pool})
+		if err != nil {
+			t.Fatal(err)
+		}
+		ratio = float64(res.Hits) / float64(one.Hits)
+		t.Logf("engines on %d nodes, %+v: %.3f, %d of %d spilled", engineNodes, pool, ratio, res.Spilled, res.Evicted)
+		return ratio, res
+	}
+
+	if ratio, _ := replay(1, &Pool{SpillRate: 1e6}); ratio < 0.85 {
+		t.Errorf("one busy node gets %.3f of one cache's hits, want at least 0.85", ratio)
+	}
+	if ratio, res := replay(1, &Pool{}); ratio > 0.8 || res.Spilled != 0 {
+		t.Errorf("without spilling, one busy node gets %.3f of the hits and spills %d blocks", ratio, res.Spilled)
+	}
+	seconds := int64(tr.Requests[len(tr.Requests)-1].Timestamp / 1000)
+	if _, res := replay(1, &Pool{SpillRate: 1}); res.Spilled == 0 || res.Spilled > seconds+1 {
+		t.Errorf("spilled %d blocks in %d s at one block per second", res.Spilled, seconds)
+	}
+
+	separate, _ := replay(nodes, nil)
+	if pooled, res := replay(nodes, &Pool{SpillRate: 1e6}); pooled <= separate || 20*res.Spilled >= res.Evicted {
+		t.Errorf("even load: %.3f of the hits against %.3f without a pool, with %d of %d blocks spilled",
+			pooled, separate, res.Spilled, res.Evicted)
+	}
+}

@@ -13,6 +13,7 @@ import (
 	"io"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/kvtier/kvtier/tier/policy"
 )
@@ -253,13 +254,25 @@ type cache struct {
 	free     []policy.ID
 	evicted  int64
 	inserted int64
+
+	makeRoom func() bool   // evicts one block, and reports whether there was one
+	now      time.Duration // advances only in a pool
 }
 
-// residentBlock holds the keys of a block and of its parent. The head of a chain is its own parent.
-type residentBlock struct{ key, parent uint64 }
+// residentBlock describes a cached block.
+type residentBlock struct {
+	key, parent uint64 // the head of a chain is its own parent
+
+	// Only a pool reads these.
+	usedAt    time.Duration
+	position  int32
+	hits      uint8
+	spilledIn bool // and not hit since
+}
 
 func newCache(name string, capacity int64) (*cache, error) {
 	c := &cache{capacity: capacity, ids: make(map[uint64]policy.ID)}
+	c.makeRoom = c.evictVictim
 	parentOf := func(id policy.ID) (policy.ID, bool) {
 		parent, ok := c.ids[c.blocks[id].parent]
 		return parent, ok
@@ -270,15 +283,33 @@ func newCache(name string, capacity int64) (*cache, error) {
 	return c, err
 }
 
+func (c *cache) has(key uint64) bool {
+	_, ok := c.ids[key]
+	return ok
+}
+
 // access hits or inserts block i of a chain, then evicts down to the capacity.
 func (c *cache) access(chain []uint64, i int) {
 	key, parent := chain[i], chain[max(i-1, 0)]
 	a := policy.Access{Key: key, Weight: 1, Position: int32(i), Length: int32(len(chain))}
 	if id, ok := c.ids[key]; ok {
-		c.policy.Hit(id, a)
+		c.hit(id, a)
 		return
 	}
 
+	a.Orphan = i > 0 && !c.has(parent)
+	c.insert(residentBlock{key: key, parent: parent, position: a.Position, usedAt: c.now}, a)
+}
+
+// hit counts a use of a resident block.
+func (c *cache) hit(id policy.ID, a policy.Access) {
+	b := &c.blocks[id]
+	b.usedAt, b.hits, b.spilledIn = c.now, min(b.hits, math.MaxUint8-1)+1, false
+	c.policy.Hit(id, a)
+}
+
+// insert adds a block, then evicts down to the capacity.
+func (c *cache) insert(b residentBlock, a policy.Access) {
 	var id policy.ID
 	if n := len(c.free); n > 0 {
 		id = c.free[n-1]
@@ -288,19 +319,26 @@ func (c *cache) access(chain []uint64, i int) {
 		c.blocks = append(c.blocks, residentBlock{})
 	}
 
-	c.ids[key], c.blocks[id] = id, residentBlock{key, parent}
-	_, hasParent := c.ids[parent]
-	a.Orphan = !hasParent
+	c.ids[b.key], c.blocks[id] = id, b
 	c.policy.Insert(id, a)
 	c.inserted++
-	for c.policy.Used() > c.capacity {
-		victim, ok := c.policy.Victim(0, nil)
-		if !ok {
-			break
-		}
-		c.policy.Evict(victim)
-		delete(c.ids, c.blocks[victim].key)
-		c.free = append(c.free, victim)
-		c.evicted++
+	for c.policy.Used() > c.capacity && c.makeRoom() {
 	}
+}
+
+// evictVictim is the default makeRoom.
+func (c *cache) evictVictim() bool {
+	victim, ok := c.policy.Victim(0, nil)
+	if ok {
+		c.remove(victim)
+	}
+	return ok
+}
+
+// remove evicts a block.
+func (c *cache) remove(id policy.ID) {
+	c.policy.Evict(id)
+	delete(c.ids, c.blocks[id].key)
+	c.free = append(c.free, id)
+	c.evicted++
 }

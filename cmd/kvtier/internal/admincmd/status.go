@@ -78,6 +78,17 @@ func statusWithLeader(ctx context.Context, a *admin.Client) (*kvtierv1.GetStatus
 	}
 }
 
+// describePool summarizes what a node has exchanged with its peers instead of evicting it.
+func describePool(p *kvtierv1.PoolStatus) string {
+	size := func(bytes uint64) string { return units.FormatBytes(int64(bytes)) }
+	limit := "spilling is off"
+	if p.SpillBandwidth > 0 {
+		limit = "spills up to " + size(p.SpillBandwidth) + "/s"
+	}
+	return fmt.Sprintf("%s spilled, %s refused, %s received, %s of duplicates given up; %s",
+		size(p.SpilledBytes), size(p.RefusedBytes), size(p.ReceivedBytes), size(p.DuplicateBytes), limit)
+}
+
 // printStatus prints the node's summary, its tiers and its attached engines.
 func printStatus(out *cli.Output, s *kvtierv1.GetStatusResponse) error {
 	rows := [][]string{
@@ -97,6 +108,9 @@ func printStatus(out *cli.Output, s *kvtierv1.GetStatusResponse) error {
 				rows,
 				[]string{"write-backs", fmt.Sprintf("%d queued, %d dropped", t.QueueLength, t.DroppedWritebacks)},
 			)
+		}
+		if t.Pool != nil {
+			rows = append(rows, []string{"pool", describePool(t.Pool)})
 		}
 	}
 	if s.State != "joining" { // a joining node has no cluster yet; its problems say why

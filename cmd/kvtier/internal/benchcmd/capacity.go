@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
@@ -31,6 +32,7 @@ type capacityFlags struct {
 	trace, modelConfig, kvDType, html     string
 	timeUnit                              time.Duration
 	bytesPerToken                         units.Size
+	spill                                 units.Size
 	ram, nvme                             []string
 	gpuLoad, diskRead, diskWrite, network cli.Bandwidth
 }
@@ -39,6 +41,7 @@ type capacityFlags struct {
 func newCapacity(out *cli.Output, stderr io.Writer) *cobra.Command {
 	f := &capacityFlags{
 		bytesPerToken: defaultBytesPerToken,
+		spill:         config.DefaultSpillBandwidth,
 		gpuLoad:       100 << 30, diskRead: 20 << 30, diskWrite: 10 << 30, network: 10 << 30,
 	}
 	cmd := &cobra.Command{
@@ -77,6 +80,8 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 	flags.StringVar(&f.kvDType, "kv-dtype", "", "data `type` of the KV cache, such as fp8 (default: the model's)")
 	flags.Var(&f.bytesPerToken, "bytes-per-token", "KV cache size of one token, over all layers and ranks")
 	flags.IntVar(&f.cfg.Nodes, "nodes", 1, "number of nodes")
+	flags.IntVar(&f.cfg.EngineNodes, "engine-nodes", 0, "how many of the nodes get requests (default: all)")
+	flags.Var(&f.spill, "spill-bandwidth", "bytes per second that a full node may hand to peers; 0 for none")
 	flags.StringVar(&f.cfg.Route, "route", sim.RoutePrefix, "request routing: "+strings.Join(sim.Routes(), ", "))
 	flags.StringVar(&f.cfg.Policy, "policy", policy.Default, "eviction policy: "+strings.Join(policy.Names(), ", "))
 	flags.StringSliceVar(&f.ram, "ram", strings.Fields("64GiB 128GiB 256GiB 512GiB 1TiB"), "RAM `sizes` per node")
@@ -96,7 +101,7 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 // load validates the flags and completes f.cfg.
 func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 	c := &f.cfg
-	c.BytesPerToken = int64(f.bytesPerToken)
+	c.BytesPerToken, c.SpillBytes = int64(f.bytesPerToken), int64(f.spill)
 	c.GPULoadBytes, c.NetworkBytes = int64(f.gpuLoad), int64(f.network)
 	c.DiskReadBytes, c.DiskWriteBytes = int64(f.diskRead), int64(f.diskWrite)
 
@@ -117,6 +122,8 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 		return errors.New("--time-unit must be positive")
 	case c.Nodes < 1 || c.Nodes > 1024:
 		return errors.New("--nodes must be 1 to 1024")
+	case c.EngineNodes < 0 || c.EngineNodes > c.Nodes:
+		return errors.New("--engine-nodes must be 1 to --nodes")
 	case !(c.PrefillTokensPerSecond >= 1 && c.PrefillTokensPerSecond <= 1e12):
 		return errors.New("--prefill-rate must be 1 to 1e12 tokens per second")
 	case min(c.GPULoadBytes, c.NetworkBytes, c.DiskReadBytes, c.DiskWriteBytes) <= 0:

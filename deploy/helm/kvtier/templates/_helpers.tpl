@@ -90,6 +90,7 @@ hbm: {{ .Values.gpus.hbm | quote }}
 {{- else if ne (toString .Values.gpus.hbm) "0" }}
 {{- fail "gpus.hbm needs gpus.enabled" }}
 {{- end }}
+spill-bandwidth: {{ .Values.spillBandwidth | quote }}
 peer-connections: {{ .Values.peerConnections | int64 }}
 {{- with .Values.peerLinks }}
 peer-links: {{ toJson . }}

@@ -29,6 +29,10 @@ function tierDetails(tier) {
     tier.queueLength > 0 && `${count(tier.queueLength)} queued`,
     tier.droppedWritebacks > 0 && `${plural(tier.droppedWritebacks, "write-back")} dropped`,
     tier.corruptPages > 0 && plural(tier.corruptPages, "corrupt page"),
+    tier.pool?.spilledBytes > 0 && `${bytes(tier.pool.spilledBytes)} spilled to peers`,
+    tier.pool?.refusedBytes > 0 && `${bytes(tier.pool.refusedBytes)} refused by peers`,
+    tier.pool?.receivedBytes > 0 && `${bytes(tier.pool.receivedBytes)} received from peers`,
+    tier.pool?.duplicateBytes > 0 && `${bytes(tier.pool.duplicateBytes)} of duplicates given up`,
   ];
 }
 

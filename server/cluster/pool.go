@@ -1,0 +1,461 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"iter"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// This file pools the capacity of the nodes. The tiers choose blocks ahead of their eviction (see
+// tier/pool.go), and the pool asks peers to keep them: first the nodes that the directory lists as holders,
+// and then, for last copies, any node with free or colder space.
+
+const (
+	maxSpillBytes  = 256 << 20 // per call
+	maxSpillPeers  = 3         // that are asked to take one offer
+	maxChildTakers = 1 << 14
+	confirmTimeout = 2 * time.Second
+	spillTimeout   = 20 * time.Second
+
+	// A peer that has refused a tenant's spill gets no other for 1/refusalDivisor of the tenant's horizon.
+	// Its answer is unlikely to change sooner.
+	refusalDivisor = 8
+	minPause       = 10 * time.Millisecond
+	maxPause       = 10 * time.Second // also the pause after an error
+)
+
+// PoolMetrics counts what a node has done to pool its capacity.
+type PoolMetrics struct {
+	DuplicateBytes int64 // given up because a peer already had them
+	SpilledBytes   int64 // sent to peers
+	RefusedBytes   int64 // offered as a spill, but kept by no peer
+	ReceivedBytes  int64 // spilled to this node
+	FailedOffers   int64 // calls that ended in an error
+}
+
+// pool offers this node's blocks to its peers.
+type pool struct {
+	node      *Node
+	bandwidth atomic.Int64 // see Config.SpillBandwidth
+	limiter   *RateLimiter
+
+	// Owned by run.
+	pausedUntil map[pauseKey]time.Time
+	childTakers map[paging.BlockHash]ids.NodeID // by block, the peer that was offered its child
+	nextHolder  int                             // round-robin positions
+	nextTaker   int
+
+	mu      sync.Mutex
+	metrics PoolMetrics
+}
+
+// pauseKey names the offers that a peer does not get for now: one tenant's spills or, if tenant is
+// empty, all.
+type pauseKey struct {
+	node   ids.NodeID
+	tenant string
+}
+
+func newPool(n *Node, bandwidth int64) *pool {
+	p := &pool{node: n, pausedUntil: map[pauseKey]time.Time{}, childTakers: map[paging.BlockHash]ids.NodeID{}}
+	p.bandwidth.Store(bandwidth)
+	p.limiter = NewDynamicLimiter(p.bandwidth.Load)
+	return p
+}
+
+// SetSpillBandwidth replaces Config.SpillBandwidth.
+func (n *Node) SetSpillBandwidth(bytesPerSecond int64) { n.pool.bandwidth.Store(bytesPerSecond) }
+
+// SpillBandwidth returns the current value of Config.SpillBandwidth.
+func (n *Node) SpillBandwidth() int64 { return n.pool.bandwidth.Load() }
+
+// PoolMetrics returns the counters since New.
+func (n *Node) PoolMetrics() PoolMetrics {
+	n.pool.mu.Lock()
+	defer n.pool.mu.Unlock()
+	return n.pool.metrics
+}
+
+// count adds to one of p.metrics.
+func (p *pool) count(counter *int64, amount int64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	*counter += amount
+}
+
+// run refills the reserves of h until ctx ends.
+func (p *pool) run(ctx context.Context, h *tier.Hierarchy) {
+	retry := time.NewTicker(maintenanceInterval)
+	defer retry.Stop()
+
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-h.ReserveUsed():
+		case <-retry.C:
+		}
+		for ctx.Err() == nil && p.refill(ctx, h) {
+		}
+	}
+}
+
+// refill offers one batch of cold duplicates or, if there are none, of victims. It reports whether more
+// may follow at once.
+func (p *pool) refill(ctx context.Context, h *tier.Hierarchy) (more bool) {
+	peers := p.availablePeers()
+	if len(peers) == 0 {
+		return false
+	}
+
+	offers, more := h.ColdBlocks()
+	for _, o := range offers {
+		for holder, blocks := range p.groupByHolder(o, peers) {
+			if holder != (ids.NodeID{}) {
+				h.BeginOffer(blocks)
+				h.EndOffer(p.offer(ctx, h, holder, o, blocks, false /* spill */), false /* kept */)
+			}
+		}
+	}
+	if more || p.bandwidth.Load() == 0 {
+		return more
+	}
+
+	// Victims stay in the policy, where they can still earn a hit, while no peer would take them.
+	hasTaker := func(tenant string) bool { return len(p.takers(peers, tenant)) > 0 }
+	offers, more = h.TakeVictims(p.limiter.ChunkBytes(maxSpillBytes), hasTaker)
+	for _, o := range offers {
+		p.spill(ctx, h, o, peers)
+	}
+	return more
+}
+
+// availablePeers returns the nodes that may get offers, in a fixed order. A node that is being drained
+// neither makes offers nor gets any.
+func (p *pool) availablePeers() (peers []ids.NodeID) {
+	n, now := p.node, time.Now()
+	for key, until := range p.pausedUntil {
+		if !now.Before(until) {
+			delete(p.pausedUntil, key)
+		}
+	}
+	if !n.isInPool() {
+		return nil
+	}
+
+	n.Directory().Read(func(s *dirstate.State) {
+		for _, node := range s.Nodes() {
+			if node.ID != n.cfg.ID && node.State == kvtierv1.NodeState_NODE_STATE_UP && !node.Cordoned() {
+				peers = append(peers, node.ID)
+			}
+		}
+	})
+	return slices.DeleteFunc(peers, func(id ids.NodeID) bool { return p.isPaused(id, "") || !n.ServesPages(id) })
+}
+
+// isInPool reports whether this node is up and not cordoned, according to its replica.
+func (n *Node) isInPool() bool {
+	rec, known := n.nodeRecord(n.cfg.ID)
+	return known && rec.State == kvtierv1.NodeState_NODE_STATE_UP && !rec.Cordoned()
+}
+
+func (p *pool) isPaused(node ids.NodeID, tenant string) bool {
+	_, paused := p.pausedUntil[pauseKey{node, tenant}]
+	return paused
+}
+
+// takers returns the peers that have not refused a tenant's spill lately.
+func (p *pool) takers(peers []ids.NodeID, tenant string) []ids.NodeID {
+	return slices.DeleteFunc(slices.Clone(peers), func(id ids.NodeID) bool {
+		return p.isPaused(id, "") || p.isPaused(id, tenant)
+	})
+}
+
+// groupByHolder groups the blocks of an offer by one of peers that the directory lists for them. The
+// others are under the zero ID.
+func (p *pool) groupByHolder(o tier.Offer, peers []ids.NodeID) map[ids.NodeID][]tier.OfferedBlock {
+	groups := map[ids.NodeID][]tier.OfferedBlock{}
+	var previous ids.NodeID
+	p.node.Holders(o.Namespace.ID(), o.Hashes(), func(i int, holders []dirstate.Holder) {
+		// A chain stays with one holder if it can. Otherwise the choice varies, since the first holder
+		// may be giving the block up too.
+		var chosen ids.NodeID
+		for j := range holders {
+			h := holders[(j+p.nextHolder)%len(holders)]
+			isUsable := h.Parts.Contains(o.Parts) && slices.Contains(peers, h.Node)
+			if isUsable && (chosen == ids.NodeID{} || h.Node == previous) {
+				chosen = h.Node
+			}
+		}
+		groups[chosen] = append(groups[chosen], o.Blocks[i])
+		previous = chosen
+	})
+	p.nextHolder++
+	return groups
+}
+
+// spill finds a peer for each victim of an offer, and ends the offer.
+func (p *pool) spill(ctx context.Context, h *tier.Hierarchy, o tier.Offer, peers []ids.NodeID) {
+	// A victim that a peer has already needs no transfer.
+	groups := p.groupByHolder(o, peers)
+	lastCopies := groups[ids.NodeID{}]
+	for holder, blocks := range groups {
+		if holder != (ids.NodeID{}) {
+			lastCopies = append(lastCopies, p.offer(ctx, h, holder, o, blocks, false /* spill */)...)
+		}
+	}
+
+	takers := p.takers(peers, o.Namespace.Tenant)
+	for first, blocks := range p.groupByTaker(lastCopies, takers) {
+		for i := 0; i < min(len(takers), maxSpillPeers) && len(blocks) > 0; i++ {
+			to := takers[(first+i)%len(takers)]
+			p.rememberTaker(blocks, to)
+			blocks = p.offer(ctx, h, to, o, blocks, true /* spill */)
+		}
+
+		o.Blocks = blocks
+		p.count(&p.metrics.RefusedBytes, o.Bytes())
+		h.EndOffer(blocks, false /* kept */)
+	}
+}
+
+// groupByTaker groups blocks by the index of the taker to ask first. Chains leave from their end, and a
+// block follows its child, so that one policy sees the whole chain. Other chains go to the takers in turn.
+func (p *pool) groupByTaker(blocks []tier.OfferedBlock, takers []ids.NodeID) map[int][]tier.OfferedBlock {
+	groups := map[int][]tier.OfferedBlock{}
+	for piece := range chainPieces(blocks) {
+		last := piece[len(piece)-1].Hash
+		first := slices.Index(takers, p.childTakers[last])
+		if first < 0 {
+			first = p.nextTaker % max(1, len(takers))
+		}
+		delete(p.childTakers, last)
+		groups[first] = append(groups[first], piece...)
+	}
+	p.nextTaker++
+	return groups
+}
+
+// rememberTaker notes where the parents of blocks should go.
+func (p *pool) rememberTaker(blocks []tier.OfferedBlock, taker ids.NodeID) {
+	if len(p.childTakers) >= maxChildTakers {
+		clear(p.childTakers)
+	}
+	for piece := range chainPieces(blocks) {
+		p.childTakers[piece[0].Parent] = taker
+	}
+}
+
+// chainPieces splits blocks wherever one does not continue the previous one.
+func chainPieces(blocks []tier.OfferedBlock) iter.Seq[[]tier.OfferedBlock] {
+	return func(yield func([]tier.OfferedBlock) bool) {
+		start := 0
+		for end := 1; end <= len(blocks); end++ {
+			if end < len(blocks) && blocks[end].Parent == blocks[end-1].Hash {
+				continue
+			}
+			if !yield(blocks[start:end]) {
+				return
+			}
+			start = end
+		}
+	}
+}
+
+// offer asks a peer to keep some blocks of o. It ends the offer of those that the peer keeps, and returns
+// the others.
+func (p *pool) offer(
+	ctx context.Context,
+	h *tier.Hierarchy,
+	to ids.NodeID,
+	o tier.Offer,
+	blocks []tier.OfferedBlock,
+	spill bool,
+) (refused []tier.OfferedBlock) {
+	o.Blocks = blocks
+	timeout, chargedBytes := confirmTimeout, int64(0)
+	if spill {
+		timeout, chargedBytes = spillTimeout, o.Bytes()
+	}
+	if p.isPaused(to, "") || p.limiter.Wait(ctx, chargedBytes) != nil || (spill && p.bandwidth.Load() == 0) {
+		return blocks
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	resp, err := p.node.Peer(to).OfferBlocks(ctx, encodeOffer(&o, spill))
+	if err != nil {
+		p.count(&p.metrics.FailedOffers, 1)
+		p.node.log.Debug("could not offer blocks to a peer", "peer", to.Short(), "error", err)
+
+		// A peer that answers with an error may still serve other tenants.
+		key := pauseKey{node: to}
+		if ctx.Err() == nil {
+			key.tenant = o.Namespace.Tenant
+		}
+		p.pausedUntil[key] = time.Now().Add(maxPause)
+		return blocks
+	}
+
+	var kept []tier.OfferedBlock
+	for i, b := range blocks {
+		if i < len(resp.GetKept()) && resp.GetKept()[i] {
+			kept = append(kept, b)
+		} else {
+			refused = append(refused, b)
+		}
+	}
+	h.EndOffer(kept, true /* kept */)
+
+	sentBytes := min(int64(resp.GetBytes()), chargedBytes)
+	o.Blocks = kept
+	p.limiter.Refund(chargedBytes - sentBytes)
+	p.count(&p.metrics.SpilledBytes, sentBytes)
+	p.count(&p.metrics.DuplicateBytes, max(0, o.Bytes()-sentBytes))
+	if spill && len(resp.GetKept()) == 0 {
+		pause := min(max(o.Horizon/refusalDivisor, minPause), maxPause)
+		p.pausedUntil[pauseKey{to, o.Namespace.Tenant}] = time.Now().Add(pause)
+	}
+	return refused
+}
+
+// encodeOffer returns the request that makes an offer.
+func encodeOffer(o *tier.Offer, spill bool) *kvtierv1.OfferBlocksRequest {
+	req := &kvtierv1.OfferBlocksRequest{
+		Namespace:  paging.EncodeNamespace(o.Namespace),
+		Generation: o.Generation,
+		Parts:      o.Parts.Words(),
+		HorizonMs:  uint64(o.Horizon.Milliseconds()),
+		Spill:      spill,
+	}
+	for i := range o.Blocks {
+		b := &o.Blocks[i]
+		req.Blocks = append(req.Blocks, &kvtierv1.OfferedBlock{
+			BlockHash:  b.Hash[:],
+			ParentHash: b.Parent[:],
+			Position:   b.Position,
+			IdleMs:     uint64(b.Idle.Milliseconds()),
+			Hits:       uint32(b.Hits),
+		})
+	}
+	return req
+}
+
+// decodeOffer is the inverse of encodeOffer, for a request in namespace ns.
+func decodeOffer(ns *paging.Namespace, req *kvtierv1.OfferBlocksRequest) (*tier.Offer, error) {
+	parts, err := paging.PartSetFromWords(req.GetParts())
+	if err != nil {
+		return nil, err
+	}
+	if n := len(req.GetBlocks()); n == 0 || n > tier.MaxOfferBlocks {
+		return nil, fmt.Errorf("offer has %d blocks, want 1 to %d: %w", n, tier.MaxOfferBlocks, paging.ErrInvalid)
+	}
+	if parts.IsEmpty() || !ns.Layout.AllParts().Contains(parts) {
+		return nil, fmt.Errorf("offer has parts %v, which its layout lacks: %w", parts, paging.ErrInvalid)
+	}
+
+	duration := func(ms uint64) time.Duration { return time.Duration(min(ms, math.MaxUint32)) * time.Millisecond }
+	o := &tier.Offer{
+		Namespace:  ns,
+		Generation: req.GetGeneration(),
+		Parts:      parts,
+		Horizon:    duration(req.GetHorizonMs()),
+	}
+	for _, b := range req.GetBlocks() {
+		if len(b.GetBlockHash()) != paging.HashBytes || len(b.GetParentHash()) != paging.HashBytes {
+			return nil, fmt.Errorf(
+				"offer has a hash that is not %d bytes long: %w",
+				paging.HashBytes,
+				paging.ErrInvalid,
+			)
+		}
+		o.Blocks = append(o.Blocks, tier.OfferedBlock{
+			Hash:     paging.BlockHash(b.GetBlockHash()),
+			Parent:   paging.BlockHash(b.GetParentHash()),
+			Position: b.GetPosition(),
+			Idle:     duration(b.GetIdleMs()),
+			Hits:     uint8(min(b.GetHits(), math.MaxUint8)),
+		})
+	}
+	return o, nil
+}
+
+// OfferBlocks promises to keep the offered blocks that this node holds, after fetching those of a spill.
+func (s peerService) OfferBlocks(
+	ctx context.Context,
+	req *kvtierv1.OfferBlocksRequest,
+) (*kvtierv1.OfferBlocksResponse, error) {
+	n, source, resp := s.node, peer.Caller(ctx), &kvtierv1.OfferBlocksResponse{}
+	if n.tier.Load() == nil {
+		return nil, errStarting
+	}
+	if !n.isInPool() || (req.GetSpill() && n.SpillBandwidth() == 0) {
+		return resp, nil
+	}
+
+	h, ns, err := s.registerNamespace(req.GetNamespace())
+	if err != nil {
+		return nil, err
+	}
+	o, err := decodeOffer(ns, req)
+	if err != nil {
+		return nil, err
+	}
+
+	if req.GetSpill() {
+		if admitted, err := h.AdmitsSpill(o); !admitted || !n.wouldClaimSpill(h, o) {
+			return resp, err
+		}
+		pulled, err := s.pullBlocks(ctx, source, pullRequestOf(o), o.Blocks)
+		if err != nil {
+			return nil, err
+		}
+		resp.Bytes = pulled.GetBytes()
+		n.pool.count(&n.pool.metrics.ReceivedBytes, int64(resp.GetBytes()))
+	}
+
+	// If two nodes offer each other the same block at once, the one with the higher ID keeps it.
+	losesTie := cmp.Less(source.String(), n.cfg.ID.String())
+	resp.Kept, err = h.PromiseToKeep(o, tier.PromiseOptions{Offered: losesTie, Outgoing: req.GetSpill()})
+	return resp, err
+}
+
+// wouldClaimSpill reports whether the directory would list the blocks of an offer, going by the first one.
+// Otherwise no other node could find them here.
+func (n *Node) wouldClaimSpill(h *tier.Hierarchy, o *tier.Offer) bool {
+	tenant := slices.IndexFunc(h.Tenants(), func(t tier.TenantUsage) bool { return t.Tenant == o.Namespace.Tenant })
+	return n.WouldClaim(&tier.BlockState{
+		Parts:    o.Parts,
+		LastUsed: uint32(time.Now().Add(-o.Blocks[0].Idle).Unix()),
+		Position: o.Blocks[0].Position,
+		Tenant:   uint32(tenant),
+	})
+}
+
+// pullRequestOf returns the request that fetches the blocks of an offer.
+func pullRequestOf(o *tier.Offer) *kvtierv1.PullBlocksRequest {
+	req := &kvtierv1.PullBlocksRequest{
+		Namespace:   paging.EncodeNamespace(o.Namespace),
+		BlockHashes: paging.PackHashes(o.Hashes()),
+		Parts:       o.Parts.Words(),
+		Tier:        kvtierv1.Tier_TIER_RAM, // write-back takes them from there, like any block
+	}
+	for i := range o.Blocks {
+		req.Positions = append(req.Positions, o.Blocks[i].Position)
+		req.ParentHashes = append(req.ParentHashes, o.Blocks[i].Parent[:]...)
+	}
+	return req
+}

@@ -1,0 +1,164 @@
+package cluster_test
+
+import (
+	"context"
+	"encoding/binary"
+	"math/rand/v2"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/policy/sim"
+)
+
+// prompt is one request of a replay.
+type prompt struct {
+	conversation uint64
+	hashes       []paging.BlockHash
+}
+
+// conversations returns the public conversation trace or, without it, generated traffic of that shape.
+func conversations(t *testing.T) []sim.Request {
+	t.Helper()
+	if os.Getenv("KVTIER_TRACES") == "" {
+		return sim.Chat().Generate(1, 512).Requests
+	}
+
+	file, err := os.Open(testutil.PublicTrace(t, "conversation_trace.jsonl"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+
+	requests, err := sim.ReadTrace(file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return requests
+}
+
+// quarterOf returns the requests of every fourth conversation.
+func quarterOf(requests []sim.Request) (prompts []prompt) {
+	for _, r := range requests {
+		if len(r.Blocks) == 0 {
+			continue
+		}
+
+		// All prompts share their first block, so the second one names the conversation.
+		conversation := rand.NewPCG(r.Blocks[min(1, len(r.Blocks)-1)], 0).Uint64()
+		if conversation%4 != 0 {
+			continue
+		}
+
+		p := prompt{conversation: conversation / 4, hashes: make([]paging.BlockHash, len(r.Blocks))}
+		for i, block := range r.Blocks {
+			binary.LittleEndian.PutUint64(p.hashes[i][:], block+1)
+		}
+		prompts = append(prompts, p)
+	}
+	return prompts
+}
+
+// routing says which node prefills a prompt, and which one then decodes it.
+type routing func(p prompt, dice *rand.Rand) (prefill, decode int)
+
+func toFirstNode(prompt, *rand.Rand) (int, int) { return 0, 0 }
+
+// replay serves prompts as engines do, and returns the number of blocks that hit.
+func (tc *testCluster) replay(prompts []prompt, route routing) (hits int) {
+	dice := rand.New(rand.NewPCG(1, 0))
+	for _, p := range prompts {
+		prefill, decode := route(p, dice)
+		node := tc.Nodes[prefill]
+		got := node.Read(p.hashes)
+		hits += got
+		node.Write(p.hashes[got:], got, clustertest.Page)
+		time.Sleep(100 * time.Millisecond)
+
+		if decode != prefill {
+			req := tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: p.hashes, SkipHitStats: true}
+			pinned, err := tc.Nodes[decode].Tiers.Fetch(context.Background(), req)
+			if err != nil {
+				tc.T.Fatal(err)
+			}
+			pinned.Release()
+		}
+	}
+	return hits
+}
+
+// spilledAndEvicted sums the bytes that the nodes have spilled, and evicted from their disks.
+func (tc *testCluster) spilledAndEvicted() (spilled, evicted int64) {
+	for _, node := range tc.Nodes {
+		spilled += node.spilledBytes()
+		evicted += node.Tiers.Metrics().DiskEvictedBytes
+	}
+	return spilled, evicted
+}
+
+// Four nodes hit about as often as one cache of their total size, however requests are routed. Evenly
+// loaded nodes spill next to nothing.
+func TestClusterHitsLikeOneCache(t *testing.T) {
+	if testing.Short() {
+		t.Skip("replays 3,000 requests five times")
+	}
+
+	const nodes = 4
+	prompts := quarterOf(conversations(t))
+	sized := func(shares int64) func(*testCluster) {
+		return func(tc *testCluster) { tc.RAMMiB, tc.DiskMiB, tc.SpillBandwidth = 2*shares, 6*shares, 1<<30 }
+	}
+
+	var oneCacheHits int
+	withCluster(
+		t,
+		1,
+		sized(nodes),
+		func(_ *testing.T, tc *testCluster) { oneCacheHits = tc.replay(prompts, toFirstNode) },
+	)
+
+	for _, test := range []struct {
+		name     string
+		route    routing
+		minRatio float64
+		isEven   bool
+	}{
+		{"one_node", toFirstNode, 0.85, false},
+		{"prefill_decode", func(p prompt, _ *rand.Rand) (int, int) {
+			return int(p.conversation % 2), 2 + int(p.conversation%2)
+		}, 0.88, false},
+		{"random", func(_ prompt, dice *rand.Rand) (int, int) {
+			node := dice.IntN(nodes)
+			return node, node
+		}, 0.90, true},
+		{"sticky", func(p prompt, _ *rand.Rand) (int, int) {
+			return int(p.conversation % nodes), int(p.conversation % nodes)
+		}, 0.96, true},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			withCluster(t, nodes, sized(1), func(t *testing.T, tc *testCluster) {
+				// Nodes that fill up first spill to the others, so count spills only once all are full.
+				warmUp := len(prompts) / 4
+				hits := tc.replay(prompts[:warmUp], test.route)
+				spilledBefore, evictedBefore := tc.spilledAndEvicted()
+				hits += tc.replay(prompts[warmUp:], test.route)
+				spilled, evicted := tc.spilledAndEvicted()
+				spilled, evicted = spilled-spilledBefore, evicted-evictedBefore
+
+				ratio := float64(hits) / float64(oneCacheHits)
+				t.Logf("%d hits, %.3f of one cache; %.1f%% of the evicted bytes were spilled",
+					hits, ratio, 100*float64(spilled)/float64(evicted))
+				if ratio < test.minRatio {
+					t.Errorf("got %.3f of one cache's hits, want at least %.2f", ratio, test.minRatio)
+				}
+				if test.isEven && 20*spilled >= evicted {
+					t.Errorf("spilled %d of %d evicted bytes, want under 5%%", spilled, evicted)
+				}
+			})
+		})
+	}
+}

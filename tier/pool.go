@@ -1,0 +1,442 @@
+package tier
+
+import (
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
+)
+
+// This file chooses the blocks that a node offers to its peers, so that their capacity forms one pool.
+// pool_accept.go has the other side. The cluster package makes the calls between them.
+//
+// Eviction cannot wait for a peer, so the work is done ahead of it, in the last level: the disks, or RAM
+// if there are none. Each tenant keeps a reserve there, of free space and of outgoing blocks. An outgoing
+// block has left the eviction policy for the list of low-value copies. It stays readable until its space
+// is needed, and a local hit brings it back. The reserve is refilled with cold duplicates, and only then
+// with the policy's victims, which the node spills if a peer takes them.
+//
+// A node never promises to keep a block that is outgoing, and a block becomes outgoing as a duplicate only
+// after such a promise. So two holders cannot each drop a block for the other's sake.
+
+const (
+	// A reserve is 1/reserveDivisor of the tenant's space, up to maxReserveBytes. It must absorb the
+	// writes that arrive while an offer is under way.
+	reserveDivisor  = 16
+	maxReserveBytes = 64 << 30
+	// refillDivisor is the fraction of a reserve below which a refill is not worth a call.
+	refillDivisor = 8
+
+	// scanRatio is the number of blocks that the search for duplicates may examine per new block.
+	scanRatio = 8
+
+	// MaxOfferBlocks is the most blocks in an Offer.
+	MaxOfferBlocks = 8192
+)
+
+// Offer lists blocks that a peer is asked to keep. Blocks of one chain are adjacent and in chain order.
+type Offer struct {
+	Namespace  *paging.Namespace // must not be modified
+	Generation uint64
+	Parts      paging.PartSet // of every block
+	Blocks     []OfferedBlock
+	Horizon    time.Duration // of the tenant on the offering node; see policy.Horizon
+}
+
+// OfferedBlock is one block of an Offer.
+type OfferedBlock struct {
+	Hash     paging.BlockHash
+	Parent   paging.BlockHash // zero if unknown
+	Position uint32
+	Idle     time.Duration
+	Hits     uint8
+
+	ref blockRef // on the offering node
+}
+
+// Bytes returns the size of the offered pages.
+func (o *Offer) Bytes() int64 {
+	return int64(len(o.Blocks)) * int64(o.Namespace.Layout.BytesOf(o.Parts))
+}
+
+// Hashes returns the hash of each block.
+func (o *Offer) Hashes() []paging.BlockHash {
+	hashes := make([]paging.BlockHash, len(o.Blocks))
+	for i := range o.Blocks {
+		hashes[i] = o.Blocks[i].Hash
+	}
+	return hashes
+}
+
+// poolState paces the refills of the reserves. Guarded by the indexLock.
+type poolState struct {
+	signal     chan struct{} // holds a token if a reserve may need a refill
+	scanCursor blockID
+	scanCredit int // blocks that the search for duplicates may still examine
+}
+
+// preciseTime is a clock in units of preciseTick. It wraps, so only differences have a meaning. Seconds
+// are too coarse for a small cache under load.
+type preciseTime uint32
+
+const preciseTick = 10 * time.Millisecond
+
+func preciseTimeOf(t time.Time) preciseTime {
+	return preciseTime(t.UnixMilli() / preciseTick.Milliseconds())
+}
+
+// ageAt returns the time from t until now. A time that seems to be far ahead has wrapped.
+func (t preciseTime) ageAt(now preciseTime) time.Duration {
+	if t-now < preciseTime(time.Hour/preciseTick) {
+		return 0
+	}
+	return time.Duration(now-t) * preciseTick
+}
+
+// idleAt returns the time since b's last use.
+func (b *block) idleAt(now preciseTime) time.Duration { return b.usedAt.ageAt(now) }
+
+// lastLevel returns the level whose evictions lose blocks.
+func (c *catalog) lastLevel() *level {
+	if len(c.disks) > 0 {
+		return c.disk
+	}
+	return c.ram
+}
+
+// countStored notes that the last level has received a page of b.
+func (c *catalog) countStored(b *block, bytes int64) {
+	l := c.lastLevel()
+	if l.copyOf(b).bytes() == bytes {
+		c.pool.scanCredit = min(c.pool.scanCredit+scanRatio, int(c.index.blocks.last))
+	}
+
+	s := l.shareOf(b)
+	if !b.has(spilledIn) && b.hits == 0 {
+		s.usedLocallyAt = b.usedAt
+	}
+	s.bytesSinceSignal += bytes
+	if s.bytesSinceSignal >= reserveOf(s.stored())/refillDivisor {
+		s.bytesSinceSignal = 0
+		select {
+		case c.pool.signal <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// ReserveUsed returns a channel that receives a value when writes may have used up part of a reserve.
+// It supports a single consumer.
+func (h *Hierarchy) ReserveUsed() <-chan struct{} { return h.catalog.pool.signal }
+
+func reserveOf(spaceBytes int64) int64 { return min(spaceBytes/reserveDivisor, maxReserveBytes) }
+
+// roomLocked returns the bytes that a tenant can add to the last level without an eviction, and the
+// tenant that loses blocks after that.
+func (h *Hierarchy) roomLocked(s *tenantShare) (bytes int64, evicts *tenantShare) {
+	c := h.catalog
+	if c.lastLevel() == c.ram {
+		bytes = min(s.limit-s.used(), c.ram.budget-c.ram.used())
+		if s.capacity > 0 {
+			bytes = min(bytes, s.capacity-s.used())
+		}
+		return max(0, bytes), s
+	}
+
+	for _, d := range c.disks {
+		if d.state == Ready {
+			bytes += max(0, freeBytes(d.driver)-d.writingBytes)
+		}
+	}
+	if s.quota > 0 && s.quota-s.used() <= bytes {
+		return max(0, s.quota-s.used()), s
+	}
+	return bytes, h.flusher.victimTenantLocked(s)
+}
+
+// shortfallsLocked returns the bytes that the reserves lack, for the tenants that need a refill.
+func (h *Hierarchy) shortfallsLocked() map[*tenantShare]int64 {
+	c := h.catalog
+	if h.lifecycle.closed || (len(c.disks) > 0 && !c.disks.anyInState(Ready)) {
+		return nil // nothing is being evicted
+	}
+
+	shortfalls := map[*tenantShare]int64{}
+	for _, s := range c.lastLevel().shares {
+		room, evicts := h.roomLocked(s)
+		reserve := reserveOf(s.stored())
+		if missing := reserve - room - s.lowValue.bytes; evicts == s && missing > reserve/refillDivisor {
+			shortfalls[s] = missing
+		}
+	}
+	return shortfalls
+}
+
+// horizonLocked estimates a tenant's horizon in the last level; see policy.Horizon.
+func (h *Hierarchy) horizonLocked(s *tenantShare, now preciseTime) time.Duration {
+	c, l := h.catalog, h.catalog.lastLevel()
+	var idle []time.Duration
+
+	// A small level is read in full, and a large one at random.
+	for i := uint32(1); i <= min(l.copies.last, maxHoldCost); i++ {
+		id := i
+		if l.copies.last > maxHoldCost {
+			if len(idle) == policy.HorizonSamples {
+				break
+			}
+			id = 1 + rand.Uint32N(l.copies.last)
+		}
+		if cp := l.copies.at(id); cp.units > 0 {
+			if b := c.index.at(cp.block); l.shareOf(b) == s && b.priority == 0 {
+				idle = append(idle, b.idleAt(now))
+			}
+		}
+	}
+	return policy.Horizon(idle)
+}
+
+// mayRelyOnPeer reports whether b may be evicted early because a peer has it too. Every way of treating a
+// block as a duplicate asks here.
+func (c *catalog) mayRelyOnPeer(b *block) bool {
+	return c.index.isVisible(b) && b.priority == 0 && !b.has(lowValue|incomplete)
+}
+
+// ColdBlocks continues the search for duplicates. It returns about as many cold blocks as the reserves
+// lack, for the caller to look up on its peers; see BeginOffer. more is false if the reserves are full,
+// or the search has to wait for new blocks.
+func (h *Hierarchy) ColdBlocks() (offers []Offer, more bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	c, l, pool := h.catalog, h.catalog.lastLevel(), &h.catalog.pool
+	if pool.scanCredit <= 0 {
+		return nil, false
+	}
+	shortfalls := h.shortfallsLocked()
+	var wantedBytes int64
+	for _, bytes := range shortfalls {
+		wantedBytes += bytes
+	}
+
+	list := h.newOfferList()
+	for list.bytes < wantedBytes && list.blocks < MaxOfferBlocks && pool.scanCredit > 0 {
+		h.mu.maybeYield(lookupCost)
+		pool.scanCredit--
+		pool.scanCursor = pool.scanCursor%c.index.blocks.last + 1
+
+		// Take each unbranched piece of a chain as a whole, from its last block. Otherwise two holders
+		// would each keep every other block.
+		b := c.index.at(pool.scanCursor)
+		if b.id == 0 || (b.has(hadChild) && !b.has(forked)) || !c.index.isVisible(b) || shortfalls[l.shareOf(b)] == 0 {
+			continue
+		}
+		list.addReversedLocked(h.coldPieceLocked(b, list.now, list.horizonLocked(l.shareOf(b))))
+	}
+	return list.offers, wantedBytes > 0 && pool.scanCredit > 0
+}
+
+// coldPieceLocked returns the blocks that may be given up as duplicates, among b and its ancestors up to
+// the next fork. It releases the lock periodically.
+func (h *Hierarchy) coldPieceLocked(b *block, now preciseTime, horizon time.Duration) (cold []blockRef) {
+	c := h.catalog
+	for {
+		isCold := policy.IsCold(b.idleAt(now), horizon)
+		if isCold && c.lastLevel().evictable(b) && !b.has(outgoing) && c.mayRelyOnPeer(b) {
+			cold = append(cold, b.ref())
+		}
+
+		parent := b.parent
+		h.mu.maybeYield(2 * lookupCost)
+		if b = c.index.resolve(parent); b == nil || b.has(forked) {
+			return cold
+		}
+	}
+}
+
+// TakeVictims makes the policies' next victims outgoing, as many as the reserves lack and about maxBytes
+// at most. It returns those that may be spilled, for each of which the caller must call EndOffer. It skips
+// the tenants that isWanted rejects. isWanted runs under the lock.
+func (h *Hierarchy) TakeVictims(maxBytes int64, isWanted func(tenant string) bool) (offers []Offer, took bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	c, l := h.catalog, h.catalog.lastLevel()
+	list := h.newOfferList()
+	var victims []blockRef
+	for s, missing := range h.shortfallsLocked() {
+		if !isWanted(h.namespaces.tenants[slices.Index(l.shares, s)].name) {
+			continue
+		}
+
+		var restOfRun blockRef
+		for len(victims) < MaxOfferBlocks {
+			// A block with a priority must outlast the blocks that are written after it. A full reserve
+			// still takes the rest of a run, which should go to one peer.
+			b := l.policyVictim(s, nil)
+			if b == nil || b.priority > 0 || (missing <= 0 && b.ref() != restOfRun) {
+				break
+			}
+
+			took = true
+			missing -= l.copyOf(b).bytes()
+			maxBytes -= l.copyOf(b).bytes()
+			c.makeOutgoing(b)
+			if !b.has(spilledIn) && c.mayRelyOnPeer(b) {
+				b.flags |= offered
+				victims = append(victims, b.ref())
+			}
+
+			if maxBytes <= 0 {
+				break
+			}
+			restOfRun = blockRef{}
+			if !paging.StartsRun(int(b.position)) {
+				restOfRun = b.parent
+			}
+			h.mu.maybeYield(allocCost)
+		}
+		if maxBytes <= 0 {
+			break
+		}
+	}
+
+	list.addReversedLocked(victims)
+	return list.offers, took
+}
+
+// offerList groups blocks into offers.
+type offerList struct {
+	h        *Hierarchy
+	now      preciseTime
+	horizons map[*tenantShare]time.Duration
+	open     map[offerKey]int // index in offers
+	offers   []Offer
+	blocks   int
+	bytes    int64
+}
+
+// offerKey is what the blocks of an offer have in common.
+type offerKey struct {
+	ns    *namespace
+	parts paging.PartSet
+}
+
+func (h *Hierarchy) newOfferList() *offerList {
+	return &offerList{
+		h:        h,
+		now:      preciseTimeOf(time.Now()),
+		horizons: map[*tenantShare]time.Duration{},
+		open:     map[offerKey]int{},
+	}
+}
+
+// horizonLocked estimates each tenant's horizon once.
+func (list *offerList) horizonLocked(s *tenantShare) time.Duration {
+	if _, known := list.horizons[s]; !known {
+		list.horizons[s] = list.h.horizonLocked(s, list.now)
+		list.h.mu.costSinceAcquire += maxHoldCost
+	}
+	return list.horizons[s]
+}
+
+// addReversedLocked appends the blocks that are still stored, last to first. It releases the lock
+// periodically.
+func (list *offerList) addReversedLocked(refs []blockRef) {
+	c := list.h.catalog
+	for _, ref := range slices.Backward(refs) {
+		if b := c.index.resolve(ref); b != nil && !c.storedParts(b).IsEmpty() {
+			list.addLocked(b)
+		}
+		list.h.mu.maybeYield(2 * lookupCost)
+	}
+}
+
+// addLocked appends b to the offer for its namespace and parts.
+func (list *offerList) addLocked(b *block) {
+	c := list.h.catalog
+	key := offerKey{c.index.namespaceOf(b), c.storedParts(b)}
+	i, isOpen := list.open[key]
+	if !isOpen || len(list.offers[i].Blocks) == MaxOfferBlocks {
+		i = len(list.offers)
+		list.open[key] = i
+		list.offers = append(list.offers, Offer{
+			Namespace:  key.ns.spec,
+			Generation: key.ns.generation,
+			Parts:      key.parts,
+			Horizon:    list.horizonLocked(c.lastLevel().shareOf(b)),
+		})
+	}
+
+	offered := OfferedBlock{Hash: b.hash, Position: b.position, Idle: b.idleAt(list.now), Hits: b.hits, ref: b.ref()}
+	if parent := c.index.resolve(b.parent); parent != nil {
+		offered.Parent = parent.hash
+	}
+	list.offers[i].Blocks = append(list.offers[i].Blocks, offered)
+	list.blocks++
+	list.bytes += key.ns.slotBytesOf(key.parts)
+}
+
+// BeginOffer must precede asking a peer to keep blocks from ColdBlocks, and EndOffer must follow. In
+// between, the node makes no promise of its own for them.
+func (h *Hierarchy) BeginOffer(blocks []OfferedBlock) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	for i := range blocks {
+		if b := h.catalog.index.resolve(blocks[i].ref); b != nil {
+			b.flags |= offered
+		}
+		h.mu.maybeYield(lookupCost)
+	}
+}
+
+// EndOffer ends the offer of blocks. If kept is true, a peer has promised to keep them, and they become
+// the next to be evicted, except those that were needed here in the meantime.
+func (h *Hierarchy) EndOffer(blocks []OfferedBlock, kept bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	c, l := h.catalog, h.catalog.lastLevel()
+	for i := range blocks {
+		h.mu.maybeYield(allocCost)
+		b := c.index.resolve(blocks[i].ref)
+		if b == nil || !b.has(offered) {
+			continue
+		}
+
+		b.flags &^= offered
+		if kept && l.copyID(b) != 0 && c.mayRelyOnPeer(b) {
+			b.flags |= keptByPeer
+			c.makeOutgoing(b)
+		}
+	}
+}
+
+// makeOutgoing moves b's copy in the last level from the policy to the list of low-value copies.
+func (c *catalog) makeOutgoing(b *block) {
+	l := c.lastLevel()
+	b.flags |= outgoing
+	if cp := l.copyOf(b); cp.has(inPolicy) {
+		cp.flags &^= inPolicy | skipped
+		l.shareOf(b).policy.Evict(policy.ID(l.copyID(b)))
+	}
+	l.shareOf(b).lowValue.remove(b.id) // its place in the list may change
+	l.updateLowValue(b)
+}
+
+// cancelOffer makes b an ordinary block again, but leaves it out of the policy.
+func (c *catalog) cancelOffer(b *block) {
+	b.flags &^= offered | outgoing | keptByPeer
+	c.lastLevel().updateLowValue(b)
+}
+
+// keep cancels b's offer, and returns it to the policy if it is outgoing.
+func (c *catalog) keep(b *block) {
+	wasOutgoing := b.has(outgoing)
+	c.cancelOffer(b)
+	if wasOutgoing {
+		c.lastLevel().addToPolicy(b, policy.Access{})
+	}
+}

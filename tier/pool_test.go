@@ -1,0 +1,206 @@
+package tier_test
+
+import (
+	"errors"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+func anyTenant(string) bool { return true }
+
+// withFullDisk runs a test on a disk that holds prompts 0 to 7 of 8 blocks each, written a second apart.
+func withFullDisk(t *testing.T, test func(t *testing.T, cache *testCache)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		cache := openCache(t, singlePartNamespace(4096), 1<<20, tier.Config{DiskPolicy: "lru"},
+			tiertest.NewMap(paging.TierNVMe, 64*4096))
+		for id := range 8 {
+			cache.putDurable(promptHashes(id, 8))
+			time.Sleep(time.Second)
+		}
+		test(t, cache)
+	})
+}
+
+// offerOf returns a peer's offer of a prompt.
+func (cache *testCache) offerOf(hashes []paging.BlockHash, horizon time.Duration) *tier.Offer {
+	o := &tier.Offer{Namespace: cache.ns, Parts: cache.ns.Layout.AllParts(), Horizon: horizon}
+	for i, hash := range hashes {
+		o.Blocks = append(o.Blocks, tier.OfferedBlock{Hash: hash, Position: uint32(i), Idle: time.Hour})
+	}
+	return o
+}
+
+// promises reports whether the cache promises a peer to keep all of a prompt.
+func (cache *testCache) promises(hashes []paging.BlockHash, takeBack tier.PromiseOptions) bool {
+	cache.t.Helper()
+	kept, err := cache.PromiseToKeep(cache.offerOf(hashes, time.Hour), takeBack)
+	if err != nil {
+		cache.t.Fatal(err)
+	}
+	return !slices.Contains(kept, false)
+}
+
+// coldBlocksOf runs the search for duplicates, and returns the blocks of a prompt that it finds.
+func (cache *testCache) coldBlocksOf(hashes []paging.BlockHash) (blocks []tier.OfferedBlock) {
+	for more := true; more; {
+		var offers []tier.Offer
+		offers, more = cache.ColdBlocks()
+		for _, o := range offers {
+			blocks = append(blocks, o.Blocks...)
+		}
+	}
+	return slices.DeleteFunc(blocks, func(b tier.OfferedBlock) bool { return !slices.Contains(hashes, b.Hash) })
+}
+
+// isOnDisk reports whether all of a prompt is on disk.
+func (cache *testCache) isOnDisk(hashes []paging.BlockHash) bool {
+	onDisk := 0
+	cache.ScanBlocks(func(b tier.BlockState) {
+		if !b.Disk.IsEmpty() && slices.Contains(hashes, b.ID.Hash) {
+			onDisk++
+		}
+	})
+	return onDisk == len(hashes)
+}
+
+// A duplicate goes before the oldest block, unless the node has found a need for it since its offer.
+func TestDuplicateIsEvictedFirst(t *testing.T) {
+	duplicate := promptHashes(4, 8)
+	for name, meanwhile := range map[string]func(*testCache){
+		"":         func(*testCache) {},
+		"hit":      func(c *testCache) { c.fetchPrefixLen(duplicate) },
+		"priority": func(c *testCache) { c.retain(duplicate, paging.Retention{Priority: 10}, tier.RetainReplace) },
+		"drain":    func(c *testCache) { _ = c.Keep(c.nsID, duplicate) },
+		"spill":    func(c *testCache) { c.promises(duplicate, tier.PromiseOptions{Outgoing: true}) },
+	} {
+		for _, beforeAnswer := range []bool{true, false} {
+			withFullDisk(t, func(t *testing.T, cache *testCache) {
+				blocks := cache.coldBlocksOf(duplicate)
+				cache.BeginOffer(blocks)
+				if beforeAnswer {
+					meanwhile(cache)
+				}
+				cache.EndOffer(blocks, true /* kept */)
+				if !beforeAnswer {
+					meanwhile(cache)
+				}
+
+				cache.putDurable(promptHashes(8, 8))
+				stayed, oldestStayed := cache.isOnDisk(duplicate), cache.isOnDisk(promptHashes(0, 8))
+				if stayed != (name != "") || oldestStayed == stayed {
+					t.Errorf("%q, before the answer: %v: the duplicate stayed: %v; the oldest prompt stayed: %v",
+						name, beforeAnswer, stayed, oldestStayed)
+				}
+			})
+		}
+	}
+}
+
+// Giving up the head of a prompt leaves its tail as useful as it was.
+func TestDuplicateHeadDoesNotOrphanItsTail(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache := openCache(
+			t,
+			singlePartNamespace(4096),
+			1<<20,
+			tier.Config{},
+			tiertest.NewMap(paging.TierNVMe, 64*4096),
+		)
+		for id := range 8 {
+			cache.putDurable(promptHashes(id, 8))
+		}
+		prompt := promptHashes(4, 8)
+		cache.fetchPrefixLen(prompt)
+		time.Sleep(time.Second)
+
+		head := cache.coldBlocksOf(prompt[:4])
+		cache.BeginOffer(head)
+		cache.EndOffer(head, true /* kept */)
+		cache.putDurable(promptHashes(8, 8))
+		if cache.isOnDisk(prompt[:1]) || !cache.isOnDisk(prompt[4:]) {
+			t.Error("want only the tail on disk")
+		}
+	})
+}
+
+func TestHotAndRetainedBlocksAreNoDuplicates(t *testing.T) {
+	withFullDisk(t, func(t *testing.T, cache *testCache) {
+		hot, retained := promptHashes(2, 8), promptHashes(3, 8)
+		cache.fetchPrefixLen(hot)
+		cache.retain(retained, paging.Retention{Priority: 10}, tier.RetainReplace)
+		if found := cache.coldBlocksOf(slices.Concat(hot, retained)); len(found) > 0 {
+			t.Errorf("%d blocks would be given up", len(found))
+		}
+	})
+}
+
+func TestNoPromiseForBlocksThatAreGivenUp(t *testing.T) {
+	withFullDisk(t, func(t *testing.T, cache *testCache) {
+		prompt := promptHashes(4, 8)
+		if !cache.promises(prompt, tier.PromiseOptions{}) || cache.promises(promptHashes(9, 8), tier.PromiseOptions{}) {
+			t.Error("want a promise for the stored prompt only")
+		}
+
+		blocks := cache.coldBlocksOf(prompt)
+		cache.BeginOffer(blocks)
+		if cache.promises(prompt, tier.PromiseOptions{}) {
+			t.Error("promised to keep blocks that are on offer")
+		}
+		cache.EndOffer(blocks, true /* kept */)
+		if cache.promises(prompt, tier.PromiseOptions{Offered: true}) {
+			t.Error("promised to keep outgoing blocks")
+		}
+	})
+}
+
+func TestAdmitsSpill(t *testing.T) {
+	const diskBytes = 64 * 4096
+	for _, test := range []struct {
+		name        string
+		storedCount int // prompts of 8 blocks, written a second apart
+		idle        time.Duration
+		quota       int64
+		writeBudget int64
+		peerHorizon time.Duration
+		want        bool
+	}{
+		{name: "free space", storedCount: 2, peerHorizon: time.Hour, want: true},
+		{name: "full and as warm", storedCount: 8, peerHorizon: 6 * time.Second},
+		{name: "full and far colder", storedCount: 8, peerHorizon: 1500 * time.Millisecond, want: true},
+		{name: "full and unused", storedCount: 8, idle: time.Minute, peerHorizon: 50 * time.Second, want: true},
+		{name: "quota reached", storedCount: 2, quota: 16 * 4096, peerHorizon: time.Hour},
+		{name: "write budget spent", storedCount: 2, writeBudget: diskBytes, peerHorizon: time.Hour},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ns := singlePartNamespace(4096)
+			cfg := tier.Config{
+				Disks: []tier.Disk{{BudgetBytes: diskBytes, WriteBudget: tier.NewWriteBudget(test.writeBudget)}},
+			}
+			cache := openCache(t, ns, 1<<20, cfg, tiertest.NewMap(paging.TierNVMe, diskBytes))
+			if err := cache.SetQuotas(map[string]tier.Quota{ns.Tenant: {DiskBytes: test.quota}}); err != nil {
+				t.Fatal(err)
+			}
+			for id := range test.storedCount {
+				cache.putDurable(promptHashes(id, 8))
+				time.Sleep(time.Second)
+			}
+			time.Sleep(test.idle)
+
+			offer := cache.offerOf(promptHashes(100, 8), test.peerHorizon)
+			if got, err := cache.AdmitsSpill(offer); got != test.want || err != nil {
+				t.Errorf("%s: got %v, %v; want %v", test.name, got, err, test.want)
+			}
+			offer.Generation++
+			if got, err := cache.AdmitsSpill(offer); got || !errors.Is(err, paging.ErrUnknownNamespace) {
+				t.Errorf("%s: an offer from another generation got %v, %v", test.name, got, err)
+			}
+		})
+	}
+}
