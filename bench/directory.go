@@ -40,7 +40,7 @@ const DirectoryNodes = 3
 
 // logBytesPerClaim estimates a claim's size in one node's Raft log, including rewrites after a
 // restart.
-const logBytesPerClaim = 40
+const logBytesPerClaim = 170
 
 // Directory measures a three-process Raft directory that syncs every commit. The directory stores
 // claims, which are records that a node holds a block. Each replica is a child process that takes
