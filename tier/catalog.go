@@ -204,6 +204,12 @@ func (c *catalog) applyPendingRemoval(l *level, b *block) {
 // publish makes the page in a reserved slot visible, and takes ownership of the slot. The caller
 // has pinned b's copy in l.
 func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
+	c.publishQuietly(l, b, part, ref, sum)
+	c.blockChanged(b)
+}
+
+// publishQuietly is publish for a caller that calls blockChanged after the block's last page.
+func (c *catalog) publishQuietly(l *level, b *block, part int, ref Ref, sum uint64) {
 	n := c.index.namespaceOf(b)
 
 	// The block was dropped, or the page arrived by another route, while the slot was being filled.
@@ -230,7 +236,6 @@ func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
 
 	l.shareOf(b).reserved -= n.slotBytes[part]
 	l.addPage(b, part, ref)
-	c.blockChanged(b)
 	if l.isLast {
 		c.countStored(b, n.slotBytes[part])
 	}

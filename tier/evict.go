@@ -329,7 +329,9 @@ func (e *evictor) loadLocked(
 		if from == c.disk && (skipDisk || (mayUsePeers && !c.servedFromDisks(b).Has(part))) {
 			from = nil
 		}
-		e.scheduler.submitLocked(w, &transfer{block: b, part: part, from: from, to: to, slot: refs[i]})
+		t := e.scheduler.newTransferLocked()
+		t.block, t.part, t.from, t.to, t.slot = b, part, from, to, refs[i]
+		e.scheduler.submitLocked(w, t)
 	}
 	return allocFailure{}
 }

@@ -105,9 +105,14 @@ func (q *flowQueue) clear() fifo[*transfer] {
 
 // laneLimits bounds the size and number of the batches on a lane.
 type laneLimits struct {
-	depth      int // concurrent batches
+	depth      int // concurrent batches, by weight
 	batchPages int
 	batchBytes int64 // a larger page forms a batch by itself
+
+	// weightBytes, if positive, makes a batch count against depth once for each such amount, so that
+	// large batches do not lengthen the driver's queue. It also limits a batch while the lane is not fast,
+	// because a running batch cannot be cancelled.
+	weightBytes int64
 
 	// flowBytes limits the bytes that one flow has running, although two batches are always
 	// allowed. Work that has been handed to a driver cannot be overtaken, so this bounds how long a
@@ -125,8 +130,8 @@ type lane struct {
 	stage          Stage        // the stage to which time on this lane is charged
 	waiting        []*flowQueue // queues that are not empty, least recently served first
 	queuedPages    int64
-	running        int // batches
-	hung           int // running batches that no longer count against depth
+	running        int // weight of the batches
+	hung           int // weight of the running batches that no longer count against depth
 	runningBytes   int64
 	startedBatches int
 	meter          rateMeter
@@ -137,6 +142,7 @@ type lane struct {
 	// For the disks and devices.
 	inDriver  []*transferBatch // running batches, oldest first
 	overdueAt time.Time        // when the latest batch ended, if it was overdue
+	isFast    bool             // the latest batch reached fastLaneRate
 
 	// The buffers of reads for peers, from the start of a read until its page has been sent.
 	peerBytes       int64
@@ -231,9 +237,13 @@ func (l *lane) nextBatch() *transferBatch {
 		// started.
 		q := l.waiting[i]
 		batch := &transferBatch{queue: q}
+		limit := l.batchBytes
+		if l.weightBytes > 0 && !l.isFast {
+			limit = l.weightBytes
+		}
 		for q.transfers.len() > 0 && len(batch.transfers) < l.batchPages {
 			t := q.transfers.front()
-			if batch.bytes > 0 && batch.bytes+t.bytes > l.batchBytes {
+			if batch.bytes > 0 && batch.bytes+t.bytes > limit {
 				break
 			}
 
@@ -262,7 +272,7 @@ func (l *lane) nextBatch() *transferBatch {
 		l.clock = q.position()
 		q.share.position = l.clock + batch.bytes
 		l.queuedPages -= int64(len(batch.transfers))
-		l.running++
+		l.running += l.weightOf(batch)
 		l.runningBytes += batch.bytes
 		q.running++
 		q.runningPages += len(batch.transfers)
@@ -272,6 +282,17 @@ func (l *lane) nextBatch() *transferBatch {
 		}
 		return batch
 	}
+}
+
+// fastLaneRate is the speed of one batch, in bytes per second, from which a lane forms large batches.
+const fastLaneRate = 32 << 20
+
+// weightOf returns how much of the lane's depth a batch takes.
+func (l *lane) weightOf(batch *transferBatch) int {
+	if l.weightBytes == 0 {
+		return 1
+	}
+	return int(max(1, min(batch.bytes, l.batchBytes)/l.weightBytes))
 }
 
 // nextQueue returns the index in l.waiting of the queue to serve, or -1 if none can start. It
@@ -299,7 +320,7 @@ func (l *lane) nextQueue() int {
 
 // finishBatch records the end of a batch that nextBatch returned.
 func (l *lane) finishBatch(batch *transferBatch) {
-	l.running--
+	l.running -= l.weightOf(batch)
 	l.runningBytes -= batch.bytes
 	batch.queue.running--
 	batch.queue.runningPages -= len(batch.transfers)

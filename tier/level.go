@@ -63,6 +63,7 @@ const (
 	flushing                           // being written to disk
 	userPinned                         // held by Pin
 	prefetched                         // held by a prefetch and not used yet
+	receiving                          // the destination of unfinished transfers
 )
 
 func (c *blockCopy) has(f copyFlags) bool { return c.flags&f != 0 }

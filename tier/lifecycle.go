@@ -40,6 +40,16 @@ func (l *lifecycle) cancelOnClose(ctx context.Context) (context.Context, context
 	}
 }
 
+// goAfterUnlock runs work as a worker once the caller releases the lock. Starting a goroutine may wake a
+// thread, which takes longer than most holds of the lock.
+func (l *lifecycle) goAfterUnlock(work func()) {
+	l.workers.Add(1)
+	l.mu.deferred = append(l.mu.deferred, func() {
+		defer l.workers.Done()
+		work()
+	})
+}
+
 // afterIOLocked calls release, with the lock held, once the driver that returned err no longer uses
 // its buffers. That is immediately, unless err is a paging.PendingIOError. If the I/O is still
 // running at Close, release is never called.

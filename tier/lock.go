@@ -29,7 +29,8 @@ type indexLock struct {
 	sync.Mutex
 	hits             []hit
 	applyHit         func(hit)
-	costSinceAcquire int // cost of the work done since the lock was acquired
+	costSinceAcquire int      // cost of the work done since the lock was acquired
+	deferred         []func() // goroutines that Unlock starts
 
 	waiting  atomic.Int32  // goroutines that found the mutex held
 	handoffs atomic.Uint32 // counts acquisitions by such goroutines
@@ -64,6 +65,16 @@ func (l *indexLock) lockDeferringHits() {
 		l.handoffs.Add(1)
 	}
 	l.costSinceAcquire = 0
+}
+
+// Unlock releases the mutex and starts the deferred goroutines.
+func (l *indexLock) Unlock() {
+	deferred := l.deferred
+	l.deferred = nil
+	l.Mutex.Unlock()
+	for _, work := range deferred {
+		go work()
+	}
 }
 
 // bufferHit records a hit on a pinned block.

@@ -173,7 +173,6 @@ func TestDiskKeepsTheHeadOfAPromptThatContinuesInRAM(t *testing.T) {
 	})
 }
 
-
 // The tail was written later than the head, so the order of last use alone would evict the head first.
 func TestParentsSurviveARestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -3,6 +3,8 @@ package tier
 import (
 	"context"
 	"slices"
+	"sync"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -129,4 +131,65 @@ func (f *fetch) retryOnPeersLocked(i int) bool {
 		f.h.mu.Lock()
 	}
 	return f.peerParts[i].Overlaps(f.parts)
+}
+
+// arrival is the result of reading one RemotePage.
+type arrival struct {
+	index int
+	sum   uint64
+	err   error
+	at    time.Time
+}
+
+// arrivalBuffer collects the results of one Peers.FetchRemote call, so that one hold of the indexLock
+// publishes many pages. It is safe for concurrent use.
+type arrivalBuffer struct {
+	mu           *indexLock
+	finishLocked func(arrival)
+
+	pendingMu sync.Mutex // acquired after mu
+	pending   []arrival
+	timer     *time.Timer // runs while pending is not empty
+}
+
+// A page waits for others until there are maxArrivals, or for arrivalDelay. The end of the call publishes
+// the rest at once.
+const (
+	maxArrivals  = 64
+	arrivalDelay = 5 * time.Millisecond
+)
+
+// add records a result. A failure is reported at once, because it changes the plan of the fetch.
+func (b *arrivalBuffer) add(index int, sum uint64, err error) {
+	b.pendingMu.Lock()
+	b.pending = append(b.pending, arrival{index: index, sum: sum, err: err, at: time.Now()})
+	isDue := err != nil || len(b.pending) >= maxArrivals
+	if !isDue && b.timer == nil {
+		b.timer = time.AfterFunc(arrivalDelay, b.drain)
+	}
+	b.pendingMu.Unlock()
+
+	if isDue {
+		b.drain()
+	}
+}
+
+func (b *arrivalBuffer) drain() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.drainLocked()
+}
+
+func (b *arrivalBuffer) drainLocked() {
+	b.pendingMu.Lock()
+	defer b.pendingMu.Unlock()
+
+	if b.timer != nil {
+		b.timer.Stop()
+		b.timer = nil
+	}
+	for _, a := range b.pending {
+		b.finishLocked(a)
+	}
+	b.pending = b.pending[:0]
 }

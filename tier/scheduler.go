@@ -37,8 +37,9 @@ type scheduler struct {
 	fromDevice []*lane
 	network    *lane
 
-	arriving   map[copyKey][]*transfer // unfinished transfers by destination
-	background *flow                   // for transfers that no caller waits for
+	arriving   map[uint64]*transfer // the unfinished transfers into each copy, as a list; see arrivalKey
+	unused     []transfer           // allocated in bulk
+	background *flow                // for transfers that no caller waits for
 	buffers    bufferPools
 }
 
@@ -64,6 +65,8 @@ type transfer struct {
 	lane    *lane
 	state   transferState
 	waiters []waiter
+	first   [1]waiter // backs waiters, since most transfers have only one
+	next    *transfer // in scheduler.arriving
 
 	// abandonedIn is set if the transfer ended while its read was running. The block may then be gone,
 	// and this namespace is still charged for the slot.
@@ -134,14 +137,14 @@ func newScheduler(cfg *Config, lc *lifecycle, c *catalog) *scheduler {
 		catalog:    c,
 		devices:    cfg.Devices,
 		peers:      cfg.Peers,
-		arriving:   make(map[copyKey][]*transfer),
+		arriving:   make(map[uint64]*transfer),
 		background: &flow{ctx: lc.requestCtx, priority: demandPriority},
 	}
 
 	// A disk merges the adjacent pages of a batch into one read. At the default depth, a flow has
 	// 4 MiB running, which covers the bandwidth-delay product of an NVMe drive.
 	for _, d := range c.disks {
-		limits := laneLimits{depth: d.ReadDepth, batchPages: 64, batchBytes: 512 << 10}
+		limits := laneLimits{depth: d.ReadDepth, batchPages: 64, batchBytes: 2 << 20, weightBytes: 512 << 10}
 		limits.flowBytes = int64(d.ReadDepth) * (128 << 10)
 		limits.flowPages = d.ReadDepth * 4
 		s.disks = append(s.disks, &lane{laneLimits: limits, stage: StageDisk})
@@ -163,10 +166,52 @@ func newScheduler(cfg *Config, lc *lifecycle, c *catalog) *scheduler {
 
 // arrivingPartsLocked returns the parts of b that are being transferred into a level.
 func (s *scheduler) arrivingPartsLocked(to *level, b *block) (parts paging.PartSet) {
-	for _, t := range s.arriving[copyKey{b.id, to}] {
+	for t := s.firstArrivingLocked(to, b); t != nil; t = t.next {
 		parts = parts.With(t.part)
 	}
 	return parts
+}
+
+// firstArrivingLocked returns the list of the unfinished transfers of b into a level, or nil.
+func (s *scheduler) firstArrivingLocked(to *level, b *block) *transfer {
+	if c := to.copyOf(b); c == nil || !c.has(receiving) {
+		return nil
+	}
+	return s.arriving[arrivalKey(to, b)]
+}
+
+// arrivalKey identifies the copy of b in RAM or on a device.
+func arrivalKey(to *level, b *block) uint64 {
+	return uint64(b.id)<<16 | uint64(to.kind)<<8 | uint64(to.device)
+}
+
+// removeArrivingLocked takes t off its destination's list, and reports whether that is now empty.
+func (s *scheduler) removeArrivingLocked(t *transfer) (wasLast bool) {
+	key := arrivalKey(t.to, t.block)
+	switch previous := s.arriving[key]; {
+	case previous != t:
+		for previous.next != t {
+			previous = previous.next
+		}
+		previous.next = t.next
+	case t.next != nil:
+		s.arriving[key] = t.next
+	default:
+		delete(s.arriving, key)
+		t.to.copyOf(t.block).flags &^= receiving
+		return true
+	}
+	return false
+}
+
+// newTransferLocked returns a zero transfer.
+func (s *scheduler) newTransferLocked() *transfer {
+	if len(s.unused) == 0 {
+		s.unused = make([]transfer, 64)
+	}
+	t := &s.unused[0]
+	s.unused = s.unused[1:]
+	return t
 }
 
 // submitLocked queues a new transfer. The caller must call dispatchLocked after its last one.
@@ -182,9 +227,11 @@ func (s *scheduler) submitLocked(w waiter, t *transfer) {
 	}
 	if t.to != nil {
 		t.to.pin(b)
-		key := copyKey{b.id, t.to}
-		s.arriving[key] = append(s.arriving[key], t)
+		t.next = s.firstArrivingLocked(t.to, b)
+		s.arriving[arrivalKey(t.to, b)] = t
+		t.to.copyOf(b).flags |= receiving
 	}
+	t.waiters = t.first[:0]
 
 	// The source determines the lane.
 	switch t.from {
@@ -203,7 +250,7 @@ func (s *scheduler) submitLocked(w waiter, t *transfer) {
 
 // joinLocked makes w wait for the existing transfers of the given parts into a level.
 func (s *scheduler) joinLocked(w waiter, to *level, b *block, parts paging.PartSet) {
-	for _, t := range s.arriving[copyKey{b.id, to}] {
+	for t := s.firstArrivingLocked(to, b); t != nil; t = t.next {
 		if parts.Has(t.part) && !slices.Contains(t.waiters, w) {
 			s.addWaiterLocked(w, t)
 		}
@@ -330,30 +377,31 @@ func (s *scheduler) hostBytes(t *transfer) []byte {
 	return ram.arena.Bytes(t.source, uint32(t.bytes))
 }
 
-// startRemoteLocked reads a batch from peers. Each page is published as soon as it arrives.
+// startRemoteLocked reads a batch from peers. Its pages are published in groups as they arrive.
 func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 	// A batch belongs to one flow, and so all its pages are in one namespace.
 	f := batch.queue.flow
 	ns := s.catalog.index.namespaceOf(batch.transfers[0].block).id
-	pages := make([]RemotePage, len(batch.transfers))
-	for i, t := range batch.transfers {
-		pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t)}
-	}
 
-	s.lifecycle.workers.Go(func() {
+	s.lifecycle.goAfterUnlock(func() {
+		// The transfers pin their blocks and own their slots, so this needs no lock.
+		pages := make([]RemotePage, len(batch.transfers))
+		for i, t := range batch.transfers {
+			pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t)}
+		}
+
 		start := time.Now()
-		s.peers.FetchRemote(f.ctx, ns, pages, func(i int, sum uint64, err error) {
-			s.mu.Lock()
-			defer s.mu.Unlock()
-
-			if err == nil {
-				f.peerMeter.record(start, time.Now(), batch.transfers[i].bytes, true /* hasBacklog */)
+		arrivals := arrivalBuffer{mu: s.mu, finishLocked: func(a arrival) {
+			if a.err == nil {
+				f.peerMeter.record(start, a.at, batch.transfers[a.index].bytes, true /* hasBacklog */)
 			}
-			s.finishLocked(batch.transfers[i], f, sum, err)
-		})
+			s.finishLocked(batch.transfers[a.index], f, a.sum, a.err)
+		}}
+		s.peers.FetchRemote(f.ctx, ns, pages, arrivals.add)
 
 		s.mu.Lock()
 		defer s.mu.Unlock()
+		arrivals.drainLocked()
 		s.network.finishBatch(batch)
 		s.dispatchLaneLocked(s.network)
 	})
@@ -383,7 +431,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 	}
 	meter.Start(batch.started)
 
-	s.lifecycle.workers.Go(func() {
+	s.lifecycle.goAfterUnlock(func() {
 		// If the batch hangs, let the lane start another in its place.
 		var hung, ended bool // guarded by the lock
 		watchdog := time.AfterFunc(hangTimeout, func() {
@@ -391,7 +439,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 			defer s.mu.Unlock()
 			if !ended && l.hung < maxHungBatches {
 				hung = true
-				l.hung++
+				l.hung += l.weightOf(batch)
 				s.dispatchLaneLocked(l)
 			}
 		})
@@ -406,8 +454,9 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 
 		// Only a batch that neither hung nor failed is a fair sample of the lane's speed.
 		ended = true
+		l.isFast = float64(batch.bytes) >= fastLaneRate*end.Sub(start).Seconds()
 		if hung {
-			l.hung--
+			l.hung -= l.weightOf(batch)
 		} else if errors.Join(errs...) == nil {
 			l.meter.record(start, time.Now(), batch.bytes, l.hasBacklog())
 		}
@@ -480,13 +529,7 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	t.state = transferDone
 
 	// New requests can no longer join this transfer.
-	if t.to != nil {
-		key := copyKey{blk.id, t.to}
-		s.arriving[key] = slices.DeleteFunc(s.arriving[key], func(other *transfer) bool { return other == t })
-		if len(s.arriving[key]) == 0 {
-			delete(s.arriving, key)
-		}
-	}
+	isLastOfBlock := t.to != nil && s.removeArrivingLocked(t)
 
 	// On success the slot passes to the catalog, so releaseLocked must not free it. A transfer that
 	// never ran is no evidence against its source page, so that page is kept.
@@ -495,7 +538,7 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	case err == nil:
 		s.countTransferLocked(t)
 		if t.to != nil {
-			catalog.publish(t.to, blk, t.part, t.slot, sum)
+			catalog.publishQuietly(t.to, blk, t.part, t.slot, sum)
 			t.slot = 0
 		}
 	case errors.Is(err, errTooSlow) && t.from.kind == paging.TierHBM && catalog.sourceLevel(blk, t.part) != nil:
@@ -505,6 +548,9 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	default:
 		reason = s.handleErrorLocked(t, runner, err)
 	}
+	if isLastOfBlock {
+		catalog.blockChanged(blk)
+	}
 
 	for _, w := range t.waiters {
 		s.notifyLocked(w, t, reason, runner)
@@ -512,11 +558,15 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	if t.buffer != nil && len(t.waiters) > 0 {
 		t.buffer.done(sum, err)
 	}
-	t.waiters = nil
+	t.waiters, t.first = nil, [1]waiter{}
 
 	// After a timeout the driver may still be using the memory. In that case the slot and pins are
 	// released only when its I/O ends.
-	s.lifecycle.afterIOLocked(err, func() { s.releaseLocked(t) })
+	if err == nil {
+		s.releaseLocked(t) // saves allocating the closure
+	} else {
+		s.lifecycle.afterIOLocked(err, func() { s.releaseLocked(t) })
+	}
 }
 
 // releaseLocked frees the slot and pins of a transfer that no driver uses any more.

@@ -213,7 +213,7 @@ func (l *loader) preferPeersLocked() {
 
 		// Each waiter of an abandoned transfer retries it on the peers.
 		l.rows[i].skipDisk = true
-		for _, t := range slices.Clone(h.scheduler.arriving[copyKey{b.id, c.ram}]) {
+		for t := h.scheduler.firstArrivingLocked(c.ram, b); t != nil; t = t.next {
 			if t.from == c.disk && needed.Has(t.part) {
 				h.scheduler.abandonLocked(t)
 			}
