@@ -51,6 +51,8 @@ type migrationBench struct {
 
 	// Durations of each round in seconds. Medians are reported to suppress noise.
 	migrateSeconds, copySeconds           []float64
+	newSeconds, newCopySeconds            []float64 // the same for pages that are on no disk
+	newBytesWritten                       int64     // what the sources of those migrations wrote to their disks
 	firstFetchSeconds, repeatFetchSeconds []float64 // first and repeated fetch after a migration
 	migrateCPU, copyCPU                   time.Duration
 	sentBytes, missingBytes               uint64         // bytes sent, and bytes that the targets lacked
@@ -79,9 +81,15 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 		return nil, err
 	}
 
-	step := report.Stepper(cfg.Progress, int64(cfg.Rounds+1+cfg.SmallSessions))
+	step := report.Stepper(cfg.Progress, int64(2*cfg.Rounds+1+cfg.SmallSessions))
 	if err := b.measureThroughput(ctx, step); err != nil {
 		return nil, err
+	}
+	for round := range cfg.Rounds {
+		if err := b.measureNewPages(ctx, round); err != nil {
+			return nil, fmt.Errorf("migration of new pages: %w", err)
+		}
+		step()
 	}
 
 	for i := range cfg.SmallSessions {
@@ -330,7 +338,39 @@ func (b *migrationBench) measureThroughput(ctx context.Context, step func()) err
 		}
 		step()
 	}
-	return b.admin.CloseSession(ctx, "", "large")
+	return errors.Join(b.admin.CloseSession(ctx, "", "large"), b.dropBlocks(ctx, 0, b.hashes),
+		b.dropBlocks(ctx, 1, b.hashes))
+}
+
+// measureNewPages migrates a session that has just been written, as a drain does with an active one.
+func (b *migrationBench) measureNewPages(ctx context.Context, round int) error {
+	w := &sessionWriter{bench: b, name: fmt.Sprintf("new-%d", round), firstBlockID: uint64(round+1) << 48}
+	defer w.close()
+	if err := w.createSession(ctx, len(b.hashes)); err != nil {
+		return err
+	}
+
+	start := time.Now()
+	if _, err := b.migrate(ctx, w.name, 1); err != nil {
+		return err
+	}
+	b.newSeconds = append(b.newSeconds, time.Since(start).Seconds())
+
+	start = time.Now()
+	if err := b.tcpCopy.Run(); err != nil {
+		return err
+	}
+	b.newCopySeconds = append(b.newCopySeconds, time.Since(start).Seconds())
+
+	// The source's disk was empty, and the copy has given any write-back time to show.
+	written, err := harness.BytesOnDisk(ctx, b.daemons[0].Socket())
+	if err != nil {
+		return err
+	}
+	b.newBytesWritten += written
+
+	return errors.Join(b.admin.CloseSession(ctx, "", w.name), b.dropBlocks(ctx, 0, w.hashes),
+		b.dropBlocks(ctx, 1, w.hashes))
 }
 
 // measureFirstFetch times two consecutive fetches of the session from the target's RAM.
@@ -565,6 +605,8 @@ type MigrateReport struct {
 	Seconds         float64 `json:"seconds"`      // median migration time
 	CopySeconds     float64 `json:"copy_seconds"` // baseline: TCP copy with XXH3
 	RatioToCopy     float64 `json:"ratio_to_copy"`
+	NewRatioToCopy  float64 `json:"new_ratio_to_copy"` // for pages that are on no disk
+	NewBytesWritten int64   `json:"new_bytes_written"` // of those, to the source's disk
 	CPURatio        float64 `json:"cpu_ratio"`         // total CPU time relative to the baseline
 	FirstFetchRatio float64 `json:"first_fetch_ratio"` // first fetch on the target relative to a repeat
 	SmallMigrations int     `json:"moves"`
@@ -597,6 +639,8 @@ func (b *migrationBench) report() *MigrateReport {
 	}
 
 	r.RatioToCopy = r.Seconds / r.CopySeconds
+	r.NewRatioToCopy = report.Median(b.newSeconds) / report.Median(b.newCopySeconds)
+	r.NewBytesWritten = b.newBytesWritten
 	r.CPURatio = b.migrateCPU.Seconds() / b.copyCPU.Seconds()
 	r.FirstFetchRatio = report.Median(b.firstFetchSeconds) / report.Median(b.repeatFetchSeconds)
 	return r
@@ -629,6 +673,9 @@ func (r *MigrateReport) Rows() []report.Row {
 			fmt.Sprintf("%s; CPU time %sx baseline",
 				report.FormatTarget(r.RatioToCopy <= 1.15, "at most 1.15"), report.FormatRatio(r.CPURatio)),
 		),
+		report.NewRow("new pages", report.FormatRatio(r.NewRatioToCopy),
+			"ratio for pages that are on no disk; "+report.FormatTarget(r.NewRatioToCopy <= 1.15, "at most 1.15")),
+		report.NewRow("written by the source", units.FormatBytes(r.NewBytesWritten), "of those pages; must be 0"),
 		report.NewRow(
 			"sent",
 			units.FormatBytes(int64(r.BytesSent)),
@@ -655,6 +702,8 @@ func (r *MigrateReport) Err() error {
 		return fmt.Errorf("%d wrong pages", r.WrongPages)
 	case r.AbsentBlocks != 0:
 		return fmt.Errorf("%d blocks were missing on the migration target", r.AbsentBlocks)
+	case r.NewBytesWritten != 0:
+		return fmt.Errorf("migrations wrote %d bytes to the source's disk", r.NewBytesWritten)
 	case r.BytesSent > r.BytesMissing+r.BytesMissing/20:
 		return fmt.Errorf("%d bytes sent for %d missing bytes", r.BytesSent, r.BytesMissing)
 	}

@@ -55,6 +55,19 @@ func AwaitOnDisk(ctx context.Context, socket string, blocks int) error {
 	})
 }
 
+// BytesOnDisk returns the usage of the NVMe tier.
+func BytesOnDisk(ctx context.Context, socket string) (bytes int64, err error) {
+	err = awaitTiers(ctx, socket, flushTimeout, "no tier status", func(tiers []*kvtierv1.TierStatus) bool {
+		for _, t := range tiers {
+			if t.Tier == kvtierv1.Tier_TIER_NVME {
+				bytes += int64(t.PageBytes)
+			}
+		}
+		return true
+	})
+	return bytes, err
+}
+
 // awaitTiers polls the node's tiers until cond holds. On timeout it returns an error containing
 // failure.
 func awaitTiers(
