@@ -190,7 +190,7 @@ func TestPurgeDuringASpill(t *testing.T) {
 				}
 				time.Sleep(5 * time.Second)
 				node.Tiers.ScanBlocks(func(b tier.BlockState) {
-					t.Errorf("node %d purged first: node %d has block %s", first, node.Index, b.ID.Hash.Short())
+					t.Fatalf("node %d purged first: node %d has block %s", first, node.Index, b.ID.Hash.Short())
 				})
 			}
 		})
@@ -288,8 +288,14 @@ func TestDrainTakesBackDuplicates(t *testing.T) {
 		drained.Crash()
 
 		writePrompts(32, 36, other)
-		if got := tc.storedPrompts(25, 27); got != 2 {
-			t.Errorf("%d of the 2 confirmed prompts are left", got)
+		onDisk := 0
+		other.Tiers.ScanBlocks(func(b tier.BlockState) {
+			if prompt := b.ID.Hash[4]; (prompt == 25 || prompt == 26) && !b.Disk.IsEmpty() {
+				onDisk++
+			}
+		})
+		if onDisk != len(blocks) {
+			t.Errorf("%d of the %d confirmed blocks are left on disk", onDisk, len(blocks))
 		}
 	})
 }
