@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"cmp"
 	"math"
 	"time"
 
@@ -403,9 +404,19 @@ func (c *catalog) markDirty(b *block, u urgency) {
 
 	// If a flush is running, the flusher queues the remaining pages when it ends.
 	if !cp.has(flushing) {
-		c.dirty.queue(n.tenant, u).pushBack(b.id, n.blockSlotBytes)
-		c.dirty.changed.notify()
+		q := c.dirty.queue(n.tenant, u)
+		q.pushBack(b.id, n.blockSlotBytes)
+
+		// The flusher polls while it has a backlog, so it need not wake for each block that can wait.
+		if u > flushEventually || q.front == b.id || c.isRAMFillingUp(c.ram.shares[n.tenant.num]) {
+			c.dirty.changed.notify()
+		}
 	}
+}
+
+// isRAMFillingUp reports whether half of RAM, or of a tenant's share of it, is in use.
+func (c *catalog) isRAMFillingUp(s *tenantShare) bool {
+	return c.ram.used() > c.ram.budget/2 || s.used() > cmp.Or(s.capacity, s.limit)/2
 }
 
 // markClean cancels the write-back of b's RAM copy.

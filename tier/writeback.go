@@ -245,7 +245,6 @@ func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 	}
 
 	always := func() bool { return true }
-	halfFull := c.ram.used() > c.ram.budget/2
 	first := f.nextTenant
 	for i := range c.dirty.byTenant {
 		num := (first + i) % len(c.dirty.byTenant)
@@ -259,7 +258,7 @@ func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 		// Other blocks are due after FlushDelay, or immediately if RAM is filling up, the node is
 		// stopping, or an eviction is waiting for them.
 		q := &queues.eventually
-		eager := halfFull || f.lifecycle.closed || ram.used() > cmp.Or(ram.capacity, ram.limit)/2
+		eager := f.lifecycle.closed || c.isRAMFillingUp(ram)
 		takeFrom(q, func() bool {
 			withinShare := len(batch.blocks) == 0 || c.disk.shares[num].reserved < ram.limit/flushDivisor
 			return withinShare && (eager || q.frontExpedited() || q.frontAge(now) >= f.delay)
