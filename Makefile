@@ -32,7 +32,7 @@ K8S_ROOTS := bin/kubernetes
 PIP_INSTALL := bin/pip install -q --disable-pip-version-check
 LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
-.PHONY: build static demo demo-engine demo-migration gpu-check dist clean help \
+.PHONY: build static demo demo-engine demo-migration demo-failover gpu-check dist clean help \
 	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
 	test-engines test-vllm-releases test-budgets test-console test-deploy test-monitoring test-platforms \
@@ -56,6 +56,9 @@ demo-engine: build $(ENGINES)/ready ## Measure TTFT with a small model in transf
 
 demo-migration: build $(ENGINES)/ready $(NGINX) ## Drain a node mid-conversation, with two vLLM servers and nginx
 	$(ENGINE_PYTHON) examples/migration_demo.py --kvtier bin/kvtier
+
+demo-failover: build $(ENGINES)/ready ## Kill a vLLM server and its node mid-reply, and continue on another
+	$(ENGINE_PYTHON) examples/failover_demo.py --kvtier bin/kvtier
 
 bench: build ## Run the single-node benchmarks ("kvtier bench --help" lists the others)
 	bin/kvtier bench local
@@ -180,7 +183,7 @@ tests-llmd         := engine_llmd.py
 # Cached bytecode halves an engine's startup time.
 ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
 
-test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) test-vllm-releases test-engine-llmd demo-migration ## Test the adapters with real engines (installs two environments, 15 GB in total)
+test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) test-vllm-releases test-engine-llmd demo-migration demo-failover ## Test the adapters with real engines (installs two environments, 15 GB in total)
 
 test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \

@@ -35,6 +35,7 @@ nav:
       - guides/sglang.md
       - guides/device-pool.md
       - guides/sessions.md
+      - guides/failover.md
       - guides/cluster.md
       - guides/networks.md
       - guides/operations.md

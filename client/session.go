@@ -44,6 +44,8 @@ type SessionOptions struct {
 	// unless the session is pinned to its owner. If the session stays where it is, OpenSession
 	// returns paging.ErrMoved.
 	MigrateHere bool
+	// Mirror keeps a second copy of the session's pages on its backup node, until the session is closed.
+	Mirror bool
 }
 
 // Session is the client's handle of a session: a named, append-only chain of blocks, typically one
@@ -125,6 +127,7 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 			return err
 		}
 		req.Retention = retention
+		req.Mirror = s.opts.Mirror
 		req.BlockHashes = paging.PackHashes(hashes)
 		if s.opts.MigrateHere {
 			req.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE

@@ -79,6 +79,12 @@ class Node:
         nodes = json.loads(process.stdout)["nodes"] if process.returncode == 0 else []
         return sum(int(node["claims"]) for node in nodes if node["name"] == other.name)
 
+    def kill(self) -> None:
+        """End the daemon as a crash does."""
+        if self._process is not None:
+            self._process.kill()
+        self.stop()
+
     def stop(self) -> None:
         """Shut down gracefully, which flushes dirty pages to disk."""
         if self._process is not None:

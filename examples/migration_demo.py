@@ -40,7 +40,7 @@ MAX_TOKENS = 1024
 class Engine:
     """A vLLM server that registers its URL with its node."""
 
-    def __init__(self, weights: str, node: Node, log: Path) -> None:
+    def __init__(self, weights: str, node: Node, log: Path, max_tokens: int = MAX_TOKENS) -> None:
         self.node = node
         self.address = reserve_address()
         self._log = log
@@ -60,7 +60,7 @@ class Engine:
         host, _, port = self.address.partition(":")
         args = [
             *(sys.executable, "-m", "vllm.entrypoints.openai.api_server", f"--model={weights}"),
-            *(f"--host={host}", f"--port={port}", f"--block-size={BLOCK_TOKENS}", f"--max-model-len={MAX_TOKENS}"),
+            *(f"--host={host}", f"--port={port}", f"--block-size={BLOCK_TOKENS}", f"--max-model-len={max_tokens}"),
             *("--dtype=float32", "--enforce-eager", "--enable-prompt-tokens-details"),
             *("--kv-transfer-config", json.dumps(transfer)),
         ]
@@ -72,6 +72,10 @@ class Engine:
         if self._process.poll() is not None:
             sys.exit(f"vLLM did not start:\n{self._log.read_text()[-6000:]}")
         return accepts_connections(self.address)
+
+    def kill(self) -> None:
+        """End the server's processes as a crash does."""
+        os.killpg(self._process.pid, signal.SIGKILL)
 
     def stop(self) -> None:
         """Stop the server and kill anything left in its process group."""

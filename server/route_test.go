@@ -166,3 +166,59 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 		})
 	}
 }
+
+// Without an engine on its owner, a mirrored session goes to the node that has its pages.
+func TestRoutePrefersTheMirror(t *testing.T) {
+	t.Parallel()
+	var nodes []testNode
+	for i, name := range []string{"owner", "b", "c"} {
+		cfg := clusterConfig(t, "")
+		if i > 0 {
+			cfg = clusterConfig(t, nodes[0].PeerAddr())
+		}
+		cfg.Name, cfg.HTTPListen = name, "127.0.0.1:0"
+		nodes = append(nodes, startNode(t, cfg))
+	}
+	register := func(node testNode, name string) {
+		body := map[string]any{"instance_id": name, "modelname": "m", "type": "SGLang", "url": "http://" + name}
+		if status, reply := node.post(t, "/register", body, noToken); status != http.StatusOK {
+			t.Fatalf("register: got %d %s, want 200", status, reply)
+		}
+	}
+	register(nodes[1], "b")
+	register(nodes[2], "c")
+
+	engine := nodes[0].client(t, client.Config{Engine: "test"})
+	spec, tokens := testNamespace(4096, onePart), make([]uint32, 32)
+	spec.Layout.HashAlgorithm = paging.HashSGLang
+	ns := must(engine.RegisterNamespace(t.Context(), spec))
+	hashes := must(paging.HashTokens(&spec.Layout, tokens, ""))
+	write(t, engine, ns, hashes)
+	testutil.Eventually(t, "both engines are known", func() bool {
+		_, reply := nodes[0].getRoute(t, nil, noToken, "model=m")
+		return strings.Contains(reply, `["http://b","http://c"]`)
+	})
+
+	var session *client.Session
+	testutil.Eventually(t, "the session opens", func() bool {
+		var err error
+		session, err = engine.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns, Mirror: true})
+		return err == nil
+	})
+	defer session.Close()
+	if err := session.Append(0, hashes); err != nil {
+		t.Fatal(err)
+	}
+
+	testutil.Eventually(t, "only the engine with the pages is offered", func() bool {
+		_, reply := nodes[0].getRoute(t, nil, noToken, "model=m&session=s")
+		for _, name := range []string{"b", "c"} {
+			if strings.Contains(reply, `"urls":["http://`+name+`"]`) {
+				query := map[string]any{"model": "m", "token_ids": tokens}
+				_, found := nodes[0].post(t, "/query", query, noToken)
+				return longestMatch(t, found, "default", name) > 0
+			}
+		}
+		return false
+	})
+}

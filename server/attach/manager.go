@@ -270,10 +270,11 @@ func (m *Manager) Instances(tenant string) (out []*kvtierv1.EngineInstance) {
 	return out
 }
 
-// PrivateNamespaces returns the IDs of the namespaces of a tenant's engines that have private hashes.
-func (m *Manager) PrivateNamespaces(tenant string) (ids [][]byte) {
+// Namespaces returns the IDs of the namespaces of a tenant's engines, or with privateOnly, of those that
+// have private hashes.
+func (m *Manager) Namespaces(tenant string, privateOnly bool) (ids [][]byte) {
 	for _, a := range m.attachments.all() {
-		if a.privateHashes.Load() && a.caller.Tenant == tenant && a.Err() == nil {
+		if a.caller.Tenant == tenant && a.Err() == nil && (!privateOnly || a.privateHashes.Load()) {
 			ids = append(ids, a.recentNamespaces()...)
 		}
 	}

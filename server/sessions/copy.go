@@ -82,8 +82,14 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 	mg.mu.Unlock()
 
 	event := migrate.Event{Kind: migrate.Copied, Number: action.Number}
-	sent, err := mg.replicate(ctx, &missing, arrivedBytes)
-	event.Bytes = sent
+	err := notFound(mg.fullName)
+	if m.records.get(mg.fullName) != nil {
+		// Without a requested tier, the blocks go to the target's RAM.
+		copier := blockCopier{
+			env: m.env, to: mg.to, target: cmp.Or(mg.opts.tier, paging.TierRAM), owner: mg.owner(), limiter: mg.limiter,
+		}
+		event.Bytes, err = copier.replicate(ctx, &missing, arrivedBytes)
+	}
 
 	// The state machine cancelled this copy, or the node is shutting down, so no result is
 	// expected.
@@ -121,26 +127,24 @@ var errUnreadable = errors.New("a page could not be read at the source")
 // disk.
 var errTemporarilyUnreadable = fmt.Errorf("pages are temporarily unreadable: %w", paging.ErrUnavailable)
 
+// blockCopier copies blocks to a peer.
+type blockCopier struct {
+	*env
+	to      ids.NodeID
+	target  paging.Tier
+	owner   string               // whose turn it uses at the node's rate limiter
+	limiter *cluster.RateLimiter // the copy's own limit; may be nil
+}
+
 // replicate copies the missing blocks in batches. It returns the bytes transferred and the first
 // error.
-func (mg *migration) replicate(
+func (c *blockCopier) replicate(
 	ctx context.Context,
 	missing *missingBlocks,
 	arrivedBytes *atomic.Int64,
 ) (sent int64, err error) {
-	migrator := mg.migrator
-	if migrator.records.get(mg.fullName) == nil {
-		return 0, notFound(mg.fullName)
-	}
-
-	// Without a requested tier, the blocks go to the target's RAM.
-	target := mg.opts.tier
-	if target == paging.TierNone {
-		target = paging.TierRAM
-	}
-
-	// Two limits apply: the migration's own, and the one that the node's transfers share.
-	nodeLimiter := migrator.cluster.RateLimiter()
+	// Two limits apply: the copy's own, and the one that the node's transfers share.
+	nodeLimiter := c.cluster.RateLimiter()
 	var batchBytes atomic.Int64
 	batchBytes.Store(initialBatchBytes)
 
@@ -152,8 +156,8 @@ func (mg *migration) replicate(
 	for rows := missing.rows; len(rows) > 0 && permits.Acquire(sendCtx, 1) == nil; {
 		size := batchBytes.Load()
 		var next batch
-		next, rows = missing.nextBatch(rows, min(mg.limiter.ChunkBytes(size), nodeLimiter.ChunkBytes(size)))
-		if mg.limiter.Wait(sendCtx, next.bytes) != nil || nodeLimiter.WaitAs(sendCtx, mg.owner(), next.bytes) != nil {
+		next, rows = missing.nextBatch(rows, min(c.limiter.ChunkBytes(size), nodeLimiter.ChunkBytes(size)))
+		if c.limiter.Wait(sendCtx, next.bytes) != nil || nodeLimiter.WaitAs(sendCtx, c.owner, next.bytes) != nil {
 			break
 		}
 
@@ -164,7 +168,7 @@ func (mg *migration) replicate(
 			defer cancel()
 
 			start := time.Now()
-			bytes, reasons, err := migrator.cluster.ReplicateTo(ctx, mg.to, next.ns, next.blocks, next.parts, target)
+			bytes, reasons, err := c.cluster.ReplicateTo(ctx, c.to, next.ns, next.blocks, next.parts, c.target)
 			arrivedBytes.Add(bytes)
 			total.Add(bytes)
 			for _, reason := range reasons {
@@ -175,7 +179,7 @@ func (mg *migration) replicate(
 			}
 
 			// Blocks shared with another migrating session may not have needed a transfer.
-			mg.limiter.Refund(next.bytes - bytes)
+			c.limiter.Refund(next.bytes - bytes)
 			nodeLimiter.Refund(next.bytes - bytes)
 			batchBytes.Store(nextBatchBytes(size, time.Since(start)))
 			permits.Release(1)
@@ -213,11 +217,12 @@ type missingBlocks struct {
 	unavailable []int
 }
 
-// findMissing asks a node which blocks of a session's chain it needs. With skipUnreadable, local
-// pages that cannot be read count as absent.
+// findMissing asks a node which blocks of a session's chain it needs, from position first on. With
+// skipUnreadable, local pages that cannot be read count as absent.
 func (m *migrator) findMissing(
 	ctx context.Context,
 	rec *dirstate.Session,
+	first int,
 	hashes []paging.BlockHash,
 	to ids.NodeID,
 	skipUnreadable bool,
@@ -226,12 +231,12 @@ func (m *migrator) findMissing(
 	if err != nil {
 		return missing, err
 	}
-	if missing, err = m.findMissingIn(ctx, family[0], hashes, to, skipUnreadable); err != nil {
+	if missing, err = m.findMissingIn(ctx, family[0], first, hashes, to, skipUnreadable); err != nil {
 		return missing, err
 	}
 
 	for _, sibling := range family[1:] {
-		other, err := m.findMissingIn(ctx, sibling, hashes, to, skipUnreadable)
+		other, err := m.findMissingIn(ctx, sibling, first, hashes, to, skipUnreadable)
 		if err != nil {
 			return missing, err
 		}
@@ -276,6 +281,7 @@ func (missing *missingBlocks) merge(sibling *missingBlocks) {
 func (m *migrator) findMissingIn(
 	ctx context.Context,
 	ns *paging.Namespace,
+	first int,
 	hashes []paging.BlockHash,
 	to ids.NodeID,
 	skipUnreadable bool,
@@ -298,9 +304,9 @@ func (m *migrator) findMissingIn(
 	eachStoredBlock(lookup, id, hashes, func(i int, parts paging.PartSet, _ paging.Tier) {
 		localParts[i] = parts
 		if parts.IsEmpty() { // perhaps another node has it
-			parts = ns.Layout.PagesAt(i, all)
+			parts = ns.Layout.PagesAt(first+i, all)
 		}
-		missing.blocks[i] = cluster.Block{Hash: hashes[i], Parts: parts, Position: uint32(i)}
+		missing.blocks[i] = cluster.Block{Hash: hashes[i], Parts: parts, Position: uint32(first + i)}
 	})
 
 	if err := m.cluster.MissingParts(ctx, to, ns, missing.blocks, missing.parts); err != nil {

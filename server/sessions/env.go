@@ -196,6 +196,7 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 		Opened:      timestamppb.New(time.UnixMilli(rec.GetOpenedUnixMs())),
 		Migrations:  rec.GetMigrations(),
 		Pinned:      rec.GetPinned(),
+		Mirror:      rec.GetMirror(),
 	}
 
 	if ns, err := e.namespace(namespaceOf(rec)); err == nil {

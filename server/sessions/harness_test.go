@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -51,6 +52,8 @@ type testNode struct {
 	tc *testCluster
 	fs *vfs.MemFS // survives restarts
 
+	hasEngine atomic.Bool // as reported to peers
+
 	store *Store
 	svc   *Service
 }
@@ -84,7 +87,7 @@ func (m *testNode) newServices(clusterCfg *cluster.Config) ([]clustertest.Servic
 		m.tc.configure(&cfg)
 	}
 	m.svc = New(cfg)
-	clusterCfg.PeerService = m.svc.PeerService(clusterCfg.PeerService)
+	clusterCfg.PeerService = m.svc.PeerService(engineReporter{clusterCfg.PeerService, m})
 	return []clustertest.Service{m.svc}, m.store.Close
 }
 

@@ -412,8 +412,9 @@ func (h *hashStore) rollbackAppendLocked(fullName string, state *sessionState) (
 }
 
 // refresh commits an empty append, which renews the session's backup but not its last-use time. If
-// no backup accepts the hashes, it commits nothing and returns paging.ErrUnavailable.
-func (h *hashStore) refresh(ctx context.Context, fullName string) error {
+// no backup accepts the hashes, it commits nothing and returns paging.ErrUnavailable. Unless preferred
+// is zero, that node becomes the backup.
+func (h *hashStore) refresh(ctx context.Context, fullName string, preferred ids.NodeID) error {
 	_, state, release, err := h.lockOwned(ctx, fullName)
 	if err != nil {
 		return err
@@ -423,6 +424,10 @@ func (h *hashStore) refresh(ctx context.Context, fullName string) error {
 	// Resolve any earlier append first, because only one can be pending.
 	if err := h.commitPendingLocked(ctx, fullName, state); err != nil {
 		return err
+	}
+
+	if preferred != (ids.NodeID{}) && preferred != state.backup {
+		state.backup, state.backupLen = preferred, 0
 	}
 
 	// Starting at the end of the chain adds no hashes, but sends the backup those that it lacks.

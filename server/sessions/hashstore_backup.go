@@ -89,12 +89,18 @@ func (h *hashStore) persistAndReplicateLocked(
 // chooseBackup picks a session's backup node by rendezvous hashing, but keeps the current one while
 // it is healthy. It returns the zero ID if no other node is available.
 func (h *hashStore) chooseBackup(fullName string, current ids.NodeID) ids.NodeID {
+	return h.chooseBackupAmong(fullName, current, func(ids.NodeID) bool { return true })
+}
+
+// chooseBackupAmong is chooseBackup for the nodes that are eligible.
+func (h *hashStore) chooseBackupAmong(fullName string, current ids.NodeID, eligible func(ids.NodeID) bool) ids.NodeID {
 	var nodes []dirstate.Node
 	h.directory().Read(func(dir *dirstate.State) { nodes = dir.Nodes() })
 	best := ids.NodeID{}
 	bestScore := uint64(0)
 	for _, n := range nodes {
-		if n.ID == h.cfg.Self || n.State != kvtierv1.NodeState_NODE_STATE_UP || !h.cluster.Reachable(n.ID) {
+		isAvailable := n.State == kvtierv1.NodeState_NODE_STATE_UP && h.cluster.Reachable(n.ID)
+		if n.ID == h.cfg.Self || !isAvailable || !eligible(n.ID) {
 			continue
 		}
 

@@ -428,7 +428,7 @@ func (mg *migration) syncTarget(
 	mg.mu.Lock()
 	skipUnreadable := mg.skipUnreadable
 	mg.mu.Unlock()
-	missing, err = m.findMissing(ctx, rec, hashes, mg.to, skipUnreadable)
+	missing, err = m.findMissing(ctx, rec, 0, hashes, mg.to, skipUnreadable)
 	return missing, end, err
 }
 

@@ -464,7 +464,7 @@ func (m *migrator) estimate(
 	}
 
 	// Only the blocks that the target lacks have to be copied, or else recomputed there.
-	missing, err := m.findMissing(ctx, rec, hashes, to, false /* skipUnreadable */)
+	missing, err := m.findMissing(ctx, rec, 0, hashes, to, false /* skipUnreadable */)
 	if errors.Is(err, paging.ErrUnavailable) {
 		return nil, fmt.Errorf("%w: %w", errTargetUnresponsive, err)
 	} else if err != nil {

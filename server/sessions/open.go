@@ -255,7 +255,15 @@ func (s *Service) reopen(
 		}
 	}
 
+	if req.GetMirror() && !rec.GetMirror() {
+		mirror := &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Mirror{Mirror: &kvtierv1.MirrorSession{}}}
+		if _, err := s.records.propose(ctx, fullName, s.cfg.Self, rec.GetEpoch(), mirror); err != nil {
+			return nil, err
+		}
+	}
+
 	out := &kvtierv1.OpenSessionResponse{Session: s.sessionInfo(rec)}
+	out.Session.Mirror = out.Session.Mirror || req.GetMirror()
 	if state.chain != nil {
 		// Report only committed blocks, so that the engine repeats a pending append.
 		out.Session.Blocks = state.applied.Blocks

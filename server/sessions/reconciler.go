@@ -42,6 +42,7 @@ type reconciler struct {
 	records  *recordView
 	hashes   *hashStore
 	migrator *migrator
+	mirrorer *mirrorer
 
 	mu struct {
 		sync.Mutex
@@ -50,8 +51,14 @@ type reconciler struct {
 	}
 }
 
-func newReconciler(e *env, records *recordView, hashes *hashStore, migrations *migrator) *reconciler {
-	r := &reconciler{env: e, records: records, hashes: hashes, migrator: migrations}
+func newReconciler(
+	e *env,
+	records *recordView,
+	hashes *hashStore,
+	migrations *migrator,
+	mirrors *mirrorer,
+) *reconciler {
+	r := &reconciler{env: e, records: records, hashes: hashes, migrator: migrations, mirrorer: mirrors}
 	r.mu.incoming = map[string]time.Time{}
 	r.mu.outgoing = map[string]time.Time{}
 	return r
@@ -74,12 +81,12 @@ func (r *reconciler) reconcileLoop() {
 // node. With startup, it also resumes interrupted migrations.
 func (r *reconciler) reconcile(sessionNames []string, all, startup bool) {
 	// An active session needs no work unless this node has state for it, so scan the replica only
-	// for migrations that involve this node.
+	// for migrations and mirrors that involve this node.
 	if all {
 		sessionNames = sessionNames[:0]
 		r.eachSession(func(rec *dirstate.Session) {
 			involved := ownerOf(rec) == r.cfg.Self || targetOf(rec) == r.cfg.Self
-			if involved && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+			if involved && (rec.GetMirror() || rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE) {
 				sessionNames = append(sessionNames, rec.GetSession())
 			}
 		})
@@ -95,7 +102,11 @@ func (r *reconciler) reconcile(sessionNames []string, all, startup bool) {
 
 // trackedSessions returns the sessions for which this node has any in-memory state.
 func (r *reconciler) trackedSessions() (sessionNames []string) {
-	sessionNames = append(r.records.provisionalSessions(), r.hashes.cachedSessions()...)
+	sessionNames = slices.Concat(
+		r.records.provisionalSessions(),
+		r.hashes.cachedSessions(),
+		r.mirrorer.trackedSessions(),
+	)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	sessionNames = slices.AppendSeq(sessionNames, maps.Keys(r.mu.incoming))
@@ -132,6 +143,10 @@ func (r *reconciler) reconcileSession(fullName string, startup bool) {
 	// The cached chain is valid only while this node is the owner.
 	if !owned {
 		r.hashes.evict(fullName)
+	}
+
+	if r.isCaughtUp() {
+		r.mirrorer.notify(fullName, rec)
 	}
 
 	switch {
@@ -460,5 +475,5 @@ func (r *reconciler) repairBackup(ctx context.Context, fullName string) error {
 			return err
 		}
 	}
-	return r.hashes.refresh(ctx, fullName)
+	return r.hashes.refresh(ctx, fullName, ids.NodeID{})
 }

@@ -90,10 +90,15 @@ func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 
 // applyRetention sets the retention of a session's local blocks.
 func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, hashes []paging.BlockHash) {
+	retention := toTierRetention(r)
+	if rec.GetMirror() && retention.Priority == 0 {
+		retention = mirrorRetention
+	}
+
 	for _, ns := range e.familyIDs(rec) {
 		for chunk := range slices.Chunk(hashes, retainChunkBlocks) {
 			// This fails only for an unknown namespace, which has no local blocks.
-			_, _ = e.tier.Retain(ns, chunk, toTierRetention(r), tier.RetainReplace)
+			_, _ = e.tier.Retain(ns, chunk, retention, tier.RetainReplace)
 		}
 	}
 }

@@ -19,6 +19,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
+	"github.com/kvtier/kvtier/server/internal/loglimit"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -66,6 +68,7 @@ type Service struct {
 	migrator   *migrator
 	reconciler *reconciler
 	puller     *blockPuller
+	mirrorer   *mirrorer
 	repairer   *hashRepairer
 	eraser     *eraser
 
@@ -99,7 +102,14 @@ func New(cfg Config) *Service {
 	s.records = newRecordView(s.env)
 	s.hashes = newHashStore(s.env, s.records)
 	s.migrator = newMigrator(s.env, s.records, s.hashes)
-	s.reconciler = newReconciler(s.env, s.records, s.hashes, s.migrator)
+	s.mirrorer = &mirrorer{
+		env: s.env, records: s.records, hashes: s.hashes, migrator: s.migrator, spawn: s.runInBackground,
+		engines:  engineFinder{env: s.env},
+		permits:  fairslots.Pool{Slots: maxRunningMirrors},
+		sessions: map[string]*mirror{},
+		warnings: loglimit.Limiter{Interval: time.Minute},
+	}
+	s.reconciler = newReconciler(s.env, s.records, s.hashes, s.migrator, s.mirrorer)
 	s.repairer = &hashRepairer{hashStore: s.hashes}
 	s.eraser = &eraser{hashes: s.hashes}
 	s.puller = newBlockPuller(s.env)

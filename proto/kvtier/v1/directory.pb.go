@@ -1683,6 +1683,7 @@ type SessionCommand struct {
 	//	*SessionCommand_Commit
 	//	*SessionCommand_Abort
 	//	*SessionCommand_TakeOver
+	//	*SessionCommand_Mirror
 	Change        isSessionCommand_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1827,6 +1828,15 @@ func (x *SessionCommand) GetTakeOver() *TakeOver {
 	return nil
 }
 
+func (x *SessionCommand) GetMirror() *MirrorSession {
+	if x != nil {
+		if x, ok := x.Change.(*SessionCommand_Mirror); ok {
+			return x.Mirror
+		}
+	}
+	return nil
+}
+
 type isSessionCommand_Change interface {
 	isSessionCommand_Change()
 }
@@ -1876,6 +1886,11 @@ type SessionCommand_TakeOver struct {
 	TakeOver *TakeOver `protobuf:"bytes,12,opt,name=take_over,json=takeOver,proto3,oneof"`
 }
 
+type SessionCommand_Mirror struct {
+	// The session keeps a second copy of its pages from now on.
+	Mirror *MirrorSession `protobuf:"bytes,13,opt,name=mirror,proto3,oneof"`
+}
+
 func (*SessionCommand_Open) isSessionCommand_Change() {}
 
 func (*SessionCommand_Append) isSessionCommand_Change() {}
@@ -1894,6 +1909,45 @@ func (*SessionCommand_Abort) isSessionCommand_Change() {}
 
 func (*SessionCommand_TakeOver) isSessionCommand_Change() {}
 
+func (*SessionCommand_Mirror) isSessionCommand_Change() {}
+
+// MirrorSession sets SessionRecord.mirror.
+type MirrorSession struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MirrorSession) Reset() {
+	*x = MirrorSession{}
+	mi := &file_kvtier_v1_directory_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MirrorSession) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MirrorSession) ProtoMessage() {}
+
+func (x *MirrorSession) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_directory_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MirrorSession.ProtoReflect.Descriptor instead.
+func (*MirrorSession) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{13}
+}
+
 // OpenSession begins a session.
 type OpenSession struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1911,7 +1965,7 @@ type OpenSession struct {
 
 func (x *OpenSession) Reset() {
 	*x = OpenSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[13]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1923,7 +1977,7 @@ func (x *OpenSession) String() string {
 func (*OpenSession) ProtoMessage() {}
 
 func (x *OpenSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[13]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1936,7 +1990,7 @@ func (x *OpenSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSession.ProtoReflect.Descriptor instead.
 func (*OpenSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *OpenSession) GetNamespaceId() []byte {
@@ -1986,7 +2040,7 @@ type SessionChain struct {
 
 func (x *SessionChain) Reset() {
 	*x = SessionChain{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1998,7 +2052,7 @@ func (x *SessionChain) String() string {
 func (*SessionChain) ProtoMessage() {}
 
 func (x *SessionChain) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2011,7 +2065,7 @@ func (x *SessionChain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionChain.ProtoReflect.Descriptor instead.
 func (*SessionChain) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SessionChain) GetBlocks() uint64 {
@@ -2067,7 +2121,7 @@ type AppendSession struct {
 
 func (x *AppendSession) Reset() {
 	*x = AppendSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2079,7 +2133,7 @@ func (x *AppendSession) String() string {
 func (*AppendSession) ProtoMessage() {}
 
 func (x *AppendSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2092,7 +2146,7 @@ func (x *AppendSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendSession.ProtoReflect.Descriptor instead.
 func (*AppendSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AppendSession) GetSequence() uint64 {
@@ -2136,7 +2190,7 @@ type CloseSession struct {
 
 func (x *CloseSession) Reset() {
 	*x = CloseSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +2202,7 @@ func (x *CloseSession) String() string {
 func (*CloseSession) ProtoMessage() {}
 
 func (x *CloseSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,7 +2215,7 @@ func (x *CloseSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseSession.ProtoReflect.Descriptor instead.
 func (*CloseSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CloseSession) GetForced() bool {
@@ -2193,7 +2247,7 @@ type RetainSession struct {
 
 func (x *RetainSession) Reset() {
 	*x = RetainSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2205,7 +2259,7 @@ func (x *RetainSession) String() string {
 func (*RetainSession) ProtoMessage() {}
 
 func (x *RetainSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2218,7 +2272,7 @@ func (x *RetainSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainSession.ProtoReflect.Descriptor instead.
 func (*RetainSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RetainSession) GetPriority() uint32 {
@@ -2265,7 +2319,7 @@ type PrepareMigration struct {
 
 func (x *PrepareMigration) Reset() {
 	*x = PrepareMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2331,7 @@ func (x *PrepareMigration) String() string {
 func (*PrepareMigration) ProtoMessage() {}
 
 func (x *PrepareMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2344,7 @@ func (x *PrepareMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareMigration.ProtoReflect.Descriptor instead.
 func (*PrepareMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PrepareMigration) GetMigration() []byte {
@@ -2353,7 +2407,7 @@ type FreezeMigration struct {
 
 func (x *FreezeMigration) Reset() {
 	*x = FreezeMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2365,7 +2419,7 @@ func (x *FreezeMigration) String() string {
 func (*FreezeMigration) ProtoMessage() {}
 
 func (x *FreezeMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2378,7 +2432,7 @@ func (x *FreezeMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeMigration.ProtoReflect.Descriptor instead.
 func (*FreezeMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FreezeMigration) GetMigration() []byte {
@@ -2399,7 +2453,7 @@ type CommitMigration struct {
 
 func (x *CommitMigration) Reset() {
 	*x = CommitMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2411,7 +2465,7 @@ func (x *CommitMigration) String() string {
 func (*CommitMigration) ProtoMessage() {}
 
 func (x *CommitMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2424,7 +2478,7 @@ func (x *CommitMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitMigration.ProtoReflect.Descriptor instead.
 func (*CommitMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CommitMigration) GetMigration() []byte {
@@ -2445,7 +2499,7 @@ type AbortMigration struct {
 
 func (x *AbortMigration) Reset() {
 	*x = AbortMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2457,7 +2511,7 @@ func (x *AbortMigration) String() string {
 func (*AbortMigration) ProtoMessage() {}
 
 func (x *AbortMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2470,7 +2524,7 @@ func (x *AbortMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortMigration.ProtoReflect.Descriptor instead.
 func (*AbortMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *AbortMigration) GetMigration() []byte {
@@ -2495,7 +2549,7 @@ type TakeOver struct {
 
 func (x *TakeOver) Reset() {
 	*x = TakeOver{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2507,7 +2561,7 @@ func (x *TakeOver) String() string {
 func (*TakeOver) ProtoMessage() {}
 
 func (x *TakeOver) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2520,7 +2574,7 @@ func (x *TakeOver) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeOver.ProtoReflect.Descriptor instead.
 func (*TakeOver) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *TakeOver) GetChain() *SessionChain {
@@ -2558,7 +2612,7 @@ type ExpireSessions struct {
 
 func (x *ExpireSessions) Reset() {
 	*x = ExpireSessions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2570,7 +2624,7 @@ func (x *ExpireSessions) String() string {
 func (*ExpireSessions) ProtoMessage() {}
 
 func (x *ExpireSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2583,7 +2637,7 @@ func (x *ExpireSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireSessions.ProtoReflect.Descriptor instead.
 func (*ExpireSessions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ExpireSessions) GetSessions() []string {
@@ -2644,14 +2698,16 @@ type SessionRecord struct {
 	// The current migration pins the session to its target.
 	MigrationPins bool `protobuf:"varint,21,opt,name=migration_pins,json=migrationPins,proto3" json:"migration_pins,omitempty"`
 	// Epoch in which it was opened. Lower ones belong to closed sessions of the same name.
-	FirstEpoch    uint64 `protobuf:"varint,22,opt,name=first_epoch,json=firstEpoch,proto3" json:"first_epoch,omitempty"`
+	FirstEpoch uint64 `protobuf:"varint,22,opt,name=first_epoch,json=firstEpoch,proto3" json:"first_epoch,omitempty"`
+	// The owner copies the pages to the backup node.
+	Mirror        bool `protobuf:"varint,23,opt,name=mirror,proto3" json:"mirror,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SessionRecord) Reset() {
 	*x = SessionRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2663,7 +2719,7 @@ func (x *SessionRecord) String() string {
 func (*SessionRecord) ProtoMessage() {}
 
 func (x *SessionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2676,7 +2732,7 @@ func (x *SessionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRecord.ProtoReflect.Descriptor instead.
 func (*SessionRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SessionRecord) GetSession() string {
@@ -2826,6 +2882,13 @@ func (x *SessionRecord) GetFirstEpoch() uint64 {
 	return 0
 }
 
+func (x *SessionRecord) GetMirror() bool {
+	if x != nil {
+		return x.Mirror
+	}
+	return false
+}
+
 // PlanOptions holds a plan's limits.
 type PlanOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2846,7 +2909,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2858,7 +2921,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2871,7 +2934,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PlanOptions) GetNodeBytesPerSecond() uint64 {
@@ -2940,7 +3003,7 @@ type PlanStep struct {
 
 func (x *PlanStep) Reset() {
 	*x = PlanStep{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2952,7 +3015,7 @@ func (x *PlanStep) String() string {
 func (*PlanStep) ProtoMessage() {}
 
 func (x *PlanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2965,7 +3028,7 @@ func (x *PlanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStep.ProtoReflect.Descriptor instead.
 func (*PlanStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PlanStep) GetKind() StepKind {
@@ -3086,7 +3149,7 @@ type PlanRecord struct {
 
 func (x *PlanRecord) Reset() {
 	*x = PlanRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3098,7 +3161,7 @@ func (x *PlanRecord) String() string {
 func (*PlanRecord) ProtoMessage() {}
 
 func (x *PlanRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3111,7 +3174,7 @@ func (x *PlanRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRecord.ProtoReflect.Descriptor instead.
 func (*PlanRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PlanRecord) GetPlan() []byte {
@@ -3238,7 +3301,7 @@ type StartPlan struct {
 
 func (x *StartPlan) Reset() {
 	*x = StartPlan{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3250,7 +3313,7 @@ func (x *StartPlan) String() string {
 func (*StartPlan) ProtoMessage() {}
 
 func (x *StartPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3263,7 +3326,7 @@ func (x *StartPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartPlan.ProtoReflect.Descriptor instead.
 func (*StartPlan) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *StartPlan) GetPlan() *PlanRecord {
@@ -3288,7 +3351,7 @@ type UpdatePlanSteps struct {
 
 func (x *UpdatePlanSteps) Reset() {
 	*x = UpdatePlanSteps{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3300,7 +3363,7 @@ func (x *UpdatePlanSteps) String() string {
 func (*UpdatePlanSteps) ProtoMessage() {}
 
 func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3313,7 +3376,7 @@ func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePlanSteps.ProtoReflect.Descriptor instead.
 func (*UpdatePlanSteps) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *UpdatePlanSteps) GetPlan() []byte {
@@ -3354,7 +3417,7 @@ type StepResult struct {
 
 func (x *StepResult) Reset() {
 	*x = StepResult{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3366,7 +3429,7 @@ func (x *StepResult) String() string {
 func (*StepResult) ProtoMessage() {}
 
 func (x *StepResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3379,7 +3442,7 @@ func (x *StepResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepResult.ProtoReflect.Descriptor instead.
 func (*StepResult) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StepResult) GetStep() uint32 {
@@ -3427,7 +3490,7 @@ type StartPlanRound struct {
 
 func (x *StartPlanRound) Reset() {
 	*x = StartPlanRound{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3439,7 +3502,7 @@ func (x *StartPlanRound) String() string {
 func (*StartPlanRound) ProtoMessage() {}
 
 func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3452,7 +3515,7 @@ func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartPlanRound.ProtoReflect.Descriptor instead.
 func (*StartPlanRound) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StartPlanRound) GetPlan() []byte {
@@ -3506,7 +3569,7 @@ type SetPlanState struct {
 
 func (x *SetPlanState) Reset() {
 	*x = SetPlanState{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3518,7 +3581,7 @@ func (x *SetPlanState) String() string {
 func (*SetPlanState) ProtoMessage() {}
 
 func (x *SetPlanState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3531,7 +3594,7 @@ func (x *SetPlanState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPlanState.ProtoReflect.Descriptor instead.
 func (*SetPlanState) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SetPlanState) GetPlan() []byte {
@@ -3598,7 +3661,7 @@ type SetPlanOptions struct {
 
 func (x *SetPlanOptions) Reset() {
 	*x = SetPlanOptions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3610,7 +3673,7 @@ func (x *SetPlanOptions) String() string {
 func (*SetPlanOptions) ProtoMessage() {}
 
 func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3623,7 +3686,7 @@ func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPlanOptions.ProtoReflect.Descriptor instead.
 func (*SetPlanOptions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SetPlanOptions) GetPlan() []byte {
@@ -3660,7 +3723,7 @@ type UndrainNode struct {
 
 func (x *UndrainNode) Reset() {
 	*x = UndrainNode{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3672,7 +3735,7 @@ func (x *UndrainNode) String() string {
 func (*UndrainNode) ProtoMessage() {}
 
 func (x *UndrainNode) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3685,7 +3748,7 @@ func (x *UndrainNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNode.ProtoReflect.Descriptor instead.
 func (*UndrainNode) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *UndrainNode) GetNode() []byte {
@@ -3719,7 +3782,7 @@ type AppendAudit struct {
 
 func (x *AppendAudit) Reset() {
 	*x = AppendAudit{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3731,7 +3794,7 @@ func (x *AppendAudit) String() string {
 func (*AppendAudit) ProtoMessage() {}
 
 func (x *AppendAudit) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3744,7 +3807,7 @@ func (x *AppendAudit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAudit.ProtoReflect.Descriptor instead.
 func (*AppendAudit) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AppendAudit) GetRequester() string {
@@ -3798,7 +3861,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3810,7 +3873,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3823,7 +3886,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -3886,7 +3949,7 @@ type AuditRecords struct {
 
 func (x *AuditRecords) Reset() {
 	*x = AuditRecords{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3898,7 +3961,7 @@ func (x *AuditRecords) String() string {
 func (*AuditRecords) ProtoMessage() {}
 
 func (x *AuditRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3911,7 +3974,7 @@ func (x *AuditRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecords.ProtoReflect.Descriptor instead.
 func (*AuditRecords) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *AuditRecords) GetRecords() []*AuditRecord {
@@ -3945,7 +4008,7 @@ type DirectoryRecord struct {
 
 func (x *DirectoryRecord) Reset() {
 	*x = DirectoryRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3957,7 +4020,7 @@ func (x *DirectoryRecord) String() string {
 func (*DirectoryRecord) ProtoMessage() {}
 
 func (x *DirectoryRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3970,7 +4033,7 @@ func (x *DirectoryRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DirectoryRecord.ProtoReflect.Descriptor instead.
 func (*DirectoryRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DirectoryRecord) GetRecord() isDirectoryRecord_Record {
@@ -4153,7 +4216,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4165,7 +4228,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4178,7 +4241,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SnapshotHeader) GetVersion() uint32 {
@@ -4264,7 +4327,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4276,7 +4339,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4289,7 +4352,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *NodeRecord) GetJoined() *JoinNode {
@@ -4370,7 +4433,7 @@ type NamespaceRecord struct {
 
 func (x *NamespaceRecord) Reset() {
 	*x = NamespaceRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4382,7 +4445,7 @@ func (x *NamespaceRecord) String() string {
 func (*NamespaceRecord) ProtoMessage() {}
 
 func (x *NamespaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4395,7 +4458,7 @@ func (x *NamespaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceRecord.ProtoReflect.Descriptor instead.
 func (*NamespaceRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *NamespaceRecord) GetNamespace() []byte {
@@ -4434,7 +4497,7 @@ type ClaimsRecord struct {
 
 func (x *ClaimsRecord) Reset() {
 	*x = ClaimsRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4446,7 +4509,7 @@ func (x *ClaimsRecord) String() string {
 func (*ClaimsRecord) ProtoMessage() {}
 
 func (x *ClaimsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4459,7 +4522,7 @@ func (x *ClaimsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimsRecord.ProtoReflect.Descriptor instead.
 func (*ClaimsRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ClaimsRecord) GetShard() uint32 {
@@ -4489,7 +4552,7 @@ type RequestsRecord struct {
 
 func (x *RequestsRecord) Reset() {
 	*x = RequestsRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4501,7 +4564,7 @@ func (x *RequestsRecord) String() string {
 func (*RequestsRecord) ProtoMessage() {}
 
 func (x *RequestsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4514,7 +4577,7 @@ func (x *RequestsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestsRecord.ProtoReflect.Descriptor instead.
 func (*RequestsRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RequestsRecord) GetRequestIds() []byte {
@@ -4542,7 +4605,7 @@ type SnapshotEnd struct {
 
 func (x *SnapshotEnd) Reset() {
 	*x = SnapshotEnd{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4554,7 +4617,7 @@ func (x *SnapshotEnd) String() string {
 func (*SnapshotEnd) ProtoMessage() {}
 
 func (x *SnapshotEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4567,7 +4630,7 @@ func (x *SnapshotEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotEnd.ProtoReflect.Descriptor instead.
 func (*SnapshotEnd) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SnapshotEnd) GetStateHash() []byte {
@@ -4592,7 +4655,7 @@ type NamespaceSelector struct {
 
 func (x *NamespaceSelector) Reset() {
 	*x = NamespaceSelector{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4604,7 +4667,7 @@ func (x *NamespaceSelector) String() string {
 func (*NamespaceSelector) ProtoMessage() {}
 
 func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4617,7 +4680,7 @@ func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceSelector.ProtoReflect.Descriptor instead.
 func (*NamespaceSelector) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *NamespaceSelector) GetTenant() string {
@@ -4658,7 +4721,7 @@ type PurgeNamespaces struct {
 
 func (x *PurgeNamespaces) Reset() {
 	*x = PurgeNamespaces{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4670,7 +4733,7 @@ func (x *PurgeNamespaces) String() string {
 func (*PurgeNamespaces) ProtoMessage() {}
 
 func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4683,7 +4746,7 @@ func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeNamespaces.ProtoReflect.Descriptor instead.
 func (*PurgeNamespaces) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PurgeNamespaces) GetSelector() *NamespaceSelector {
@@ -4727,7 +4790,7 @@ type PurgeRecord struct {
 
 func (x *PurgeRecord) Reset() {
 	*x = PurgeRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4739,7 +4802,7 @@ func (x *PurgeRecord) String() string {
 func (*PurgeRecord) ProtoMessage() {}
 
 func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4752,7 +4815,7 @@ func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRecord.ProtoReflect.Descriptor instead.
 func (*PurgeRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PurgeRecord) GetSelector() *NamespaceSelector {
@@ -4857,7 +4920,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x1d\n" +
 	"\n" +
 	"from_shard\x18\x03 \x01(\rR\tfromShard\x12\x19\n" +
-	"\bto_shard\x18\x04 \x01(\rR\atoShard\"\xb1\x04\n" +
+	"\bto_shard\x18\x04 \x01(\rR\atoShard\"\xe5\x04\n" +
 	"\x0eSessionCommand\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\fR\x04node\x12\x14\n" +
@@ -4871,8 +4934,10 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06commit\x18\n" +
 	" \x01(\v2\x1a.kvtier.v1.CommitMigrationH\x00R\x06commit\x121\n" +
 	"\x05abort\x18\v \x01(\v2\x19.kvtier.v1.AbortMigrationH\x00R\x05abort\x122\n" +
-	"\ttake_over\x18\f \x01(\v2\x13.kvtier.v1.TakeOverH\x00R\btakeOverB\b\n" +
-	"\x06change\"\x9d\x01\n" +
+	"\ttake_over\x18\f \x01(\v2\x13.kvtier.v1.TakeOverH\x00R\btakeOver\x122\n" +
+	"\x06mirror\x18\r \x01(\v2\x18.kvtier.v1.MirrorSessionH\x00R\x06mirrorB\b\n" +
+	"\x06change\"\x0f\n" +
+	"\rMirrorSession\"\x9d\x01\n" +
 	"\vOpenSession\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x126\n" +
 	"\tretention\x18\x02 \x01(\v2\x18.kvtier.v1.RetainSessionR\tretention\x12!\n" +
@@ -4918,7 +4983,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x0eExpireSessions\x12\x1a\n" +
 	"\bsessions\x18\x01 \x03(\tR\bsessions\x12 \n" +
 	"\fused_unix_ms\x18\x02 \x03(\x03R\n" +
-	"usedUnixMs\"\xa3\x06\n" +
+	"usedUnixMs\"\xbb\x06\n" +
 	"\rSessionRecord\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x14\n" +
@@ -4945,7 +5010,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06pinned\x18\x14 \x01(\bR\x06pinned\x12%\n" +
 	"\x0emigration_pins\x18\x15 \x01(\bR\rmigrationPins\x12\x1f\n" +
 	"\vfirst_epoch\x18\x16 \x01(\x04R\n" +
-	"firstEpoch\"\xd7\x01\n" +
+	"firstEpoch\x12\x16\n" +
+	"\x06mirror\x18\x17 \x01(\bR\x06mirror\"\xd7\x01\n" +
 	"\vPlanOptions\x121\n" +
 	"\x15node_bytes_per_second\x18\x01 \x01(\x04R\x12nodeBytesPerSecond\x123\n" +
 	"\x16total_bytes_per_second\x18\x02 \x01(\x04R\x13totalBytesPerSecond\x12\x1f\n" +
@@ -5162,7 +5228,7 @@ func file_kvtier_v1_directory_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
+var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_kvtier_v1_directory_proto_goTypes = []any{
 	(NodeState)(0),            // 0: kvtier.v1.NodeState
 	(SessionState)(0),         // 1: kvtier.v1.SessionState
@@ -5185,42 +5251,43 @@ var file_kvtier_v1_directory_proto_goTypes = []any{
 	(*ClaimRepair)(nil),       // 18: kvtier.v1.ClaimRepair
 	(*DropClaims)(nil),        // 19: kvtier.v1.DropClaims
 	(*SessionCommand)(nil),    // 20: kvtier.v1.SessionCommand
-	(*OpenSession)(nil),       // 21: kvtier.v1.OpenSession
-	(*SessionChain)(nil),      // 22: kvtier.v1.SessionChain
-	(*AppendSession)(nil),     // 23: kvtier.v1.AppendSession
-	(*CloseSession)(nil),      // 24: kvtier.v1.CloseSession
-	(*RetainSession)(nil),     // 25: kvtier.v1.RetainSession
-	(*PrepareMigration)(nil),  // 26: kvtier.v1.PrepareMigration
-	(*FreezeMigration)(nil),   // 27: kvtier.v1.FreezeMigration
-	(*CommitMigration)(nil),   // 28: kvtier.v1.CommitMigration
-	(*AbortMigration)(nil),    // 29: kvtier.v1.AbortMigration
-	(*TakeOver)(nil),          // 30: kvtier.v1.TakeOver
-	(*ExpireSessions)(nil),    // 31: kvtier.v1.ExpireSessions
-	(*SessionRecord)(nil),     // 32: kvtier.v1.SessionRecord
-	(*PlanOptions)(nil),       // 33: kvtier.v1.PlanOptions
-	(*PlanStep)(nil),          // 34: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),        // 35: kvtier.v1.PlanRecord
-	(*StartPlan)(nil),         // 36: kvtier.v1.StartPlan
-	(*UpdatePlanSteps)(nil),   // 37: kvtier.v1.UpdatePlanSteps
-	(*StepResult)(nil),        // 38: kvtier.v1.StepResult
-	(*StartPlanRound)(nil),    // 39: kvtier.v1.StartPlanRound
-	(*SetPlanState)(nil),      // 40: kvtier.v1.SetPlanState
-	(*SetPlanOptions)(nil),    // 41: kvtier.v1.SetPlanOptions
-	(*UndrainNode)(nil),       // 42: kvtier.v1.UndrainNode
-	(*AppendAudit)(nil),       // 43: kvtier.v1.AppendAudit
-	(*AuditRecord)(nil),       // 44: kvtier.v1.AuditRecord
-	(*AuditRecords)(nil),      // 45: kvtier.v1.AuditRecords
-	(*DirectoryRecord)(nil),   // 46: kvtier.v1.DirectoryRecord
-	(*SnapshotHeader)(nil),    // 47: kvtier.v1.SnapshotHeader
-	(*NodeRecord)(nil),        // 48: kvtier.v1.NodeRecord
-	(*NamespaceRecord)(nil),   // 49: kvtier.v1.NamespaceRecord
-	(*ClaimsRecord)(nil),      // 50: kvtier.v1.ClaimsRecord
-	(*RequestsRecord)(nil),    // 51: kvtier.v1.RequestsRecord
-	(*SnapshotEnd)(nil),       // 52: kvtier.v1.SnapshotEnd
-	(*NamespaceSelector)(nil), // 53: kvtier.v1.NamespaceSelector
-	(*PurgeNamespaces)(nil),   // 54: kvtier.v1.PurgeNamespaces
-	(*PurgeRecord)(nil),       // 55: kvtier.v1.PurgeRecord
-	(Tier)(0),                 // 56: kvtier.v1.Tier
+	(*MirrorSession)(nil),     // 21: kvtier.v1.MirrorSession
+	(*OpenSession)(nil),       // 22: kvtier.v1.OpenSession
+	(*SessionChain)(nil),      // 23: kvtier.v1.SessionChain
+	(*AppendSession)(nil),     // 24: kvtier.v1.AppendSession
+	(*CloseSession)(nil),      // 25: kvtier.v1.CloseSession
+	(*RetainSession)(nil),     // 26: kvtier.v1.RetainSession
+	(*PrepareMigration)(nil),  // 27: kvtier.v1.PrepareMigration
+	(*FreezeMigration)(nil),   // 28: kvtier.v1.FreezeMigration
+	(*CommitMigration)(nil),   // 29: kvtier.v1.CommitMigration
+	(*AbortMigration)(nil),    // 30: kvtier.v1.AbortMigration
+	(*TakeOver)(nil),          // 31: kvtier.v1.TakeOver
+	(*ExpireSessions)(nil),    // 32: kvtier.v1.ExpireSessions
+	(*SessionRecord)(nil),     // 33: kvtier.v1.SessionRecord
+	(*PlanOptions)(nil),       // 34: kvtier.v1.PlanOptions
+	(*PlanStep)(nil),          // 35: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),        // 36: kvtier.v1.PlanRecord
+	(*StartPlan)(nil),         // 37: kvtier.v1.StartPlan
+	(*UpdatePlanSteps)(nil),   // 38: kvtier.v1.UpdatePlanSteps
+	(*StepResult)(nil),        // 39: kvtier.v1.StepResult
+	(*StartPlanRound)(nil),    // 40: kvtier.v1.StartPlanRound
+	(*SetPlanState)(nil),      // 41: kvtier.v1.SetPlanState
+	(*SetPlanOptions)(nil),    // 42: kvtier.v1.SetPlanOptions
+	(*UndrainNode)(nil),       // 43: kvtier.v1.UndrainNode
+	(*AppendAudit)(nil),       // 44: kvtier.v1.AppendAudit
+	(*AuditRecord)(nil),       // 45: kvtier.v1.AuditRecord
+	(*AuditRecords)(nil),      // 46: kvtier.v1.AuditRecords
+	(*DirectoryRecord)(nil),   // 47: kvtier.v1.DirectoryRecord
+	(*SnapshotHeader)(nil),    // 48: kvtier.v1.SnapshotHeader
+	(*NodeRecord)(nil),        // 49: kvtier.v1.NodeRecord
+	(*NamespaceRecord)(nil),   // 50: kvtier.v1.NamespaceRecord
+	(*ClaimsRecord)(nil),      // 51: kvtier.v1.ClaimsRecord
+	(*RequestsRecord)(nil),    // 52: kvtier.v1.RequestsRecord
+	(*SnapshotEnd)(nil),       // 53: kvtier.v1.SnapshotEnd
+	(*NamespaceSelector)(nil), // 54: kvtier.v1.NamespaceSelector
+	(*PurgeNamespaces)(nil),   // 55: kvtier.v1.PurgeNamespaces
+	(*PurgeRecord)(nil),       // 56: kvtier.v1.PurgeRecord
+	(Tier)(0),                 // 57: kvtier.v1.Tier
 }
 var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	10, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
@@ -5233,69 +5300,70 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	19, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
 	9,  // 8: kvtier.v1.DirectoryCommand.tick:type_name -> kvtier.v1.Tick
 	20, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
-	31, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
-	36, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
-	37, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
-	39, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
-	40, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
-	42, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
-	43, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
-	41, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
-	54, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
+	32, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
+	37, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
+	38, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
+	40, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
+	41, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
+	43, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
+	44, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
+	42, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
+	55, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
 	12, // 19: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
 	11, // 20: kvtier.v1.JoinNode.predecessors:type_name -> kvtier.v1.Predecessor
-	56, // 21: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
+	57, // 21: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
 	0,  // 22: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
-	21, // 23: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
-	23, // 24: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
-	24, // 25: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
-	25, // 26: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
-	26, // 27: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
-	27, // 28: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
-	28, // 29: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
-	29, // 30: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
-	30, // 31: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
-	25, // 32: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
-	22, // 33: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
-	56, // 34: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
-	22, // 35: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
-	1,  // 36: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
-	22, // 37: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
-	25, // 38: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
-	56, // 39: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
-	5,  // 40: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
-	6,  // 41: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
-	3,  // 42: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
-	33, // 43: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
-	34, // 44: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 45: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
-	35, // 46: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
-	38, // 47: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
-	6,  // 48: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
-	34, // 49: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 50: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
-	33, // 51: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
-	44, // 52: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
-	47, // 53: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
-	48, // 54: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
-	49, // 55: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
-	50, // 56: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
-	51, // 57: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
-	52, // 58: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
-	32, // 59: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
-	35, // 60: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
-	45, // 61: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
-	55, // 62: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
-	10, // 63: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
-	0,  // 64: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
-	2,  // 65: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
-	53, // 66: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
-	53, // 67: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
-	68, // [68:68] is the sub-list for method output_type
-	68, // [68:68] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	22, // 23: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
+	24, // 24: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
+	25, // 25: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
+	26, // 26: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
+	27, // 27: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
+	28, // 28: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
+	29, // 29: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
+	30, // 30: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
+	31, // 31: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
+	21, // 32: kvtier.v1.SessionCommand.mirror:type_name -> kvtier.v1.MirrorSession
+	26, // 33: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
+	23, // 34: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
+	57, // 35: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
+	23, // 36: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
+	1,  // 37: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
+	23, // 38: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
+	26, // 39: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
+	57, // 40: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
+	5,  // 41: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
+	6,  // 42: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
+	3,  // 43: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
+	34, // 44: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
+	35, // 45: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
+	4,  // 46: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
+	36, // 47: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
+	39, // 48: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
+	6,  // 49: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
+	35, // 50: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
+	4,  // 51: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
+	34, // 52: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
+	45, // 53: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
+	48, // 54: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
+	49, // 55: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
+	50, // 56: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
+	51, // 57: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
+	52, // 58: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
+	53, // 59: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
+	33, // 60: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
+	36, // 61: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
+	46, // 62: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
+	56, // 63: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
+	10, // 64: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
+	0,  // 65: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
+	2,  // 66: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
+	54, // 67: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
+	54, // 68: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
+	69, // [69:69] is the sub-list for method output_type
+	69, // [69:69] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_directory_proto_init() }
@@ -5335,8 +5403,9 @@ func file_kvtier_v1_directory_proto_init() {
 		(*SessionCommand_Commit)(nil),
 		(*SessionCommand_Abort)(nil),
 		(*SessionCommand_TakeOver)(nil),
+		(*SessionCommand_Mirror)(nil),
 	}
-	file_kvtier_v1_directory_proto_msgTypes[38].OneofWrappers = []any{
+	file_kvtier_v1_directory_proto_msgTypes[39].OneofWrappers = []any{
 		(*DirectoryRecord_Header)(nil),
 		(*DirectoryRecord_Node)(nil),
 		(*DirectoryRecord_Namespace)(nil),
@@ -5353,7 +5422,7 @@ func file_kvtier_v1_directory_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_directory_proto_rawDesc), len(file_kvtier_v1_directory_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   48,
+			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

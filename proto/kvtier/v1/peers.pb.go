@@ -2159,8 +2159,10 @@ type ListInstancesResponse struct {
 	Instances []*EngineInstance `protobuf:"bytes,1,rep,name=instances,proto3" json:"instances,omitempty"`
 	// Namespaces, 32 bytes each, of the tenant's engines that have sent PrivateHashes.
 	PrivateNamespaceIds [][]byte `protobuf:"bytes,2,rep,name=private_namespace_ids,json=privateNamespaceIds,proto3" json:"private_namespace_ids,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Namespaces, 32 bytes each, of all the tenant's attached engines.
+	NamespaceIds  [][]byte `protobuf:"bytes,3,rep,name=namespace_ids,json=namespaceIds,proto3" json:"namespace_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListInstancesResponse) Reset() {
@@ -2203,6 +2205,13 @@ func (x *ListInstancesResponse) GetInstances() []*EngineInstance {
 func (x *ListInstancesResponse) GetPrivateNamespaceIds() [][]byte {
 	if x != nil {
 		return x.PrivateNamespaceIds
+	}
+	return nil
+}
+
+func (x *ListInstancesResponse) GetNamespaceIds() [][]byte {
+	if x != nil {
+		return x.NamespaceIds
 	}
 	return nil
 }
@@ -2972,10 +2981,11 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x14GetNodeStatusRequest\"D\n" +
 	"\x14ListInstancesRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
-	"\x05model\x18\x02 \x01(\tR\x05model\"\x84\x01\n" +
+	"\x05model\x18\x02 \x01(\tR\x05model\"\xa9\x01\n" +
 	"\x15ListInstancesResponse\x127\n" +
 	"\tinstances\x18\x01 \x03(\v2\x19.kvtier.v1.EngineInstanceR\tinstances\x122\n" +
-	"\x15private_namespace_ids\x18\x02 \x03(\fR\x13privateNamespaceIds\"a\n" +
+	"\x15private_namespace_ids\x18\x02 \x03(\fR\x13privateNamespaceIds\x12#\n" +
+	"\rnamespace_ids\x18\x03 \x03(\fR\fnamespaceIds\"a\n" +
 	"\x19ResolveEventHashesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fevent_hashes\x18\x02 \x03(\x06R\veventHashes\"?\n" +

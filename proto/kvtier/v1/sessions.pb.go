@@ -131,9 +131,13 @@ type SessionInfo struct {
 	Migration *MigrationProgress `protobuf:"bytes,23,opt,name=migration,proto3" json:"migration,omitempty"`
 	// MigrateSession, a drain or a rebalance placed the session on its owner. ELSEWHERE_MIGRATE does
 	// not move the session while that node is up and in service.
-	Pinned        bool `protobuf:"varint,24,opt,name=pinned,proto3" json:"pinned,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Pinned bool `protobuf:"varint,24,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	// The backup node gets a copy of the pages too.
+	Mirror bool `protobuf:"varint,25,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	// Trailing blocks that the backup node may lack. Only GetSession sets it, if the owner responds.
+	MirrorLagBlocks *uint64 `protobuf:"varint,26,opt,name=mirror_lag_blocks,json=mirrorLagBlocks,proto3,oneof" json:"mirror_lag_blocks,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *SessionInfo) Reset() {
@@ -327,6 +331,20 @@ func (x *SessionInfo) GetPinned() bool {
 	return false
 }
 
+func (x *SessionInfo) GetMirror() bool {
+	if x != nil {
+		return x.Mirror
+	}
+	return false
+}
+
+func (x *SessionInfo) GetMirrorLagBlocks() uint64 {
+	if x != nil && x.MirrorLagBlocks != nil {
+		return *x.MirrorLagBlocks
+	}
+	return 0
+}
+
 // TierUsage is an amount of data in one tier.
 type TierUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -411,7 +429,10 @@ type OpenSessionRequest struct {
 	Requester string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
 	// If this call creates the session, pin it to this node. An engine that recreates a pinned
 	// session with another history sets it.
-	Pin           bool `protobuf:"varint,9,opt,name=pin,proto3" json:"pin,omitempty"`
+	Pin bool `protobuf:"varint,9,opt,name=pin,proto3" json:"pin,omitempty"`
+	// Keep a second copy of the pages on the backup node, until the session is closed. The copy is best
+	// effort. False: unchanged.
+	Mirror        bool `protobuf:"varint,10,opt,name=mirror,proto3" json:"mirror,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -498,6 +519,13 @@ func (x *OpenSessionRequest) GetRequester() string {
 func (x *OpenSessionRequest) GetPin() bool {
 	if x != nil {
 		return x.Pin
+	}
+	return false
+}
+
+func (x *OpenSessionRequest) GetMirror() bool {
+	if x != nil {
+		return x.Mirror
 	}
 	return false
 }
@@ -1921,7 +1949,7 @@ var File_kvtier_v1_sessions_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
-	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\xa3\x06\n" +
+	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\x82\a\n" +
 	"\vSessionInfo\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -1952,11 +1980,14 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"ownerUsage\x12#\n" +
 	"\rabsent_blocks\x18\x16 \x01(\x04R\fabsentBlocks\x12:\n" +
 	"\tmigration\x18\x17 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\x12\x16\n" +
-	"\x06pinned\x18\x18 \x01(\bR\x06pinned\"^\n" +
+	"\x06pinned\x18\x18 \x01(\bR\x06pinned\x12\x16\n" +
+	"\x06mirror\x18\x19 \x01(\bR\x06mirror\x12/\n" +
+	"\x11mirror_lag_blocks\x18\x1a \x01(\x04H\x00R\x0fmirrorLagBlocks\x88\x01\x01B\x14\n" +
+	"\x12_mirror_lag_blocks\"^\n" +
 	"\tTierUsage\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
 	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xa4\x02\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xbc\x02\n" +
 	"\x12OpenSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -1965,7 +1996,9 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\fblock_hashes\x18\x05 \x01(\fR\vblockHashes\x122\n" +
 	"\telsewhere\x18\x06 \x01(\x0e2\x14.kvtier.v1.ElsewhereR\telsewhere\x12\x1c\n" +
 	"\trequester\x18\b \x01(\tR\trequester\x12\x10\n" +
-	"\x03pin\x18\t \x01(\bR\x03pin\"\x87\x01\n" +
+	"\x03pin\x18\t \x01(\bR\x03pin\x12\x16\n" +
+	"\x06mirror\x18\n" +
+	" \x01(\bR\x06mirror\"\x87\x01\n" +
 	"\x13OpenSessionResponse\x120\n" +
 	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12\x1d\n" +
 	"\n" +
@@ -2192,6 +2225,7 @@ func file_kvtier_v1_sessions_proto_init() {
 	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_pages_proto_init()
 	file_kvtier_v1_types_proto_init()
+	file_kvtier_v1_sessions_proto_msgTypes[0].OneofWrappers = []any{}
 	file_kvtier_v1_sessions_proto_msgTypes[16].OneofWrappers = []any{
 		(*MigrateSessionResponse_Plan)(nil),
 		(*MigrateSessionResponse_Progress)(nil),

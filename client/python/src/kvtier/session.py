@@ -72,6 +72,8 @@ class SessionInfo:
     tokens: int
     # Whether `migrate_here` leaves it on its owner. Set by `pin=True`, `migrate`, a drain or a rebalance.
     pinned: bool
+    # Trailing blocks that the backup node of a mirrored session may lack. None if unknown or not mirrored.
+    mirror_lag_blocks: int | None = None
 
 
 def _decode_info(message: pb.SessionInfo) -> SessionInfo:
@@ -85,6 +87,7 @@ def _decode_info(message: pb.SessionInfo) -> SessionInfo:
         message.blocks,
         message.tokens,
         message.pinned,
+        message.mirror_lag_blocks if message.HasField("mirror_lag_blocks") else None,
     )
 
 
@@ -110,6 +113,7 @@ class Session:
         hashes: Sequence[bytes] = (),
         migrate_here: bool = False,
         pin: bool = False,
+        mirror: bool = False,
         source: bytes = b"",
         timeout: float | None = None,
     ) -> None:
@@ -123,6 +127,7 @@ class Session:
             hashes: The engine's copy of the chain, used if a takeover cannot recover it.
             migrate_here: Migrate the session to this node if another node owns it.
             pin: If the session is new, pin it to this node.
+            mirror: Keep a second copy of its pages on its backup node, until it is closed.
             source: ID of the node that stores the appended blocks, if that is not the owner.
             timeout: Seconds to wait. Defaults to call_timeout, or 600 with migrate_here.
 
@@ -137,6 +142,7 @@ class Session:
             block_hashes=pack_hashes(hashes) if hashes else b"",
             elsewhere=pb.ELSEWHERE_MIGRATE if migrate_here else pb.ELSEWHERE_REFUSE,
             pin=pin,
+            mirror=mirror,
         )
         if retention is not None:
             request.retention.CopyFrom(retention.to_proto())

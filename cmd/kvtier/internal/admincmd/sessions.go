@@ -203,6 +203,10 @@ func backupStatus(s *kvtierv1.SessionInfo, nodes nodeList) string {
 	switch {
 	case s.Blocks == 0:
 		return "nothing to back up yet"
+	case s.BackupName != "" && s.MirrorLagBlocks != nil:
+		return fmt.Sprintf("mirrored on %s, %s behind", s.BackupName, units.Count(int(*s.MirrorLagBlocks), "block"))
+	case s.BackupName != "" && s.Mirror:
+		return "mirrored on " + s.BackupName
 	case s.BackupName != "":
 		return "hashes backed up on " + s.BackupName
 	case !otherNodeUp:

@@ -236,6 +236,8 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 		r = s.appendSession(rec, next, change.Append)
 	case *kvtierv1.SessionCommand_Retain:
 		r = retainSession(next, change.Retain)
+	case *kvtierv1.SessionCommand_Mirror:
+		next.Mirror, r = true, OK
 	case *kvtierv1.SessionCommand_Prepare:
 		r = s.prepareMigration(rec, next, change.Prepare)
 	case *kvtierv1.SessionCommand_Freeze:

@@ -49,6 +49,8 @@ _RECOVERY_WINDOW = 60.0  # seconds without a recovery that reset the count
 _MAX_LOGGED = 64  # distinct errors that are logged as warnings
 _RETAIN_BATCH = 4096  # blocks per Retain call
 
+_FIELDS = ("session", "priority", "ttl", "migrate_here", "mirror", "store")
+
 # These are retried when the next block is saved.
 _TRANSIENT_ERRORS = (UnavailableError, ExpiredError, FrozenError, NoSpaceError)
 
@@ -60,6 +62,7 @@ class SessionParams:
     session: str = ""  # if empty, only the retention applies
     retention: Retention | None = None
     migrate_here: bool = True  # migrate the session to this node unless it is pinned to another
+    mirror: bool = False  # keep a second copy of the pages on another node
 
     @classmethod
     def parse(cls, value: Any) -> SessionParams | None:
@@ -70,10 +73,8 @@ class SessionParams:
         """
         if value is None:
             return None
-        if not isinstance(value, dict) or not set(value) <= {"session", "priority", "ttl", "migrate_here", "store"}:
-            raise InvalidError(
-                f"request field kvtier is {value!r}, want an object with session, priority, ttl, migrate_here or store"
-            )
+        if not isinstance(value, dict) or not set(value) <= set(_FIELDS):
+            raise InvalidError(f"request field kvtier is {value!r}, want an object with any of {', '.join(_FIELDS)}")
 
         session = value.get("session", "")
         migrate_here = value.get("migrate_here", True)
@@ -85,14 +86,15 @@ class SessionParams:
             )
         if type(priority) is not int or not LOW_VALUE <= priority <= 100:
             raise InvalidError(f"request field kvtier.priority is {priority!r}, want -1 to 100")
-        if not isinstance(value.get("store", True), bool):
-            raise InvalidError(f"request field kvtier.store is {value['store']!r}, want a boolean")
+        for flag in ("store", "mirror"):
+            if not isinstance(value.get(flag, False), bool):
+                raise InvalidError(f"request field kvtier.{flag} is {value[flag]!r}, want a boolean")
         if type(ttl) not in (int, float) or not 0 <= ttl < 1e9:
             raise InvalidError(f"request field kvtier.ttl is {ttl!r}, want seconds, at least 0 and less than 1e9")
 
         priority = max(priority, 0)  # a low value is only for the blocks that the request writes
         retention = Retention(priority, float(ttl), refresh_on_hit=ttl > 0) if priority or ttl else None
-        return cls(session, retention, migrate_here) if session or retention else None
+        return cls(session, retention, migrate_here, value.get("mirror", False)) if session or retention else None
 
 
 def may_store(value: Any) -> bool:
@@ -334,6 +336,7 @@ class SessionTracker:
             hashes=tracked.prompt,
             migrate_here=migrate_here,
             pin=tracked.needs_pin,
+            mirror=tracked.params.mirror,
             source=self._client.node,
             timeout=_MIGRATION_TIMEOUT if migrate_here else None,
         )

@@ -24,7 +24,7 @@ ELSEWHERE_REFUSE: Elsewhere
 ELSEWHERE_MIGRATE: Elsewhere
 
 class SessionInfo(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "migrations", "owner_up", "backup_name", "owner_usage", "absent_blocks", "migration", "pinned")
+    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "migrations", "owner_up", "backup_name", "owner_usage", "absent_blocks", "migration", "pinned", "mirror", "mirror_lag_blocks")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -48,6 +48,8 @@ class SessionInfo(_message.Message):
     ABSENT_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     MIGRATION_FIELD_NUMBER: _ClassVar[int]
     PINNED_FIELD_NUMBER: _ClassVar[int]
+    MIRROR_FIELD_NUMBER: _ClassVar[int]
+    MIRROR_LAG_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     namespace_id: bytes
@@ -71,7 +73,9 @@ class SessionInfo(_message.Message):
     absent_blocks: int
     migration: MigrationProgress
     pinned: bool
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., owner_usage: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ...) -> None: ...
+    mirror: bool
+    mirror_lag_blocks: int
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., owner_usage: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ..., mirror: bool = ..., mirror_lag_blocks: _Optional[int] = ...) -> None: ...
 
 class TierUsage(_message.Message):
     __slots__ = ("tier", "blocks", "bytes")
@@ -84,7 +88,7 @@ class TierUsage(_message.Message):
     def __init__(self, tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_hashes", "elsewhere", "requester", "pin")
+    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_hashes", "elsewhere", "requester", "pin", "mirror")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +97,7 @@ class OpenSessionRequest(_message.Message):
     ELSEWHERE_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
     PIN_FIELD_NUMBER: _ClassVar[int]
+    MIRROR_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     namespace_id: bytes
@@ -101,7 +106,8 @@ class OpenSessionRequest(_message.Message):
     elsewhere: Elsewhere
     requester: str
     pin: bool
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., requester: _Optional[str] = ..., pin: bool = ...) -> None: ...
+    mirror: bool
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., requester: _Optional[str] = ..., pin: bool = ..., mirror: bool = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
     __slots__ = ("session", "taken_over", "lost_blocks")
