@@ -38,6 +38,7 @@ from sglang.srt.mem_cache.utils import get_hash_str, get_storage_hash_str
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
 from sglang.srt.model_executor.weight_checker import WeightChecker
 from sglang.srt.sampling.sampling_params import SamplingParams
+from test_session_tracker import start_two_nodes
 
 import kvtier
 import kvtier.sglang.keys as sglang_keys
@@ -132,8 +133,8 @@ def backend(node: Node) -> Iterator[Any]:
     """Create backends the way SGLang does: call the factory, then register the pool."""
     backends: list[Any] = []
 
-    def make(host: Any, zero_copy: bool = True, **changes: Any) -> Any:
-        storage = StorageBackendFactory.create_backend("dynamic", config(node, zero_copy, **changes), host)
+    def make(host: Any, zero_copy: bool = True, on: Node = node, **changes: Any) -> Any:
+        storage = StorageBackendFactory.create_backend("dynamic", config(on, zero_copy, **changes), host)
         backends.append(storage)
         storage.register_mem_pool_host(host)
         storage._client.wait_ready(5)
@@ -670,3 +671,12 @@ def test_stores_name_their_parents(backend: Any, parents: dict[bytes, bytes]) ->
         info = types.SimpleNamespace(prefix_keys=hashes[:first])
         assert all(storage.batch_set_v1(hashes[first : first + 2], indices([0, 1]), info))
     assert chain_lengths(parents) == [4]
+
+
+def test_pages_inside_a_run_are_found_on_a_peer(backend: Any, nodes: Nodes) -> None:
+    writer, reader = (backend(pool("page_first"), on=node) for node in start_two_nodes(nodes))
+    hashes = keys(6, seed=91)
+    assert all(writer.batch_set_v1(hashes, indices(list(range(6)))))
+
+    info = types.SimpleNamespace(prefix_keys=hashes[:2])
+    eventually("the hits", lambda: reader.batch_exists(hashes[2:4] + keys(1, seed=92), info) == 2)

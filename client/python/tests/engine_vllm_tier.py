@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import threading
@@ -15,6 +16,7 @@ import conftest
 import numpy as np
 import pytest
 from conftest import LAYOUT, Node, Nodes, chain_lengths, eventually, local_client
+from test_session_tracker import start_two_nodes
 from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.base import (
     LookupResult,
@@ -540,3 +542,23 @@ def test_stores_name_their_parents(engine: Any, parents: dict[bytes, bytes]) -> 
             context.set_offload_key_position(key, 16 * (index + 1))
         driver.store(str(name), step, context)
     assert chain_lengths(parents) == [6]
+
+
+def test_chunks_on_a_peer_are_found_in_any_order(nodes: Nodes) -> None:
+    first, second = start_two_nodes(nodes)
+    chunks = keys(8, seed=91)
+
+    def request(driver: Engine, name: str) -> ReqContext:
+        context = driver.request(name)
+        for index, key in enumerate(chunks):
+            context.set_offload_key_position(key, 16 * (index + 1))
+        return context
+
+    with (
+        contextlib.closing(Engine(offloading_config(first, "peer"))) as writer,
+        contextlib.closing(Engine(offloading_config(second, "peer"))) as reader,
+    ):
+        writer.store("a", chunks, request(writer, "a"))
+
+        # vLLM scans a sliding window backwards, down to the chunks that it has.
+        eventually("the hits", lambda: reader.hits(request(reader, uuid.uuid4().hex), chunks[5:1:-1]) == 4)

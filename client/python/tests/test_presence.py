@@ -109,6 +109,7 @@ def test_sends_only_possible_remote_hits_to_the_node(nodes: Nodes) -> None:
                 assert reader.peek(ns, prompt, first_block=start) is None
                 found = reader.lookup(ns, prompt, first_block=start)
                 assert found.tiers == (Tier.REMOTE,) * (end - start) + (Tier.NONE,) * 2
+                assert reader.lookup(ns, prompt[start:], preceding=prompt[:start]).tiers == found.tiers
             assert reader.lookup(ns, hashes[70:]).usable_blocks == 30  # without the earlier hashes
 
             # Local hits and the misses beyond every remote run are final.

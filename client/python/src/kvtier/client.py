@@ -443,7 +443,8 @@ class Client:
             return Prefix(0, 0, ())
 
         request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
-        return self._lookup_in_index(ns, request, hashes, 0, report=counted, prefix_only=not all_tiers)
+        preceding = _pack_preceding(hashes, first_block)
+        return self._lookup_in_index(ns, request, preceding, 0, report=counted, prefix_only=not all_tiers)
 
     def touch(self, ns: Namespace, hashes: Hashes) -> None:
         """Tell the eviction policy that the engine has found a prefix in its own cache. Never blocks.
@@ -464,7 +465,7 @@ class Client:
             conn.reports.add({"request": request, "engine_hit": True}, blocks)
 
     def _lookup_in_index(
-        self, ns: Namespace, request: Fields, chain: Hashes, parts: int, report: bool, prefix_only: bool
+        self, ns: Namespace, request: Fields, preceding: bytes, parts: int, report: bool, prefix_only: bool
     ) -> Prefix | None:
         """Answer a LookupRequest from the presence table if possible, and then report it if asked to."""
         conn = self._reconnector.conn
@@ -478,8 +479,7 @@ class Client:
                 return None  # the node decides whether that is an error
             query = self._queries[ns.id, parts] = Query(ns, parts or ns.layout.all_parts)
 
-        first = request["first_block"]
-        found = table.lookup(query, request["block_hashes"], first, _pack_preceding(chain, first), prefix_only)
+        found = table.lookup(query, request["block_hashes"], request["first_block"], preceding, prefix_only)
         if found is None:
             return None
 
@@ -499,6 +499,7 @@ class Client:
         mode: Mode = Mode.PREFIX,
         counted: bool = True,
         ask_node: bool = False,
+        preceding: Hashes = b"",
     ) -> Prefix:
         """Report which blocks are cached, without loading or pinning them.
 
@@ -515,6 +516,9 @@ class Client:
             counted: Count the misses in the node's hit rate. Pass False if the lookup is not for an
                 inference request, or if another rank makes the same lookup.
             ask_node: Make an RPC even if the presence index has an answer.
+            preceding: The hashes just before `hashes`, for a caller that cannot pass the whole chain.
+                Peers list their blocks by run, so the first blocks may miss there without the last 31.
+                It is ignored if first_block is set.
 
         Returns:
             The usable prefix length and the tier of each block, both from first_block on.
@@ -535,12 +539,15 @@ class Client:
             "mode": enum_value(mode),
             "uncounted": not counted,
         }
+        earlier = _pack_preceding(hashes, first_block)
+        if preceding and not first_block:
+            earlier = pack_hashes(preceding)[(1 - RUN_BLOCKS) * BLOCK_HASH_BYTES :]
         if not ask_node:
             report = counted or mode is not Mode.SET  # the node records nothing for a mere existence check
-            if (found := self._lookup_in_index(ns, request, hashes, parts, report, prefix_only=False)) is not None:
+            if (found := self._lookup_in_index(ns, request, earlier, parts, report, prefix_only=False)) is not None:
                 return found
 
-        request["preceding_hashes"] = _pack_preceding(hashes, first_block)
+        request["preceding_hashes"] = earlier
         conn = self._connection()
         response: pb.LookupResponse = conn.unary(
             conn.pages.Lookup, pb.LookupRequest(**request), "lookup", call_timeout or self.timeouts.call
@@ -570,7 +577,8 @@ class Client:
         Args:
             ns: A registered namespace.
             hashes: Block hashes.
-            first_block: Chain position of hashes[0].
+            first_block: Chain position of hashes[0]. If it is not 0, call `lookup` with the whole chain
+                first. Otherwise a few blocks from the middle of a peer's chain may miss.
             parts: Required parts, or 0 for all.
             mode: Fetch the longest usable prefix, or each block independently.
             target_tier: RAM (the default), or HBM for a client created with device_pool.

@@ -25,6 +25,7 @@ from kvtier._integration.compat import SGLANG_STORAGE
 from kvtier._integration.logs import log_failure
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
+from kvtier._memory.presence import RUN_BLOCKS
 from kvtier.errors import InvalidError
 from kvtier.sglang import callers, weights
 from kvtier.sglang.keys import clear, hash_keys, identify, track_flushes
@@ -51,10 +52,10 @@ _SGLANG_KEY_PREFIXES = ("hicache_", "prefetch_")
 T = TypeVar("T")
 
 
-def _parent_of(extra_info: Any) -> bytes:
-    """Return the hash of the page before a batch. SGLang names it only with hicache_storage_pass_prefix_keys."""
+def _preceding(extra_info: Any, count: int) -> bytes:
+    """Return the last hashes before a batch. SGLang names them only with hicache_storage_pass_prefix_keys."""
     prefix = getattr(extra_info, "prefix_keys", None)
-    return hash_keys(prefix[-1:]) if prefix else b""
+    return hash_keys(prefix[-count:]) if prefix else b""
 
 
 class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
@@ -146,9 +147,9 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         """Return the number of leading keys that are stored."""
-        return leading_hits(self._lookup(KV, keys))
+        return leading_hits(self._lookup(KV, keys, extra_info))
 
-    def _lookup(self, name: str, keys: list[str]) -> list[bool]:
+    def _lookup(self, name: str, keys: list[str], extra_info: Any) -> list[bool]:
         if not keys:
             return []
 
@@ -156,7 +157,10 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             if self._pool(name).logical:
                 return [True] * len(keys)
             found = self._client.lookup(
-                self._namespace(name), hash_keys(keys), counted=self._counts_toward_hit_rate(name)
+                self._namespace(name),
+                hash_keys(keys),
+                counted=self._counts_toward_hit_rate(name),
+                preceding=_preceding(extra_info, RUN_BLOCKS),
             )
             return [tier is not Tier.NONE for tier in found.tiers]
 
@@ -171,7 +175,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         return self._load(KV, keys, host_indices)
 
     def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
-        return self._store(KV, keys, host_indices, _parent_of(extra_info))
+        return self._store(KV, keys, host_indices, _preceding(extra_info, 1))
 
     def _load(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
         """Load pages into a pool and return each key's success. Errors become misses."""
@@ -210,7 +214,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             if policy not in _POLICIES:
                 continue  # SGLang does not rely on a pool that is left out of the result
             trailing = max(1, len(transfer.keys or ())) if policy == "trailing_pages" else 0
-            lengths = restorable_lengths(self._lookup(str(transfer.name), keys[:kv_hit_pages]), trailing)
+            lengths = restorable_lengths(self._lookup(str(transfer.name), keys[:kv_hit_pages], extra_info), trailing)
             if lengths:
                 hits[transfer.name] = lengths[-1]
             restorable.intersection_update(lengths)

@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import itertools
 import os
 import queue
 import threading
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from typing import Any
@@ -31,6 +32,7 @@ from vllm.v1.kv_offload.tiering import base
 from kvtier._integration.logs import log_failure, use_vllm_logger
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
+from kvtier._memory.presence import RUN_BLOCKS
 from kvtier._util.threads import start_pool
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.hostrows import HostRows, find_mapping_fd
@@ -65,6 +67,28 @@ class _Lookup:
     sequence: int  # distinguishes this lookup from earlier ones of the same key
     requests: set[str] = field(default_factory=set)
     found: bool | None = None
+
+
+def _in_chain_order(keys: list[Any], requests: list[list[Any]]) -> Iterator[tuple[list[Any], list[Any]]]:
+    """Split keys into pieces of the requests' chains, and yield each after the keys that precede it.
+
+    A peer's chunks are found only in that order. vLLM skips the chunks that it has, and scans sliding
+    windows backwards.
+    """
+    remaining, group_of = dict.fromkeys(keys), offload.get_offload_group_idx
+    for request in requests:
+        for _, group in itertools.groupby(sorted(request, key=group_of), group_of):
+            earlier: list[Any] = []
+            for is_wanted, consecutive in itertools.groupby(group, remaining.__contains__):
+                piece = list(consecutive)
+                if is_wanted:
+                    yield earlier[-RUN_BLOCKS:], piece
+                earlier += piece
+        for key in request:
+            remaining.pop(key, None)
+
+    if remaining:
+        yield [], list(remaining)
 
 
 class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
@@ -123,6 +147,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._request_keys: dict[str, set[Any]] = {}
         self._began_after: dict[str, int] = {}  # by request; see Client.latest_purge
         self._queued_lookups: list[tuple[Any, int]] = []
+        self._queued_requests: dict[str, Any] = {}  # the contexts of their requests, by ID
         self._batches_in_flight = self._last_sequence = 0
         self._jobs: dict[int, tuple[Any, Future[Any]]] = {}
         spec_events = getattr(offloading_spec, "kv_events_config", None)
@@ -160,6 +185,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             self._last_sequence += 1
             lookup = self._lookups[key] = _Lookup(self._last_sequence, lookup.requests if lookup is not None else set())
             self._queued_lookups.append((key, lookup.sequence))
+            self._queued_requests[req_context.req_id] = req_context
 
         lookup.requests.add(req_context.req_id)
         self._request_keys.setdefault(req_context.req_id, set()).add(key)
@@ -170,25 +196,27 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
     def on_schedule_end(self, context: Any) -> None:
         self._collect_lookups()
         batch = [(key, sequence) for key, sequence in self._queued_lookups if self._is_current(key, sequence)]
-        self._queued_lookups = []
+        requests = [compat.offload_keys(request) for request in self._queued_requests.values()]
+        self._queued_lookups, self._queued_requests = [], {}
         if batch:
             self._batches_in_flight += 1
-            self._lookup_thread.submit(self._lookup_batch, batch)
+            self._lookup_thread.submit(self._lookup_batch, batch, requests)
 
     def _is_current(self, key: Any, sequence: int) -> bool:
         """Return whether a lookup is still wanted and has not been replaced by a newer one."""
         lookup = self._lookups.get(key)
         return lookup is not None and lookup.sequence == sequence
 
-    def _lookup_batch(self, batch: list[tuple[Any, int]]) -> None:
-        found = [False] * len(batch)
+    def _lookup_batch(self, batch: list[tuple[Any, int]], requests: list[list[Any]]) -> None:
+        found: set[Any] = set()
         try:
-            hashes = self._hashes([key for key, _ in batch])
-            tiers = self._client.lookup(self._namespace(), hashes, mode=Mode.SET).tiers
-            found = [tier is not Tier.NONE for tier in tiers]
+            for earlier, keys in _in_chain_order([key for key, _ in batch], requests):
+                hashes, preceding = self._hashes(keys), self._hashes(earlier)
+                tiers = self._client.lookup(self._namespace(), hashes, mode=Mode.SET, preceding=preceding).tiers
+                found.update(key for key, tier in zip(keys, tiers, strict=True) if tier is not Tier.NONE)
         except Exception as e:  # always deliver a result, because requests wait for it
             log_failure("lookup", e)
-        self._lookup_results.put([(key, sequence, hit) for (key, sequence), hit in zip(batch, found, strict=True)])
+        self._lookup_results.put([(key, sequence, key in found) for key, sequence in batch])
 
     def _collect_lookups(self) -> None:
         with contextlib.suppress(queue.Empty):
