@@ -95,8 +95,15 @@ func (n *Node) TransferProblems() (problems []string) {
 
 // Locate implements tier.Peers: it reads the local replica of the directory.
 func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet) {
+	if len(hashes) == 0 {
+		return
+	}
+
+	keys := ClaimKeys(ns, hashes)
+	n.continueLookup(keys)
+
 	reachability := reachabilityCache{n: n}
-	n.visitHolders(ns, hashes, func(i int, k ids.BlockKey, holders []dirstate.Holder) {
+	n.visitHolders(keys, func(i int, k ids.BlockKey, holders []dirstate.Holder) {
 		for _, h := range holders {
 			// A degraded peer's pages are misses, unless a migration or a drain is moving them off it.
 			tooSlow := reachability.stateOf(h.Node).degraded && !n.pullSources.has(k, h.Node)
@@ -105,6 +112,10 @@ func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerPart
 			}
 		}
 	})
+
+	if last := len(keys) - 1; !peerParts[last].IsEmpty() {
+		n.places.putEnd(keys[last])
+	}
 }
 
 // HasUnreachableHolder implements tier.Peers.
@@ -115,12 +126,7 @@ func (n *Node) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash
 }
 
 // visitHolders calls f with the holders of each block that is about to be fetched.
-func (n *Node) visitHolders(
-	ns paging.NamespaceID,
-	hashes []paging.BlockHash,
-	f func(i int, k ids.BlockKey, holders []dirstate.Holder),
-) {
-	keys := ClaimKeys(ns, hashes)
+func (n *Node) visitHolders(keys []ids.BlockKey, f func(i int, k ids.BlockKey, holders []dirstate.Holder)) {
 	for i, c := range n.findToFetch(keys) {
 		f(i, keys[i], n.pullSources.prepend(keys[i], c.Up))
 	}
@@ -151,7 +157,7 @@ func (n *Node) FetchRemote(
 
 	// List the possible sources of each page: the reachable holders of its part that have not
 	// recently missed.
-	n.visitHolders(ns, hashes, func(block int, k ids.BlockKey, holders []dirstate.Holder) {
+	n.visitHolders(ClaimKeys(ns, hashes), func(block int, k ids.BlockKey, holders []dirstate.Holder) {
 		holders = slices.DeleteFunc(slices.Clone(holders),
 			func(h dirstate.Holder) bool {
 				return !reachability.stateOf(h.Node).reachable || n.hints.hasPeerMiss(k, h.Node)

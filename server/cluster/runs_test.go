@@ -96,6 +96,29 @@ func TestPeersFindBlocksInRuns(t *testing.T) {
 	}
 }
 
+// Two readers take turns to fetch their prompts in pieces, without a lookup.
+func TestRunsCanBeFetchedInPieces(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		const blocks = 70
+		for _, size := range []int{1, 2, 7, 10} {
+			prompts := [][]paging.BlockHash{chain(2*size, 0, blocks), chain(2*size+1, 0, blocks)}
+			for _, hashes := range prompts {
+				tc.Nodes[0].Write(hashes, 0, clustertest.Page)
+			}
+			tc.waitForClaims()
+
+			for from := 0; from < blocks; from += size {
+				for _, hashes := range prompts {
+					if got := tc.Nodes[1].Read(hashes[from : from+size]); got != size {
+						t.Fatalf("fetched %d of the %d blocks from %d on", got, size, from)
+					}
+				}
+			}
+		}
+	})
+}
+
 // A part with one page for several blocks does not cut a chain into more runs.
 func TestSparsePartsShareRuns(t *testing.T) {
 	t.Parallel()

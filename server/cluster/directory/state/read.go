@@ -61,6 +61,18 @@ func (s *State) FindAt(at runs.Place, k *ids.BlockKey, found func(h Holder, isDo
 	})
 }
 
+// CountAfter returns how many of the first keys follow a place in one of its runs.
+func (s *State) CountAfter(at runs.Place, keys []ids.BlockKey) (count int) {
+	s.claims.each(&at.Anchor, func(c *claim) {
+		listed := 0
+		for listed < len(keys) && c.run.Lists(int(at.Offset)+1+listed, &keys[listed]) {
+			listed++
+		}
+		count = max(count, listed)
+	})
+	return count
+}
+
 // reportHolder calls found with the holder of c, unless that node has left.
 func (s *State) reportHolder(c *claim, found func(h Holder, isDown bool)) {
 	number, word := splitTag(c.tag)
