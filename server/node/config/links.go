@@ -63,7 +63,12 @@ func selectLinks(items []string, local []interfaceAddress) (links []netip.Addr, 
 		subnet, _ := netip.ParsePrefix(item) // the zero values match nothing
 		ip, _ := netip.ParseAddr(item)
 		found := false
-		for _, a := range local {
+		candidates := local
+		if ip.IsLoopback() { // all of 127.0.0.0/8 is local, though an interface lists only one address
+			candidates = []interfaceAddress{{ip: ip}}
+		}
+
+		for _, a := range candidates {
 			if a.ip == ip || subnet.Contains(a.ip) || (a.name == item && !found) {
 				found = true
 				if !slices.Contains(links, a.ip) {

@@ -19,9 +19,10 @@ func TestSelectLinks(t *testing.T) {
 	}
 
 	for items, want := range map[string]string{
-		"net1 net2":         "[10.1.1.7 10.1.2.7]",
-		"10.1.0.0/16 net2":  "[10.1.1.7 10.1.2.7]",
-		"fd00::7 192.0.2.1": "[fd00::7 192.0.2.1]",
+		"net1 net2":           "[10.1.1.7 10.1.2.7]",
+		"10.1.0.0/16 net2":    "[10.1.1.7 10.1.2.7]",
+		"fd00::7 192.0.2.1":   "[fd00::7 192.0.2.1]",
+		"127.0.0.2 127.0.0.3": "[127.0.0.2 127.0.0.3]",
 	} {
 		if got, err := selectLinks(strings.Fields(items), local); err != nil || fmt.Sprint(got) != want {
 			t.Errorf("%s: got %v, %v, want %s", items, got, err, want)
