@@ -24,6 +24,7 @@ MKDOCS    := $(TOOLS)/mkdocs
 PLOTS     := $(TOOLS)/matplotlib
 NGINX     := $(TOOLS)/nginx
 K8S       := $(TOOLS)/kubernetes
+SEAWEED   := $(TOOLS)/seaweedfs
 CUDA_STUB := bin/libcuda-stub.so
 GPU_CHECK := bin/gpu-check
 GUESTS    := bin/guests
@@ -35,7 +36,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 .PHONY: build static demo demo-engine demo-migration demo-failover gpu-check dist clean help \
 	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
-	test-engines test-vllm-releases test-budgets test-console test-deploy test-monitoring test-platforms \
+	test-engines test-vllm-releases test-budgets test-console test-s3 test-deploy test-monitoring test-platforms \
 	test-kubernetes test-all test-llmd-picker soak torture fuzz engines \
 	lint lint-go lint-python lint-cuda fmt docs docs-reference proto proto-python proto-check ptx ptx-check
 
@@ -223,6 +224,10 @@ test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM conn
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_sglang_budgets.py
 
+# Needs micromamba, to install SeaweedFS.
+test-s3: $(SEAWEED)/ready ## Test the object store on SeaweedFS, behind a proxy that injects faults
+	PATH="$(CURDIR)/$(SEAWEED)/bin:$$PATH" $(GO_TEST) -tags s3 -count=1 -run ObjectStoreOnS3 $(TESTFLAGS) ./server
+
 # Needs micromamba, to install Helm and GoReleaser. It builds for amd64 and arm64.
 test-deploy: build dist $(K8S)/ready ## Test the Helm chart's templates and the packages
 	PATH="$$PATH:$(CURDIR)/$(K8S)/bin" $(WITH_DAEMON) $(GO_TEST) -tags deploy -count=1 -timeout 30m $(TESTFLAGS) ./deploy
@@ -261,7 +266,7 @@ test-platforms: $(GUEST_KERNELS:%=$(GUESTS)/%/ready) ## Test on other kernels, o
 	PATH="$$PATH:/usr/sbin" KVTIER_GUESTS=$(CURDIR)/$(GUESTS) \
 		$(GO_TEST) -tags platforms -count=1 -timeout 45m $(TESTFLAGS) ./bench/platforms
 
-test-all: test test-race test-engines test-budgets test-e2e test-console test-deploy test-monitoring test-platforms test-kubernetes ptx-check ## Run every test level
+test-all: test test-race test-engines test-budgets test-e2e test-console test-s3 test-deploy test-monitoring test-platforms test-kubernetes ptx-check ## Run every test level
 
 SOAK ?= 20m
 
@@ -379,6 +384,11 @@ $(PLOTS)/ready: PACKAGES := matplotlib==3.11.2
 $(K8S)/ready: deploy/testdata/conda-packages.txt
 	@command -v micromamba >/dev/null || { echo "install micromamba and try again"; exit 1; }
 	micromamba create -y -q -p $(CURDIR)/$(K8S) -c conda-forge --file $<
+	touch $@
+
+$(SEAWEED)/ready:
+	@command -v micromamba >/dev/null || { echo "install micromamba and try again"; exit 1; }
+	micromamba create -y -q -p $(CURDIR)/$(SEAWEED) -c conda-forge seaweedfs=4.18
 	touch $@
 
 K8S_DEBS := buildah mmdebstrap iproute2 openssl debian-archive-keyring

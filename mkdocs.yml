@@ -38,6 +38,7 @@ nav:
       - guides/failover.md
       - guides/cluster.md
       - guides/networks.md
+      - guides/object-store.md
       - guides/operations.md
       - guides/monitoring.md
       - guides/console.md

@@ -59,7 +59,9 @@ func (m *membership) open(j *joiner, tiers *tierSet) (err error) {
 			Logger:       j.log,
 		},
 	)
-	m.plans = plans.New(plans.Config{Self: j.identity.Node, Sessions: m.sessions, Tiers: tiers.usage, Logger: j.log})
+	m.plans = plans.New(plans.Config{
+		Self: j.identity.Node, Sessions: m.sessions, Tiers: tiers.usage, ObjectStore: tiers.store, Logger: j.log,
+	})
 	return nil
 }
 

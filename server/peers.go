@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/server/api/admin"
 	"github.com/kvtier/kvtier/server/api/routerapi"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -57,6 +58,7 @@ type peerQueries struct {
 	ready  atomic.Bool
 	admin  *admin.Service
 	router *routerapi.API
+	store  *objectstore.Store // nil without one
 }
 
 func (q *peerQueries) GetNodeStatus(_ context.Context, _ *kvtierv1.GetNodeStatusRequest) (*kvtierv1.NodeStatus, error) {
@@ -156,4 +158,14 @@ func (q *peerQueries) GetLocalPurges(
 		return nil, errStarting
 	}
 	return q.admin.LocalPurges(), nil
+}
+
+func (q *peerQueries) ReservePack(
+	_ context.Context,
+	req *kvtierv1.ReservePackRequest,
+) (*kvtierv1.ReservePackResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.store.ReservePack(req)
 }

@@ -30,7 +30,6 @@ import (
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/server/node/purge"
 	"github.com/kvtier/kvtier/server/presence"
-	"github.com/kvtier/kvtier/tier"
 )
 
 const (
@@ -162,7 +161,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 
 	var addresses config.Addresses
 	var links []netip.Addr
-	var peers tier.Peers
+	var peers *deferredPeers
 	if clustered {
 		// A wildcard listener chooses the address to advertise from the route to a peer. A new node
 		// whose join addresses do not resolve yet may therefore have none, which is not an error.
@@ -244,6 +243,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	}
 	s.checkAdvertisedName(ctx)
 	s.buildServices(o.Version, started) //nolint:contextcheck // the services outlive ctx
+	s.startObjectStore()                //nolint:contextcheck // likewise
 	if clustered {
 		if err := s.findCluster(ctx); err != nil {
 			return err
@@ -322,6 +322,8 @@ func (s *Server) openPurges() error {
 		Logger:    s.log,
 		Cluster:   s.member.peers.cluster.Node,
 
+		ObjectStore: s.tiers.store,
+
 		// These services are created later, but before the first call.
 		Applied:        func(generation uint64) { s.attachments.Load().NotifyPurged(generation) },
 		SessionsErased: func() (uint64, error) { return s.member.sessions.Erased() },
@@ -388,12 +390,13 @@ func (s *Server) buildServices(version string, started time.Time) {
 
 	// Local engines.
 	s.tiers.presence = presence.New(presence.Config{
-		Hierarchy:  hier,
-		Cluster:    s.member.ref,
-		Accounts:   accounts,
-		IndexBytes: int64(s.cfg.IndexBytes),
-		Rebuilt:    s.extentsChanged,
-		Logger:     s.log,
+		Hierarchy:   hier,
+		Cluster:     s.member.ref,
+		ObjectStore: s.tiers.store,
+		Accounts:    accounts,
+		IndexBytes:  int64(s.cfg.IndexBytes),
+		Rebuilt:     s.extentsChanged,
+		Logger:      s.log,
 	})
 	attachments := attach.NewManager(attach.Options{
 		Config:        s.cfg,
@@ -428,6 +431,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Sessions:    s.member.sessions,
 		Plans:       s.member.plans,
 		Namespaces:  locator.Namespaces,
+		ObjectStore: s.tiers.store,
 	}
 
 	adminService := &admin.Service{
@@ -489,6 +493,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 	guard.register(s.listeners.https, apiRoutes)
 	guard.register(s.listeners.metrics, metricsRoutes)
 	s.member.queries.admin, s.member.queries.router = adminService, s.router
+	s.member.queries.store = s.tiers.store
 }
 
 // tenantAccounts converts the configured tenants to their credentials.

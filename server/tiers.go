@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,6 +21,8 @@ import (
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/node/disks"
+	"github.com/kvtier/kvtier/server/objectstore"
+	"github.com/kvtier/kvtier/server/objectstore/bucket"
 	"github.com/kvtier/kvtier/server/presence"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
@@ -44,6 +47,8 @@ type Drivers struct {
 	// RDMA is used by a cluster member if Config.RDMA is set. It is opened before RAM, whose memory the
 	// driver must register.
 	RDMA func(cfg config.Config, log *slog.Logger) (rdma.Network, error)
+	// Bucket opens Config.ObjectStore. It defaults to bucket.Open.
+	Bucket func(url string) (bucket.Bucket, error)
 }
 
 // tierSet owns the tier drivers and the hierarchy over them. It does not change after startup.
@@ -55,7 +60,8 @@ type tierSet struct {
 	ram     attach.RAM
 	devices attach.Devices
 	disks   *disks.Manager
-	rdma    rdma.Network // nil without RDMA
+	rdma    rdma.Network       // nil without RDMA
+	store   *objectstore.Store // nil without an object store
 
 	changes  *changefeed.Feed // distributes the block changes of hier
 	presence *presence.Index  // set by Server.buildServices
@@ -64,7 +70,7 @@ type tierSet struct {
 
 // open opens the memory tiers and the hierarchy, but does not start the disks. peers is nil on a
 // standalone node. The caller must call close even if open fails.
-func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged func(tenant string)) error {
+func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged func(tenant string)) error {
 	devices, err := t.openDevices(ctx, extentsChanged)
 	if err != nil {
 		return err
@@ -90,11 +96,21 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged fun
 	}
 	t.disks = disks.New(t.cfg, t.opts.Drivers.NVMe, t.opts.Logger)
 
+	if err := t.openObjectStore(); err != nil {
+		return err
+	}
+	var remote tier.Peers
+	if t.store != nil {
+		remote = remoteSources{cmp.Or(peers, new(deferredPeers)), t.store}
+	} else if peers != nil {
+		remote = peers
+	}
+
 	t.hier, err = tier.Open(ctx, tier.Config{
 		Arena:         t.ram,
 		Disks:         t.disks.Configs(),
 		Devices:       devices,
-		Peers:         peers,
+		Peers:         remote,
 		TrackChanges:  true,
 		RAMPolicy:     t.cfg.Policy,
 		DiskPolicy:    t.cfg.Policy,

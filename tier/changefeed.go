@@ -39,6 +39,8 @@ type BlockState struct {
 	LastUsed uint32           // last use, Unix seconds
 	Position uint32           // position in its chain
 	Tenant   uint32           // tenant number, assigned by this Hierarchy from 0
+	Reused   bool             // it has had a hit
+	Retained bool             // it has a retention priority
 }
 
 // record adds a block to the change feed.
@@ -139,6 +141,14 @@ func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 	}
 }
 
+// BlockState returns the current state of a block. Its Parts are empty if it is not stored.
+func (h *Hierarchy) BlockState(id paging.BlockID) BlockState {
+	state := BlockState{ID: id}
+	_ = h.forEachBlock(id.Namespace, []paging.BlockHash{id.Hash},
+		func(_ int, b *block) { state = h.catalog.blockState(b) })
+	return state
+}
+
 // blockState returns the current state of b.
 func (c *catalog) blockState(b *block) BlockState {
 	n := c.index.namespaceOf(b)
@@ -150,6 +160,8 @@ func (c *catalog) blockState(b *block) BlockState {
 		LastUsed: b.lastUsed,
 		Position: b.position,
 		Tenant:   uint32(n.tenant.num),
+		Reused:   b.hits > 0,
+		Retained: b.priority > 0,
 	}
 	if parent := c.index.resolve(b.parent); parent != nil {
 		state.Parent = parent.hash

@@ -44,6 +44,15 @@ type peerRow struct {
 // OpenPeerReader pins the stored parts of blocks. It does not block and does not affect the hit
 // rate metrics. The caller must Close the reader. It returns the errors of Lookup.
 func (h *Hierarchy) OpenPeerReader(id paging.NamespaceID, blocks []paging.BlockParts) (*PeerReader, error) {
+	return h.openReader(id, blocks, true /* isUse */)
+}
+
+// OpenBackupReader is like OpenPeerReader, but the read does not count as a use of the blocks.
+func (h *Hierarchy) OpenBackupReader(id paging.NamespaceID, blocks []paging.BlockParts) (*PeerReader, error) {
+	return h.openReader(id, blocks, false /* isUse */)
+}
+
+func (h *Hierarchy) openReader(id paging.NamespaceID, blocks []paging.BlockParts, isUse bool) (*PeerReader, error) {
 	if len(blocks) == 0 || len(blocks) > paging.MaxCallBlocks {
 		return nil, fmt.Errorf("%d blocks, want 1 to %d: %w", len(blocks), paging.MaxCallBlocks, paging.ErrInvalid)
 	}
@@ -75,8 +84,10 @@ func (h *Hierarchy) OpenPeerReader(id paging.NamespaceID, blocks []paging.BlockP
 			row.stored = catalog.servedParts(blk).Intersect(want.Parts)
 		}
 
-		h.metrics.ServedPages += int64(row.stored.Len())
-		h.metrics.ServedAbsentPages += int64(want.Parts.Len() - row.stored.Len())
+		if isUse {
+			h.metrics.ServedPages += int64(row.stored.Len())
+			h.metrics.ServedAbsentPages += int64(want.Parts.Len() - row.stored.Len())
+		}
 		if row.stored.IsEmpty() {
 			continue
 		}
@@ -95,10 +106,12 @@ func (h *Hierarchy) OpenPeerReader(id paging.NamespaceID, blocks []paging.BlockP
 		row.block = blk
 		row.ramRefs = slices.Clone(catalog.ram.refsOf(blk))
 		row.sums = slices.Clone(catalog.index.sumsOf(blk))
-		h.mu.applyHit(hit{
-			block: blk, level: catalog.ram, now: ns.lastUsed, at: started,
-			remote: true, byPeer: true, otherRank: !want.Parts.Has(0),
-		})
+		if isUse {
+			h.mu.applyHit(hit{
+				block: blk, level: catalog.ram, now: ns.lastUsed, at: started,
+				remote: true, byPeer: true, otherRank: !want.Parts.Has(0),
+			})
+		}
 	}
 	return reader, nil
 }

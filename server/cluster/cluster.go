@@ -19,6 +19,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/changefeed"
@@ -150,7 +151,7 @@ type Node struct {
 	hints              *hints
 	links              *linkMonitor
 	pullSources        pullSources
-	places             placeCache
+	places             runs.PlaceCache
 	pool               *pool
 	limiter            *RateLimiter
 	migrationBandwidth atomic.Int64 // bytes per second

@@ -100,7 +100,7 @@ func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerPart
 	}
 
 	keys := ClaimKeys(ns, hashes)
-	n.continueLookup(keys)
+	n.Directory().Read(func(s *dirstate.State) { n.places.Continue(keys, s.CountAfter) })
 
 	reachability := reachabilityCache{n: n}
 	n.visitHolders(keys, func(i int, k ids.BlockKey, holders []dirstate.Holder) {
@@ -114,7 +114,7 @@ func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerPart
 	})
 
 	if last := len(keys) - 1; !peerParts[last].IsEmpty() {
-		n.places.putEnd(keys[last])
+		n.places.PutEnd(keys[last])
 	}
 }
 

@@ -1,5 +1,5 @@
-// Package presence publishes which blocks a tenant has on this node, and which runs on its peers, so
-// that local engines learn of local hits and of misses without an RPC.
+// Package presence publishes which blocks a tenant has on this node, and which runs are on its peers or in
+// the object store, so that local engines learn of local hits and of misses without an RPC.
 //
 // Each tenant has its own table in sealed shared memory. The tiers and the directory replica update
 // it under their own locks, so it never lags behind them. Readers treat an absent block as a final
@@ -21,6 +21,8 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/runs"
+	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -35,12 +37,13 @@ const (
 
 // Config holds the dependencies of an Index.
 type Config struct {
-	Hierarchy  *tier.Hierarchy
-	Cluster    *cluster.Ref // nil on a standalone node
-	Accounts   *auth.Accounts
-	IndexBytes int64               // the Hierarchy's MaxIndexBytes
-	Rebuilt    func(tenant string) // Extent may have a new result
-	Logger     *slog.Logger
+	Hierarchy   *tier.Hierarchy
+	Cluster     *cluster.Ref       // nil on a standalone node
+	ObjectStore *objectstore.Store // nil if there is none
+	Accounts    *auth.Accounts
+	IndexBytes  int64               // the Hierarchy's MaxIndexBytes
+	Rebuilt     func(tenant string) // Extent may have a new result
+	Logger      *slog.Logger
 }
 
 // Index maintains the tables of all tenants. It is safe for concurrent use.
@@ -185,7 +188,10 @@ func (x *Index) run(ctx context.Context) {
 func (x *Index) checkCluster() (peers uint64, caughtUp, replaced bool) {
 	node := x.cfg.Cluster.Node()
 	if node == nil {
-		return 0, x.cfg.Cluster == nil, false
+		if x.cfg.ObjectStore != nil {
+			peers = 1
+		}
+		return peers, x.cfg.Cluster == nil, false
 	}
 
 	// CaughtUp comes first, so that it cannot refer to a later state than the subscription.
@@ -202,14 +208,29 @@ func (x *Index) familyChanges(name string) (changes uint64) {
 	return changes
 }
 
-// claimChanged is the dirstate.ClaimWatcher.
+// PacksChanged must be called after the object store's runs under an anchor have changed.
+func (x *Index) PacksChanged(k ids.BlockKey) {
+	if node := x.cfg.Cluster.Node(); node != nil {
+		node.Directory().Read(func(s *dirstate.State) { x.claimChanged(s, k) })
+	} else {
+		x.claimChanged(nil, k)
+	}
+}
+
+// claimChanged is the dirstate.ClaimWatcher. s is nil outside a cluster.
 func (x *Index) claimChanged(s *dirstate.State, k ids.BlockKey) {
 	x.mu.RLock()
 	t := x.tenants[k.Tenant()]
 	x.mu.RUnlock()
-	if t != nil {
-		t.setRemote(k.Digest(), s.ReachOfOthers(x.cfg.Cluster.Node().Self(), k))
+	if t == nil {
+		return
 	}
+
+	var onPeers runs.Reach
+	if s != nil {
+		onPeers = s.ReachOfOthers(x.cfg.Cluster.Node().Self(), k)
+	}
+	t.setRemote(k, onPeers, x.cfg.ObjectStore)
 }
 
 // rebuild fills a tenant's table from scratch. If that overflows or is invalidated, the tenant has
@@ -231,8 +252,9 @@ func (x *Index) rebuild(ctx context.Context, t *tenant) error {
 	t.update(func() { t.state = filling })
 
 	x.cfg.Hierarchy.WatchPresence(t.name, t)
+	tag := paging.TagOfTenant(t.name)
+	x.cfg.ObjectStore.EachAnchor(tag, x.PacksChanged)
 	if node := x.cfg.Cluster.Node(); node != nil {
-		tag := paging.TagOfTenant(t.name)
 		for shard := range dirstate.Shards {
 			node.Directory().Read(func(s *dirstate.State) { s.ReplayClaims(shard, tag, x.claimChanged) })
 		}

@@ -7,9 +7,11 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/server/cluster/runs"
+	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -94,15 +96,17 @@ func (t *tenant) SetBlock(p tier.Presence) {
 }
 
 // setRemote records how far the remote runs under an anchor reach.
-func (t *tenant) setRemote(digest uint64, reach runs.Reach) {
+func (t *tenant) setRemote(anchor ids.BlockKey, onPeers runs.Reach, store *objectstore.Store) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	// The store is read under the lock, so that the last call writes its latest state.
+	reach := store.Reach(anchor, onPeers)
 	value := uint64(reach.Blocks)
 	if reach.Backward {
 		value |= reachesBack
 	}
-
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.setLocked(digest, remoteGroup, value)
+	t.setLocked(anchor.Digest(), remoteGroup, value)
 }
 
 func (t *tenant) setLocked(digest uint64, group int, value uint64) {

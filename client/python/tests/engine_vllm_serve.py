@@ -183,6 +183,47 @@ def test_readme_serve_command(node: Node, weights: str, tmp_path: Path) -> None:
         assert "kvtier: caching" in server.log()
 
 
+def test_cache_outlives_its_cluster_in_an_object_store(weights: str, tmp_path: Path) -> None:
+    bucket = tmp_path / "bucket"
+    bucket.mkdir()
+    purged, kept = ([token % 256 for token in prompt(TOKENS, seed=seed)] for seed in (4, 5))
+
+    @contextlib.contextmanager
+    def cluster(epoch: str) -> Iterator[tuple[Node, Server]]:
+        """Start two nodes and an engine. On exit, kill them all and delete their disks."""
+        with contextlib.closing(Nodes()) as nodes:
+            store = {"object_store": bucket.as_uri(), "object_store_size": "1GiB", "object_store_poll": "100ms"}
+            _, node = start_two_nodes(nodes, http_listen="127.0.0.1:0", object_store_epoch=epoch, **store)
+            with contextlib.closing(Server(node, weights, tmp_path / epoch, readme_flags())) as server:
+                eventually("vLLM to be ready", server.ready, 600)
+                eventually("the object store", lambda: metric_total(node, "kvtier_object_store_up"))
+                yield node, server
+
+    def complete(server: Server, ids: list[int]) -> tuple[list[int], float]:
+        with server.counting() as counts:
+            tokens = server.complete(ids)
+        return tokens, counts["kvtier_hit_tokens"]
+
+    def store(node: Node, server: Server, ids: list[int]) -> list[int]:
+        """Use a prompt twice, and wait for its upload."""
+        saved = server.metrics()["kvtier_saved_bytes"]
+        tokens, _ = complete(server, ids)
+        saved = server.metrics()["kvtier_saved_bytes"] - saved
+        assert saved > 0
+        assert complete(server, ids) == (tokens, CACHED_TOKENS)
+        eventually("the upload", lambda: metric_total(node, "kvtier_object_store_used_bytes") >= saved)
+        return tokens
+
+    with cluster("1") as (node, server):
+        purged_tokens = store(node, server, purged)
+        node.purge()
+        kept_tokens = store(node, server, kept)
+
+    with cluster("2") as (node, server):
+        assert complete(server, kept) == (kept_tokens, CACHED_TOKENS)
+        assert complete(server, purged) == (purged_tokens, 0)
+
+
 def test_prefill_hands_over_to_decode_on_another_node(nodes: Nodes, weights: str, tmp_path: Path) -> None:
     ids = [token % 256 for token in prompt(TOKENS, seed=2)]
     with contextlib.ExitStack() as stack:

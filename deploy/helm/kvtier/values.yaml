@@ -51,6 +51,21 @@ disks:
 # Bytes per second that a full node may hand to peers instead of evicting them; "0" for none.
 spillBandwidth: 1Gi
 
+# A tier that outlives the nodes; see docs/guides/object-store.md.
+objectStore:
+  # s3://bucket/prefix, with options such as ?region=eu-west-1. Empty for none.
+  url: ""
+  # Size limit for the whole cluster.
+  size: 1Ti
+  # Raise it by one to take the prefix over from another cluster.
+  epoch: 1
+  # Bytes per second that each node uploads.
+  bandwidth: 100Mi
+  # A Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  credentialsSecret: ""
+  # An existing ServiceAccount for the nodes that has an IAM role, instead of a Secret.
+  serviceAccount: ""
+
 gpus:
   # Let the node see the server's GPUs, so that it keeps pages on the NUMA node nearest to their
   # engine. This uses no GPU memory, and Kubernetes still assigns the GPUs to engines.

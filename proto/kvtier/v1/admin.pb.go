@@ -208,7 +208,9 @@ type GetStatusResponse struct {
 	// Cluster status. Absent on a standalone node.
 	Cluster *ClusterStatus `protobuf:"bytes,15,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	// Attached and orphaned clients, oldest first.
-	Clients       []*AttachmentInfo `protobuf:"bytes,16,rep,name=clients,proto3" json:"clients,omitempty"`
+	Clients []*AttachmentInfo `protobuf:"bytes,16,rep,name=clients,proto3" json:"clients,omitempty"`
+	// Absent without an object store.
+	ObjectStore   *ObjectStoreStatus `protobuf:"bytes,17,opt,name=object_store,json=objectStore,proto3" json:"object_store,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -376,6 +378,158 @@ func (x *GetStatusResponse) GetClients() []*AttachmentInfo {
 	return nil
 }
 
+func (x *GetStatusResponse) GetObjectStore() *ObjectStoreStatus {
+	if x != nil {
+		return x.ObjectStore
+	}
+	return nil
+}
+
+// ObjectStoreStatus is one node's view of the object store. The counters start with the node.
+type ObjectStoreStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The bucket and prefix.
+	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	// The cluster's writer epoch. 0: the node does not use the store.
+	Epoch uint32 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// Why the node does not read from the store, or what last failed. Empty: healthy.
+	Problem string `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
+	// The size limit.
+	BudgetBytes uint64 `protobuf:"varint,4,opt,name=budget_bytes,json=budgetBytes,proto3" json:"budget_bytes,omitempty"`
+	// Size of all packs, as of the latest listing.
+	UsedBytes uint64 `protobuf:"varint,5,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
+	// Packs in this node's index.
+	Packs uint64 `protobuf:"varint,6,opt,name=packs,proto3" json:"packs,omitempty"`
+	// Page bytes that this node has loaded.
+	ReadBytes uint64 `protobuf:"varint,7,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
+	// Requests for them.
+	ReadRequests uint64 `protobuf:"varint,8,opt,name=read_requests,json=readRequests,proto3" json:"read_requests,omitempty"`
+	// Bytes that this node has uploaded.
+	UploadedBytes uint64 `protobuf:"varint,9,opt,name=uploaded_bytes,json=uploadedBytes,proto3" json:"uploaded_bytes,omitempty"`
+	// Bytes that this node has deleted.
+	DeletedBytes uint64 `protobuf:"varint,10,opt,name=deleted_bytes,json=deletedBytes,proto3" json:"deleted_bytes,omitempty"`
+	// Packs that this node has found missing, truncated or damaged.
+	BadPacks uint64 `protobuf:"varint,11,opt,name=bad_packs,json=badPacks,proto3" json:"bad_packs,omitempty"`
+	// Reads, uploads and listings that failed.
+	Errors        uint64 `protobuf:"varint,12,opt,name=errors,proto3" json:"errors,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ObjectStoreStatus) Reset() {
+	*x = ObjectStoreStatus{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ObjectStoreStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ObjectStoreStatus) ProtoMessage() {}
+
+func (x *ObjectStoreStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ObjectStoreStatus.ProtoReflect.Descriptor instead.
+func (*ObjectStoreStatus) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ObjectStoreStatus) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *ObjectStoreStatus) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+func (x *ObjectStoreStatus) GetBudgetBytes() uint64 {
+	if x != nil {
+		return x.BudgetBytes
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetUsedBytes() uint64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetPacks() uint64 {
+	if x != nil {
+		return x.Packs
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetReadBytes() uint64 {
+	if x != nil {
+		return x.ReadBytes
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetReadRequests() uint64 {
+	if x != nil {
+		return x.ReadRequests
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetUploadedBytes() uint64 {
+	if x != nil {
+		return x.UploadedBytes
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetDeletedBytes() uint64 {
+	if x != nil {
+		return x.DeletedBytes
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetBadPacks() uint64 {
+	if x != nil {
+		return x.BadPacks
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetErrors() uint64 {
+	if x != nil {
+		return x.Errors
+	}
+	return 0
+}
+
 // ClusterStatus is one node's view of the cluster.
 type ClusterStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -423,7 +577,7 @@ type ClusterStatus struct {
 
 func (x *ClusterStatus) Reset() {
 	*x = ClusterStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[2]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -435,7 +589,7 @@ func (x *ClusterStatus) String() string {
 func (*ClusterStatus) ProtoMessage() {}
 
 func (x *ClusterStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[2]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -448,7 +602,7 @@ func (x *ClusterStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterStatus.ProtoReflect.Descriptor instead.
 func (*ClusterStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{2}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ClusterStatus) GetCluster() string {
@@ -599,7 +753,7 @@ type ConfigValue struct {
 
 func (x *ConfigValue) Reset() {
 	*x = ConfigValue{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[3]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -611,7 +765,7 @@ func (x *ConfigValue) String() string {
 func (*ConfigValue) ProtoMessage() {}
 
 func (x *ConfigValue) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[3]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -624,7 +778,7 @@ func (x *ConfigValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigValue.ProtoReflect.Descriptor instead.
 func (*ConfigValue) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{3}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ConfigValue) GetName() string {
@@ -657,7 +811,7 @@ type ListTiersRequest struct {
 
 func (x *ListTiersRequest) Reset() {
 	*x = ListTiersRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[4]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -669,7 +823,7 @@ func (x *ListTiersRequest) String() string {
 func (*ListTiersRequest) ProtoMessage() {}
 
 func (x *ListTiersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[4]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -682,7 +836,7 @@ func (x *ListTiersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTiersRequest.ProtoReflect.Descriptor instead.
 func (*ListTiersRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
 // ListTiersResponse is the response of ListTiers.
@@ -696,7 +850,7 @@ type ListTiersResponse struct {
 
 func (x *ListTiersResponse) Reset() {
 	*x = ListTiersResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[5]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -708,7 +862,7 @@ func (x *ListTiersResponse) String() string {
 func (*ListTiersResponse) ProtoMessage() {}
 
 func (x *ListTiersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[5]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -721,7 +875,7 @@ func (x *ListTiersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTiersResponse.ProtoReflect.Descriptor instead.
 func (*ListTiersResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ListTiersResponse) GetTiers() []*TierStatus {
@@ -787,7 +941,7 @@ type TierStatus struct {
 
 func (x *TierStatus) Reset() {
 	*x = TierStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[6]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -799,7 +953,7 @@ func (x *TierStatus) String() string {
 func (*TierStatus) ProtoMessage() {}
 
 func (x *TierStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[6]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -812,7 +966,7 @@ func (x *TierStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStatus.ProtoReflect.Descriptor instead.
 func (*TierStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *TierStatus) GetTier() Tier {
@@ -995,7 +1149,7 @@ type PoolStatus struct {
 
 func (x *PoolStatus) Reset() {
 	*x = PoolStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1007,7 +1161,7 @@ func (x *PoolStatus) String() string {
 func (*PoolStatus) ProtoMessage() {}
 
 func (x *PoolStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1020,7 +1174,7 @@ func (x *PoolStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoolStatus.ProtoReflect.Descriptor instead.
 func (*PoolStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PoolStatus) GetSpillBandwidth() uint64 {
@@ -1097,7 +1251,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1109,7 +1263,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1122,7 +1276,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DiskStatus) GetPath() string {
@@ -1251,7 +1405,7 @@ type ListBlocksRequest struct {
 
 func (x *ListBlocksRequest) Reset() {
 	*x = ListBlocksRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1263,7 +1417,7 @@ func (x *ListBlocksRequest) String() string {
 func (*ListBlocksRequest) ProtoMessage() {}
 
 func (x *ListBlocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1276,7 +1430,7 @@ func (x *ListBlocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlocksRequest.ProtoReflect.Descriptor instead.
 func (*ListBlocksRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListBlocksRequest) GetNamespaceId() []byte {
@@ -1334,7 +1488,7 @@ type ListBlocksResponse struct {
 
 func (x *ListBlocksResponse) Reset() {
 	*x = ListBlocksResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1346,7 +1500,7 @@ func (x *ListBlocksResponse) String() string {
 func (*ListBlocksResponse) ProtoMessage() {}
 
 func (x *ListBlocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1359,7 +1513,7 @@ func (x *ListBlocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlocksResponse.ProtoReflect.Descriptor instead.
 func (*ListBlocksResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListBlocksResponse) GetBlocks() []*BlockInfo {
@@ -1390,7 +1544,7 @@ type GetBlockRequest struct {
 
 func (x *GetBlockRequest) Reset() {
 	*x = GetBlockRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1402,7 +1556,7 @@ func (x *GetBlockRequest) String() string {
 func (*GetBlockRequest) ProtoMessage() {}
 
 func (x *GetBlockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1415,7 +1569,7 @@ func (x *GetBlockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBlockRequest.ProtoReflect.Descriptor instead.
 func (*GetBlockRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetBlockRequest) GetBlockHash() string {
@@ -1445,7 +1599,7 @@ type GetBlockResponse struct {
 
 func (x *GetBlockResponse) Reset() {
 	*x = GetBlockResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1457,7 +1611,7 @@ func (x *GetBlockResponse) String() string {
 func (*GetBlockResponse) ProtoMessage() {}
 
 func (x *GetBlockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1470,7 +1624,7 @@ func (x *GetBlockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBlockResponse.ProtoReflect.Descriptor instead.
 func (*GetBlockResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetBlockResponse) GetBlock() *BlockInfo {
@@ -1522,7 +1676,7 @@ type BlockInfo struct {
 
 func (x *BlockInfo) Reset() {
 	*x = BlockInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1534,7 +1688,7 @@ func (x *BlockInfo) String() string {
 func (*BlockInfo) ProtoMessage() {}
 
 func (x *BlockInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1547,7 +1701,7 @@ func (x *BlockInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockInfo.ProtoReflect.Descriptor instead.
 func (*BlockInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BlockInfo) GetNamespaceId() []byte {
@@ -1666,7 +1820,7 @@ type PageInfo struct {
 
 func (x *PageInfo) Reset() {
 	*x = PageInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1678,7 +1832,7 @@ func (x *PageInfo) String() string {
 func (*PageInfo) ProtoMessage() {}
 
 func (x *PageInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1691,7 +1845,7 @@ func (x *PageInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageInfo.ProtoReflect.Descriptor instead.
 func (*PageInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PageInfo) GetPart() uint32 {
@@ -1781,7 +1935,7 @@ type AttachmentInfo struct {
 
 func (x *AttachmentInfo) Reset() {
 	*x = AttachmentInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1793,7 +1947,7 @@ func (x *AttachmentInfo) String() string {
 func (*AttachmentInfo) ProtoMessage() {}
 
 func (x *AttachmentInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1806,7 +1960,7 @@ func (x *AttachmentInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachmentInfo.ProtoReflect.Descriptor instead.
 func (*AttachmentInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AttachmentInfo) GetId() string {
@@ -1899,7 +2053,7 @@ type InitClusterRequest struct {
 
 func (x *InitClusterRequest) Reset() {
 	*x = InitClusterRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1911,7 +2065,7 @@ func (x *InitClusterRequest) String() string {
 func (*InitClusterRequest) ProtoMessage() {}
 
 func (x *InitClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1924,7 +2078,7 @@ func (x *InitClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitClusterRequest.ProtoReflect.Descriptor instead.
 func (*InitClusterRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *InitClusterRequest) GetExpect() uint32 {
@@ -1956,7 +2110,7 @@ type InitClusterResponse struct {
 
 func (x *InitClusterResponse) Reset() {
 	*x = InitClusterResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1968,7 +2122,7 @@ func (x *InitClusterResponse) String() string {
 func (*InitClusterResponse) ProtoMessage() {}
 
 func (x *InitClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1981,7 +2135,7 @@ func (x *InitClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitClusterResponse.ProtoReflect.Descriptor instead.
 func (*InitClusterResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *InitClusterResponse) GetCluster() string {
@@ -2016,7 +2170,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2028,7 +2182,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2041,7 +2195,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RemoveNodeRequest) GetNode() string {
@@ -2064,7 +2218,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2076,7 +2230,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2089,7 +2243,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RemoveNodeResponse) GetNode() []byte {
@@ -2115,7 +2269,7 @@ type GetHealthRequest struct {
 
 func (x *GetHealthRequest) Reset() {
 	*x = GetHealthRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2127,7 +2281,7 @@ func (x *GetHealthRequest) String() string {
 func (*GetHealthRequest) ProtoMessage() {}
 
 func (x *GetHealthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2140,7 +2294,7 @@ func (x *GetHealthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHealthRequest.ProtoReflect.Descriptor instead.
 func (*GetHealthRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 // GetHealthResponse is the response of GetHealth.
@@ -2168,7 +2322,7 @@ type GetHealthResponse struct {
 
 func (x *GetHealthResponse) Reset() {
 	*x = GetHealthResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2180,7 +2334,7 @@ func (x *GetHealthResponse) String() string {
 func (*GetHealthResponse) ProtoMessage() {}
 
 func (x *GetHealthResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2193,7 +2347,7 @@ func (x *GetHealthResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHealthResponse.ProtoReflect.Descriptor instead.
 func (*GetHealthResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetHealthResponse) GetProblems() []string {
@@ -2261,7 +2415,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2273,7 +2427,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2286,7 +2440,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 // ListNodesResponse is the response of ListNodes.
@@ -2300,7 +2454,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2312,7 +2466,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2325,7 +2479,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -2381,14 +2535,16 @@ type NodeStatus struct {
 	// One line per broken link between it and a live node, according to its recent probes.
 	BrokenLinks []string `protobuf:"bytes,19,rep,name=broken_links,json=brokenLinks,proto3" json:"broken_links,omitempty"`
 	// Why its view of the cluster may be out of date. Empty: it is current, or did not respond in time.
-	StaleReason   string `protobuf:"bytes,20,opt,name=stale_reason,json=staleReason,proto3" json:"stale_reason,omitempty"`
+	StaleReason string `protobuf:"bytes,20,opt,name=stale_reason,json=staleReason,proto3" json:"stale_reason,omitempty"`
+	// Absent without an object store.
+	ObjectStore   *ObjectStoreStatus `protobuf:"bytes,21,opt,name=object_store,json=objectStore,proto3" json:"object_store,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2400,7 +2556,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2413,7 +2569,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *NodeStatus) GetNode() []byte {
@@ -2570,6 +2726,13 @@ func (x *NodeStatus) GetStaleReason() string {
 	return ""
 }
 
+func (x *NodeStatus) GetObjectStore() *ObjectStoreStatus {
+	if x != nil {
+		return x.ObjectStore
+	}
+	return nil
+}
+
 // NodeTraffic holds a node's current load and its counters since startup.
 type NodeTraffic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2598,7 +2761,7 @@ type NodeTraffic struct {
 
 func (x *NodeTraffic) Reset() {
 	*x = NodeTraffic{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2610,7 +2773,7 @@ func (x *NodeTraffic) String() string {
 func (*NodeTraffic) ProtoMessage() {}
 
 func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2623,7 +2786,7 @@ func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeTraffic.ProtoReflect.Descriptor instead.
 func (*NodeTraffic) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *NodeTraffic) GetAttachments() uint32 {
@@ -2702,7 +2865,7 @@ type LatencyBucket struct {
 
 func (x *LatencyBucket) Reset() {
 	*x = LatencyBucket{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2714,7 +2877,7 @@ func (x *LatencyBucket) String() string {
 func (*LatencyBucket) ProtoMessage() {}
 
 func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2727,7 +2890,7 @@ func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyBucket.ProtoReflect.Descriptor instead.
 func (*LatencyBucket) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *LatencyBucket) GetMaxSeconds() float64 {
@@ -2759,7 +2922,7 @@ type ModelUsage struct {
 
 func (x *ModelUsage) Reset() {
 	*x = ModelUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2771,7 +2934,7 @@ func (x *ModelUsage) String() string {
 func (*ModelUsage) ProtoMessage() {}
 
 func (x *ModelUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2784,7 +2947,7 @@ func (x *ModelUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelUsage.ProtoReflect.Descriptor instead.
 func (*ModelUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ModelUsage) GetTenant() string {
@@ -2840,7 +3003,7 @@ type CacheUsage struct {
 
 func (x *CacheUsage) Reset() {
 	*x = CacheUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2852,7 +3015,7 @@ func (x *CacheUsage) String() string {
 func (*CacheUsage) ProtoMessage() {}
 
 func (x *CacheUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2865,7 +3028,7 @@ func (x *CacheUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheUsage.ProtoReflect.Descriptor instead.
 func (*CacheUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CacheUsage) GetRequestedTokens() uint64 {
@@ -2962,7 +3125,7 @@ type WaitTimes struct {
 
 func (x *WaitTimes) Reset() {
 	*x = WaitTimes{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2974,7 +3137,7 @@ func (x *WaitTimes) String() string {
 func (*WaitTimes) ProtoMessage() {}
 
 func (x *WaitTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2987,7 +3150,7 @@ func (x *WaitTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitTimes.ProtoReflect.Descriptor instead.
 func (*WaitTimes) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *WaitTimes) GetQueue() *durationpb.Duration {
@@ -3042,7 +3205,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3054,7 +3217,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3067,7 +3230,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ExplainRequest) GetNamespaceId() []byte {
@@ -3131,7 +3294,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3143,7 +3306,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3156,7 +3319,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ExplainResponse) GetNamespaceId() []byte {
@@ -3213,7 +3376,7 @@ type BlockExplanation struct {
 
 func (x *BlockExplanation) Reset() {
 	*x = BlockExplanation{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3225,7 +3388,7 @@ func (x *BlockExplanation) String() string {
 func (*BlockExplanation) ProtoMessage() {}
 
 func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3238,7 +3401,7 @@ func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockExplanation.ProtoReflect.Descriptor instead.
 func (*BlockExplanation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *BlockExplanation) GetBlockHash() []byte {
@@ -3287,7 +3450,7 @@ type ListMissesRequest struct {
 
 func (x *ListMissesRequest) Reset() {
 	*x = ListMissesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3299,7 +3462,7 @@ func (x *ListMissesRequest) String() string {
 func (*ListMissesRequest) ProtoMessage() {}
 
 func (x *ListMissesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3312,7 +3475,7 @@ func (x *ListMissesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMissesRequest.ProtoReflect.Descriptor instead.
 func (*ListMissesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListMissesRequest) GetSelector() *NamespaceSelector {
@@ -3335,7 +3498,7 @@ type ListMissesResponse struct {
 
 func (x *ListMissesResponse) Reset() {
 	*x = ListMissesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3347,7 +3510,7 @@ func (x *ListMissesResponse) String() string {
 func (*ListMissesResponse) ProtoMessage() {}
 
 func (x *ListMissesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3360,7 +3523,7 @@ func (x *ListMissesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMissesResponse.ProtoReflect.Descriptor instead.
 func (*ListMissesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListMissesResponse) GetMisses() []*PromptMiss {
@@ -3404,7 +3567,7 @@ type PromptMiss struct {
 
 func (x *PromptMiss) Reset() {
 	*x = PromptMiss{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3416,7 +3579,7 @@ func (x *PromptMiss) String() string {
 func (*PromptMiss) ProtoMessage() {}
 
 func (x *PromptMiss) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3429,7 +3592,7 @@ func (x *PromptMiss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromptMiss.ProtoReflect.Descriptor instead.
 func (*PromptMiss) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PromptMiss) GetAt() *timestamppb.Timestamp {
@@ -3504,7 +3667,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3516,7 +3679,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3529,7 +3692,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 // SaveSnapshotResponse is one chunk of a snapshot.
@@ -3543,7 +3706,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3555,7 +3718,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3568,7 +3731,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -3589,7 +3752,7 @@ type RestoreSnapshotRequest struct {
 
 func (x *RestoreSnapshotRequest) Reset() {
 	*x = RestoreSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3601,7 +3764,7 @@ func (x *RestoreSnapshotRequest) String() string {
 func (*RestoreSnapshotRequest) ProtoMessage() {}
 
 func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3614,7 +3777,7 @@ func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RestoreSnapshotRequest) GetData() []byte {
@@ -3637,7 +3800,7 @@ type RestoreSnapshotResponse struct {
 
 func (x *RestoreSnapshotResponse) Reset() {
 	*x = RestoreSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3649,7 +3812,7 @@ func (x *RestoreSnapshotResponse) String() string {
 func (*RestoreSnapshotResponse) ProtoMessage() {}
 
 func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3662,7 +3825,7 @@ func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RestoreSnapshotResponse) GetNodes() uint32 {
@@ -3696,7 +3859,7 @@ type PlannedStep struct {
 
 func (x *PlannedStep) Reset() {
 	*x = PlannedStep{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3708,7 +3871,7 @@ func (x *PlannedStep) String() string {
 func (*PlannedStep) ProtoMessage() {}
 
 func (x *PlannedStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3721,7 +3884,7 @@ func (x *PlannedStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedStep.ProtoReflect.Descriptor instead.
 func (*PlannedStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PlannedStep) GetStep() *PlanStep {
@@ -3770,7 +3933,7 @@ type UnplacedData struct {
 
 func (x *UnplacedData) Reset() {
 	*x = UnplacedData{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3782,7 +3945,7 @@ func (x *UnplacedData) String() string {
 func (*UnplacedData) ProtoMessage() {}
 
 func (x *UnplacedData) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3795,7 +3958,7 @@ func (x *UnplacedData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnplacedData.ProtoReflect.Descriptor instead.
 func (*UnplacedData) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *UnplacedData) GetSession() string {
@@ -3845,7 +4008,7 @@ type PlanProposal struct {
 
 func (x *PlanProposal) Reset() {
 	*x = PlanProposal{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3857,7 +4020,7 @@ func (x *PlanProposal) String() string {
 func (*PlanProposal) ProtoMessage() {}
 
 func (x *PlanProposal) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3870,7 +4033,7 @@ func (x *PlanProposal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProposal.ProtoReflect.Descriptor instead.
 func (*PlanProposal) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PlanProposal) GetSteps() []*PlannedStep {
@@ -3927,7 +4090,7 @@ type PlanProgress struct {
 
 func (x *PlanProgress) Reset() {
 	*x = PlanProgress{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3939,7 +4102,7 @@ func (x *PlanProgress) String() string {
 func (*PlanProgress) ProtoMessage() {}
 
 func (x *PlanProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3952,7 +4115,7 @@ func (x *PlanProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProgress.ProtoReflect.Descriptor instead.
 func (*PlanProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *PlanProgress) GetBytes() uint64 {
@@ -4007,7 +4170,7 @@ type PlanStatus struct {
 
 func (x *PlanStatus) Reset() {
 	*x = PlanStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4019,7 +4182,7 @@ func (x *PlanStatus) String() string {
 func (*PlanStatus) ProtoMessage() {}
 
 func (x *PlanStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4032,7 +4195,7 @@ func (x *PlanStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStatus.ProtoReflect.Descriptor instead.
 func (*PlanStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PlanStatus) GetRecord() *PlanRecord {
@@ -4078,7 +4241,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4090,7 +4253,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4103,7 +4266,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DrainNodeRequest) GetNode() string {
@@ -4143,7 +4306,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4155,7 +4318,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4168,7 +4331,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DrainNodeResponse) GetMessage() isDrainNodeResponse_Message {
@@ -4225,7 +4388,7 @@ type UndrainNodeRequest struct {
 
 func (x *UndrainNodeRequest) Reset() {
 	*x = UndrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4237,7 +4400,7 @@ func (x *UndrainNodeRequest) String() string {
 func (*UndrainNodeRequest) ProtoMessage() {}
 
 func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4250,7 +4413,7 @@ func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*UndrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *UndrainNodeRequest) GetNode() string {
@@ -4275,7 +4438,7 @@ type UndrainNodeResponse struct {
 
 func (x *UndrainNodeResponse) Reset() {
 	*x = UndrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4287,7 +4450,7 @@ func (x *UndrainNodeResponse) String() string {
 func (*UndrainNodeResponse) ProtoMessage() {}
 
 func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4300,7 +4463,7 @@ func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*UndrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *UndrainNodeResponse) GetNode() []byte {
@@ -4347,7 +4510,7 @@ type PlanRebalanceRequest struct {
 
 func (x *PlanRebalanceRequest) Reset() {
 	*x = PlanRebalanceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4359,7 +4522,7 @@ func (x *PlanRebalanceRequest) String() string {
 func (*PlanRebalanceRequest) ProtoMessage() {}
 
 func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4372,7 +4535,7 @@ func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceRequest.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PlanRebalanceRequest) GetWeightBytes() float64 {
@@ -4435,7 +4598,7 @@ type PlanRebalanceResponse struct {
 
 func (x *PlanRebalanceResponse) Reset() {
 	*x = PlanRebalanceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4447,7 +4610,7 @@ func (x *PlanRebalanceResponse) String() string {
 func (*PlanRebalanceResponse) ProtoMessage() {}
 
 func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4460,7 +4623,7 @@ func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceResponse.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PlanRebalanceResponse) GetProposal() *PlanProposal {
@@ -4483,7 +4646,7 @@ type ApplyPlanRequest struct {
 
 func (x *ApplyPlanRequest) Reset() {
 	*x = ApplyPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4495,7 +4658,7 @@ func (x *ApplyPlanRequest) String() string {
 func (*ApplyPlanRequest) ProtoMessage() {}
 
 func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4508,7 +4671,7 @@ func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ApplyPlanRequest) GetSteps() []*PlanStep {
@@ -4536,7 +4699,7 @@ type ApplyPlanResponse struct {
 
 func (x *ApplyPlanResponse) Reset() {
 	*x = ApplyPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4548,7 +4711,7 @@ func (x *ApplyPlanResponse) String() string {
 func (*ApplyPlanResponse) ProtoMessage() {}
 
 func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4561,7 +4724,7 @@ func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ApplyPlanResponse) GetPlan() []byte {
@@ -4584,7 +4747,7 @@ type GetPlanRequest struct {
 
 func (x *GetPlanRequest) Reset() {
 	*x = GetPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4596,7 +4759,7 @@ func (x *GetPlanRequest) String() string {
 func (*GetPlanRequest) ProtoMessage() {}
 
 func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4609,7 +4772,7 @@ func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GetPlanRequest) GetPlan() []byte {
@@ -4637,7 +4800,7 @@ type GetPlanResponse struct {
 
 func (x *GetPlanResponse) Reset() {
 	*x = GetPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4649,7 +4812,7 @@ func (x *GetPlanResponse) String() string {
 func (*GetPlanResponse) ProtoMessage() {}
 
 func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4662,7 +4825,7 @@ func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanResponse.ProtoReflect.Descriptor instead.
 func (*GetPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *GetPlanResponse) GetStatus() *PlanStatus {
@@ -4683,7 +4846,7 @@ type ListPlansRequest struct {
 
 func (x *ListPlansRequest) Reset() {
 	*x = ListPlansRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4695,7 +4858,7 @@ func (x *ListPlansRequest) String() string {
 func (*ListPlansRequest) ProtoMessage() {}
 
 func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4708,7 +4871,7 @@ func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansRequest.ProtoReflect.Descriptor instead.
 func (*ListPlansRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ListPlansRequest) GetIncludeEnded() bool {
@@ -4729,7 +4892,7 @@ type ListPlansResponse struct {
 
 func (x *ListPlansResponse) Reset() {
 	*x = ListPlansResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4741,7 +4904,7 @@ func (x *ListPlansResponse) String() string {
 func (*ListPlansResponse) ProtoMessage() {}
 
 func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4754,7 +4917,7 @@ func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansResponse.ProtoReflect.Descriptor instead.
 func (*ListPlansResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListPlansResponse) GetPlans() []*PlanStatus {
@@ -4775,7 +4938,7 @@ type CancelPlanRequest struct {
 
 func (x *CancelPlanRequest) Reset() {
 	*x = CancelPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4787,7 +4950,7 @@ func (x *CancelPlanRequest) String() string {
 func (*CancelPlanRequest) ProtoMessage() {}
 
 func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4800,7 +4963,7 @@ func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanRequest.ProtoReflect.Descriptor instead.
 func (*CancelPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *CancelPlanRequest) GetPlan() []byte {
@@ -4821,7 +4984,7 @@ type CancelPlanResponse struct {
 
 func (x *CancelPlanResponse) Reset() {
 	*x = CancelPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4833,7 +4996,7 @@ func (x *CancelPlanResponse) String() string {
 func (*CancelPlanResponse) ProtoMessage() {}
 
 func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4846,7 +5009,7 @@ func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanResponse.ProtoReflect.Descriptor instead.
 func (*CancelPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *CancelPlanResponse) GetStatus() *PlanStatus {
@@ -4869,7 +5032,7 @@ type ListAuditRequest struct {
 
 func (x *ListAuditRequest) Reset() {
 	*x = ListAuditRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4881,7 +5044,7 @@ func (x *ListAuditRequest) String() string {
 func (*ListAuditRequest) ProtoMessage() {}
 
 func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4894,7 +5057,7 @@ func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditRequest.ProtoReflect.Descriptor instead.
 func (*ListAuditRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListAuditRequest) GetSince() *timestamppb.Timestamp {
@@ -4922,7 +5085,7 @@ type ListAuditResponse struct {
 
 func (x *ListAuditResponse) Reset() {
 	*x = ListAuditResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4934,7 +5097,7 @@ func (x *ListAuditResponse) String() string {
 func (*ListAuditResponse) ProtoMessage() {}
 
 func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4947,7 +5110,7 @@ func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditResponse.ProtoReflect.Descriptor instead.
 func (*ListAuditResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListAuditResponse) GetRecords() []*AuditRecord {
@@ -4972,7 +5135,7 @@ type RecordTraceRequest struct {
 
 func (x *RecordTraceRequest) Reset() {
 	*x = RecordTraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4984,7 +5147,7 @@ func (x *RecordTraceRequest) String() string {
 func (*RecordTraceRequest) ProtoMessage() {}
 
 func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4997,7 +5160,7 @@ func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceRequest.ProtoReflect.Descriptor instead.
 func (*RecordTraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RecordTraceRequest) GetSelector() *NamespaceSelector {
@@ -5036,7 +5199,7 @@ type RecordTraceResponse struct {
 
 func (x *RecordTraceResponse) Reset() {
 	*x = RecordTraceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5048,7 +5211,7 @@ func (x *RecordTraceResponse) String() string {
 func (*RecordTraceResponse) ProtoMessage() {}
 
 func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5061,7 +5224,7 @@ func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceResponse.ProtoReflect.Descriptor instead.
 func (*RecordTraceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RecordTraceResponse) GetRequest() *TraceRequest {
@@ -5102,7 +5265,7 @@ type TraceRequest struct {
 
 func (x *TraceRequest) Reset() {
 	*x = TraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5114,7 +5277,7 @@ func (x *TraceRequest) String() string {
 func (*TraceRequest) ProtoMessage() {}
 
 func (x *TraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5127,7 +5290,7 @@ func (x *TraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRequest.ProtoReflect.Descriptor instead.
 func (*TraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *TraceRequest) GetTimestampMs() uint32 {
@@ -5171,7 +5334,7 @@ type VerifyClaimsRequest struct {
 
 func (x *VerifyClaimsRequest) Reset() {
 	*x = VerifyClaimsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5183,7 +5346,7 @@ func (x *VerifyClaimsRequest) String() string {
 func (*VerifyClaimsRequest) ProtoMessage() {}
 
 func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5196,7 +5359,7 @@ func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *VerifyClaimsRequest) GetNode() []byte {
@@ -5232,7 +5395,7 @@ type VerifyClaimsResponse struct {
 
 func (x *VerifyClaimsResponse) Reset() {
 	*x = VerifyClaimsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5244,7 +5407,7 @@ func (x *VerifyClaimsResponse) String() string {
 func (*VerifyClaimsResponse) ProtoMessage() {}
 
 func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5257,7 +5420,7 @@ func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsResponse.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *VerifyClaimsResponse) GetBlocks() uint64 {
@@ -5313,7 +5476,7 @@ type ScrubPagesRequest struct {
 
 func (x *ScrubPagesRequest) Reset() {
 	*x = ScrubPagesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5325,7 +5488,7 @@ func (x *ScrubPagesRequest) String() string {
 func (*ScrubPagesRequest) ProtoMessage() {}
 
 func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5338,7 +5501,7 @@ func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesRequest.ProtoReflect.Descriptor instead.
 func (*ScrubPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ScrubPagesRequest) GetNode() []byte {
@@ -5390,7 +5553,7 @@ type ScrubPagesResponse struct {
 
 func (x *ScrubPagesResponse) Reset() {
 	*x = ScrubPagesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5402,7 +5565,7 @@ func (x *ScrubPagesResponse) String() string {
 func (*ScrubPagesResponse) ProtoMessage() {}
 
 func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5415,7 +5578,7 @@ func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesResponse.ProtoReflect.Descriptor instead.
 func (*ScrubPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ScrubPagesResponse) GetNextCursor() uint64 {
@@ -5471,7 +5634,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5483,7 +5646,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5496,7 +5659,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ListNamespacesRequest) GetSelector() *NamespaceSelector {
@@ -5523,7 +5686,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5535,7 +5698,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5548,7 +5711,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceStatus {
@@ -5598,7 +5761,7 @@ type StorageUsage struct {
 
 func (x *StorageUsage) Reset() {
 	*x = StorageUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5610,7 +5773,7 @@ func (x *StorageUsage) String() string {
 func (*StorageUsage) ProtoMessage() {}
 
 func (x *StorageUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5623,7 +5786,7 @@ func (x *StorageUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageUsage.ProtoReflect.Descriptor instead.
 func (*StorageUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *StorageUsage) GetBlocks() uint64 {
@@ -5686,7 +5849,7 @@ type NamespaceStatus struct {
 
 func (x *NamespaceStatus) Reset() {
 	*x = NamespaceStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5698,7 +5861,7 @@ func (x *NamespaceStatus) String() string {
 func (*NamespaceStatus) ProtoMessage() {}
 
 func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5711,7 +5874,7 @@ func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceStatus.ProtoReflect.Descriptor instead.
 func (*NamespaceStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *NamespaceStatus) GetNamespaceId() []byte {
@@ -5779,7 +5942,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5791,7 +5954,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5804,7 +5967,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 // ListTenantsResponse is the response of ListTenants.
@@ -5822,7 +5985,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5834,7 +5997,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5847,7 +6010,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*TenantStatus {
@@ -5892,7 +6055,7 @@ type EngineURL struct {
 
 func (x *EngineURL) Reset() {
 	*x = EngineURL{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5904,7 +6067,7 @@ func (x *EngineURL) String() string {
 func (*EngineURL) ProtoMessage() {}
 
 func (x *EngineURL) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5917,7 +6080,7 @@ func (x *EngineURL) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EngineURL.ProtoReflect.Descriptor instead.
 func (*EngineURL) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *EngineURL) GetTenant() string {
@@ -5984,7 +6147,7 @@ type TenantStatus struct {
 
 func (x *TenantStatus) Reset() {
 	*x = TenantStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5996,7 +6159,7 @@ func (x *TenantStatus) String() string {
 func (*TenantStatus) ProtoMessage() {}
 
 func (x *TenantStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6009,7 +6172,7 @@ func (x *TenantStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStatus.ProtoReflect.Descriptor instead.
 func (*TenantStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *TenantStatus) GetName() string {
@@ -6067,7 +6230,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6079,7 +6242,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6092,7 +6255,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *PurgeRequest) GetSelector() *NamespaceSelector {
@@ -6120,7 +6283,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6132,7 +6295,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6145,7 +6308,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *PurgeResponse) GetGeneration() uint64 {
@@ -6166,7 +6329,7 @@ type GetPurgeStatusRequest struct {
 
 func (x *GetPurgeStatusRequest) Reset() {
 	*x = GetPurgeStatusRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6178,7 +6341,7 @@ func (x *GetPurgeStatusRequest) String() string {
 func (*GetPurgeStatusRequest) ProtoMessage() {}
 
 func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6191,7 +6354,7 @@ func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *GetPurgeStatusRequest) GetGeneration() uint64 {
@@ -6214,7 +6377,7 @@ type GetPurgeStatusResponse struct {
 
 func (x *GetPurgeStatusResponse) Reset() {
 	*x = GetPurgeStatusResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6226,7 +6389,7 @@ func (x *GetPurgeStatusResponse) String() string {
 func (*GetPurgeStatusResponse) ProtoMessage() {}
 
 func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6239,7 +6402,7 @@ func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *GetPurgeStatusResponse) GetGeneration() uint64 {
@@ -6280,7 +6443,7 @@ type NodePurgeStatus struct {
 
 func (x *NodePurgeStatus) Reset() {
 	*x = NodePurgeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6292,7 +6455,7 @@ func (x *NodePurgeStatus) String() string {
 func (*NodePurgeStatus) ProtoMessage() {}
 
 func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6305,7 +6468,7 @@ func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodePurgeStatus.ProtoReflect.Descriptor instead.
 func (*NodePurgeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *NodePurgeStatus) GetNode() []byte {
@@ -6362,7 +6525,7 @@ var File_kvtier_v1_admin_proto protoreflect.FileDescriptor
 const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x15kvtier/v1/admin.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x12\n" +
-	"\x10GetStatusRequest\"\xa1\x06\n" +
+	"\x10GetStatusRequest\"\xe2\x06\n" +
 	"\x11GetStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
@@ -6386,10 +6549,27 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x06config\x18\r \x03(\v2\x16.kvtier.v1.ConfigValueR\x06config\x12+\n" +
 	"\x05tiers\x18\x0e \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\x122\n" +
 	"\acluster\x18\x0f \x01(\v2\x18.kvtier.v1.ClusterStatusR\acluster\x123\n" +
-	"\aclients\x18\x10 \x03(\v2\x19.kvtier.v1.AttachmentInfoR\aclients\x1a;\n" +
+	"\aclients\x18\x10 \x03(\v2\x19.kvtier.v1.AttachmentInfoR\aclients\x12?\n" +
+	"\fobject_store\x18\x11 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\x1a;\n" +
 	"\rCountersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xd6\x04\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xf2\x02\n" +
+	"\x11ObjectStoreStatus\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x18\n" +
+	"\aproblem\x18\x03 \x01(\tR\aproblem\x12!\n" +
+	"\fbudget_bytes\x18\x04 \x01(\x04R\vbudgetBytes\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x05 \x01(\x04R\tusedBytes\x12\x14\n" +
+	"\x05packs\x18\x06 \x01(\x04R\x05packs\x12\x1d\n" +
+	"\n" +
+	"read_bytes\x18\a \x01(\x04R\treadBytes\x12#\n" +
+	"\rread_requests\x18\b \x01(\x04R\freadRequests\x12%\n" +
+	"\x0euploaded_bytes\x18\t \x01(\x04R\ruploadedBytes\x12#\n" +
+	"\rdeleted_bytes\x18\n" +
+	" \x01(\x04R\fdeletedBytes\x12\x1b\n" +
+	"\tbad_packs\x18\v \x01(\x04R\bbadPacks\x12\x16\n" +
+	"\x06errors\x18\f \x01(\x04R\x06errors\"\xd6\x04\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -6557,7 +6737,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\ahealthy\x18\b \x01(\bR\ahealthy\"\x12\n" +
 	"\x10ListNodesRequest\"@\n" +
 	"\x11ListNodesResponse\x12+\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xc3\x05\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\x84\x06\n" +
 	"\n" +
 	"NodeStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
@@ -6584,7 +6764,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\tnot_ready\x18\x1e \x01(\tR\bnotReady\x12\x18\n" +
 	"\adrained\x18\x1f \x01(\bR\adrained\x12!\n" +
 	"\fbroken_links\x18\x13 \x03(\tR\vbrokenLinks\x12!\n" +
-	"\fstale_reason\x18\x14 \x01(\tR\vstaleReason\"\xef\x02\n" +
+	"\fstale_reason\x18\x14 \x01(\tR\vstaleReason\x12?\n" +
+	"\fobject_store\x18\x15 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\"\xef\x02\n" +
 	"\vNodeTraffic\x12 \n" +
 	"\vattachments\x18\x01 \x01(\rR\vattachments\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\x04R\x06leases\x12\x18\n" +
@@ -6925,238 +7106,241 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 83)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 84)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Verdict)(0),                    // 0: kvtier.v1.Verdict
 	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
 	(*GetStatusResponse)(nil),       // 2: kvtier.v1.GetStatusResponse
-	(*ClusterStatus)(nil),           // 3: kvtier.v1.ClusterStatus
-	(*ConfigValue)(nil),             // 4: kvtier.v1.ConfigValue
-	(*ListTiersRequest)(nil),        // 5: kvtier.v1.ListTiersRequest
-	(*ListTiersResponse)(nil),       // 6: kvtier.v1.ListTiersResponse
-	(*TierStatus)(nil),              // 7: kvtier.v1.TierStatus
-	(*PoolStatus)(nil),              // 8: kvtier.v1.PoolStatus
-	(*DiskStatus)(nil),              // 9: kvtier.v1.DiskStatus
-	(*ListBlocksRequest)(nil),       // 10: kvtier.v1.ListBlocksRequest
-	(*ListBlocksResponse)(nil),      // 11: kvtier.v1.ListBlocksResponse
-	(*GetBlockRequest)(nil),         // 12: kvtier.v1.GetBlockRequest
-	(*GetBlockResponse)(nil),        // 13: kvtier.v1.GetBlockResponse
-	(*BlockInfo)(nil),               // 14: kvtier.v1.BlockInfo
-	(*PageInfo)(nil),                // 15: kvtier.v1.PageInfo
-	(*AttachmentInfo)(nil),          // 16: kvtier.v1.AttachmentInfo
-	(*InitClusterRequest)(nil),      // 17: kvtier.v1.InitClusterRequest
-	(*InitClusterResponse)(nil),     // 18: kvtier.v1.InitClusterResponse
-	(*RemoveNodeRequest)(nil),       // 19: kvtier.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),      // 20: kvtier.v1.RemoveNodeResponse
-	(*GetHealthRequest)(nil),        // 21: kvtier.v1.GetHealthRequest
-	(*GetHealthResponse)(nil),       // 22: kvtier.v1.GetHealthResponse
-	(*ListNodesRequest)(nil),        // 23: kvtier.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 24: kvtier.v1.ListNodesResponse
-	(*NodeStatus)(nil),              // 25: kvtier.v1.NodeStatus
-	(*NodeTraffic)(nil),             // 26: kvtier.v1.NodeTraffic
-	(*LatencyBucket)(nil),           // 27: kvtier.v1.LatencyBucket
-	(*ModelUsage)(nil),              // 28: kvtier.v1.ModelUsage
-	(*CacheUsage)(nil),              // 29: kvtier.v1.CacheUsage
-	(*WaitTimes)(nil),               // 30: kvtier.v1.WaitTimes
-	(*ExplainRequest)(nil),          // 31: kvtier.v1.ExplainRequest
-	(*ExplainResponse)(nil),         // 32: kvtier.v1.ExplainResponse
-	(*BlockExplanation)(nil),        // 33: kvtier.v1.BlockExplanation
-	(*ListMissesRequest)(nil),       // 34: kvtier.v1.ListMissesRequest
-	(*ListMissesResponse)(nil),      // 35: kvtier.v1.ListMissesResponse
-	(*PromptMiss)(nil),              // 36: kvtier.v1.PromptMiss
-	(*SaveSnapshotRequest)(nil),     // 37: kvtier.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),    // 38: kvtier.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),  // 39: kvtier.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil), // 40: kvtier.v1.RestoreSnapshotResponse
-	(*PlannedStep)(nil),             // 41: kvtier.v1.PlannedStep
-	(*UnplacedData)(nil),            // 42: kvtier.v1.UnplacedData
-	(*PlanProposal)(nil),            // 43: kvtier.v1.PlanProposal
-	(*PlanProgress)(nil),            // 44: kvtier.v1.PlanProgress
-	(*PlanStatus)(nil),              // 45: kvtier.v1.PlanStatus
-	(*DrainNodeRequest)(nil),        // 46: kvtier.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),       // 47: kvtier.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),      // 48: kvtier.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),     // 49: kvtier.v1.UndrainNodeResponse
-	(*PlanRebalanceRequest)(nil),    // 50: kvtier.v1.PlanRebalanceRequest
-	(*PlanRebalanceResponse)(nil),   // 51: kvtier.v1.PlanRebalanceResponse
-	(*ApplyPlanRequest)(nil),        // 52: kvtier.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),       // 53: kvtier.v1.ApplyPlanResponse
-	(*GetPlanRequest)(nil),          // 54: kvtier.v1.GetPlanRequest
-	(*GetPlanResponse)(nil),         // 55: kvtier.v1.GetPlanResponse
-	(*ListPlansRequest)(nil),        // 56: kvtier.v1.ListPlansRequest
-	(*ListPlansResponse)(nil),       // 57: kvtier.v1.ListPlansResponse
-	(*CancelPlanRequest)(nil),       // 58: kvtier.v1.CancelPlanRequest
-	(*CancelPlanResponse)(nil),      // 59: kvtier.v1.CancelPlanResponse
-	(*ListAuditRequest)(nil),        // 60: kvtier.v1.ListAuditRequest
-	(*ListAuditResponse)(nil),       // 61: kvtier.v1.ListAuditResponse
-	(*RecordTraceRequest)(nil),      // 62: kvtier.v1.RecordTraceRequest
-	(*RecordTraceResponse)(nil),     // 63: kvtier.v1.RecordTraceResponse
-	(*TraceRequest)(nil),            // 64: kvtier.v1.TraceRequest
-	(*VerifyClaimsRequest)(nil),     // 65: kvtier.v1.VerifyClaimsRequest
-	(*VerifyClaimsResponse)(nil),    // 66: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesRequest)(nil),       // 67: kvtier.v1.ScrubPagesRequest
-	(*ScrubPagesResponse)(nil),      // 68: kvtier.v1.ScrubPagesResponse
-	(*ListNamespacesRequest)(nil),   // 69: kvtier.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 70: kvtier.v1.ListNamespacesResponse
-	(*StorageUsage)(nil),            // 71: kvtier.v1.StorageUsage
-	(*NamespaceStatus)(nil),         // 72: kvtier.v1.NamespaceStatus
-	(*ListTenantsRequest)(nil),      // 73: kvtier.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),     // 74: kvtier.v1.ListTenantsResponse
-	(*EngineURL)(nil),               // 75: kvtier.v1.EngineURL
-	(*TenantStatus)(nil),            // 76: kvtier.v1.TenantStatus
-	(*PurgeRequest)(nil),            // 77: kvtier.v1.PurgeRequest
-	(*PurgeResponse)(nil),           // 78: kvtier.v1.PurgeResponse
-	(*GetPurgeStatusRequest)(nil),   // 79: kvtier.v1.GetPurgeStatusRequest
-	(*GetPurgeStatusResponse)(nil),  // 80: kvtier.v1.GetPurgeStatusResponse
-	(*NodePurgeStatus)(nil),         // 81: kvtier.v1.NodePurgeStatus
-	nil,                             // 82: kvtier.v1.GetStatusResponse.CountersEntry
-	nil,                             // 83: kvtier.v1.CacheUsage.MissedTokensEntry
-	(*timestamppb.Timestamp)(nil),   // 84: google.protobuf.Timestamp
-	(Tier)(0),                       // 85: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 86: google.protobuf.Duration
-	(*NamespaceSelector)(nil),       // 87: kvtier.v1.NamespaceSelector
-	(Reason)(0),                     // 88: kvtier.v1.Reason
-	(*PlanStep)(nil),                // 89: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 90: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 91: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 92: kvtier.v1.AuditRecord
+	(*ObjectStoreStatus)(nil),       // 3: kvtier.v1.ObjectStoreStatus
+	(*ClusterStatus)(nil),           // 4: kvtier.v1.ClusterStatus
+	(*ConfigValue)(nil),             // 5: kvtier.v1.ConfigValue
+	(*ListTiersRequest)(nil),        // 6: kvtier.v1.ListTiersRequest
+	(*ListTiersResponse)(nil),       // 7: kvtier.v1.ListTiersResponse
+	(*TierStatus)(nil),              // 8: kvtier.v1.TierStatus
+	(*PoolStatus)(nil),              // 9: kvtier.v1.PoolStatus
+	(*DiskStatus)(nil),              // 10: kvtier.v1.DiskStatus
+	(*ListBlocksRequest)(nil),       // 11: kvtier.v1.ListBlocksRequest
+	(*ListBlocksResponse)(nil),      // 12: kvtier.v1.ListBlocksResponse
+	(*GetBlockRequest)(nil),         // 13: kvtier.v1.GetBlockRequest
+	(*GetBlockResponse)(nil),        // 14: kvtier.v1.GetBlockResponse
+	(*BlockInfo)(nil),               // 15: kvtier.v1.BlockInfo
+	(*PageInfo)(nil),                // 16: kvtier.v1.PageInfo
+	(*AttachmentInfo)(nil),          // 17: kvtier.v1.AttachmentInfo
+	(*InitClusterRequest)(nil),      // 18: kvtier.v1.InitClusterRequest
+	(*InitClusterResponse)(nil),     // 19: kvtier.v1.InitClusterResponse
+	(*RemoveNodeRequest)(nil),       // 20: kvtier.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),      // 21: kvtier.v1.RemoveNodeResponse
+	(*GetHealthRequest)(nil),        // 22: kvtier.v1.GetHealthRequest
+	(*GetHealthResponse)(nil),       // 23: kvtier.v1.GetHealthResponse
+	(*ListNodesRequest)(nil),        // 24: kvtier.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 25: kvtier.v1.ListNodesResponse
+	(*NodeStatus)(nil),              // 26: kvtier.v1.NodeStatus
+	(*NodeTraffic)(nil),             // 27: kvtier.v1.NodeTraffic
+	(*LatencyBucket)(nil),           // 28: kvtier.v1.LatencyBucket
+	(*ModelUsage)(nil),              // 29: kvtier.v1.ModelUsage
+	(*CacheUsage)(nil),              // 30: kvtier.v1.CacheUsage
+	(*WaitTimes)(nil),               // 31: kvtier.v1.WaitTimes
+	(*ExplainRequest)(nil),          // 32: kvtier.v1.ExplainRequest
+	(*ExplainResponse)(nil),         // 33: kvtier.v1.ExplainResponse
+	(*BlockExplanation)(nil),        // 34: kvtier.v1.BlockExplanation
+	(*ListMissesRequest)(nil),       // 35: kvtier.v1.ListMissesRequest
+	(*ListMissesResponse)(nil),      // 36: kvtier.v1.ListMissesResponse
+	(*PromptMiss)(nil),              // 37: kvtier.v1.PromptMiss
+	(*SaveSnapshotRequest)(nil),     // 38: kvtier.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),    // 39: kvtier.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),  // 40: kvtier.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil), // 41: kvtier.v1.RestoreSnapshotResponse
+	(*PlannedStep)(nil),             // 42: kvtier.v1.PlannedStep
+	(*UnplacedData)(nil),            // 43: kvtier.v1.UnplacedData
+	(*PlanProposal)(nil),            // 44: kvtier.v1.PlanProposal
+	(*PlanProgress)(nil),            // 45: kvtier.v1.PlanProgress
+	(*PlanStatus)(nil),              // 46: kvtier.v1.PlanStatus
+	(*DrainNodeRequest)(nil),        // 47: kvtier.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),       // 48: kvtier.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),      // 49: kvtier.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),     // 50: kvtier.v1.UndrainNodeResponse
+	(*PlanRebalanceRequest)(nil),    // 51: kvtier.v1.PlanRebalanceRequest
+	(*PlanRebalanceResponse)(nil),   // 52: kvtier.v1.PlanRebalanceResponse
+	(*ApplyPlanRequest)(nil),        // 53: kvtier.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),       // 54: kvtier.v1.ApplyPlanResponse
+	(*GetPlanRequest)(nil),          // 55: kvtier.v1.GetPlanRequest
+	(*GetPlanResponse)(nil),         // 56: kvtier.v1.GetPlanResponse
+	(*ListPlansRequest)(nil),        // 57: kvtier.v1.ListPlansRequest
+	(*ListPlansResponse)(nil),       // 58: kvtier.v1.ListPlansResponse
+	(*CancelPlanRequest)(nil),       // 59: kvtier.v1.CancelPlanRequest
+	(*CancelPlanResponse)(nil),      // 60: kvtier.v1.CancelPlanResponse
+	(*ListAuditRequest)(nil),        // 61: kvtier.v1.ListAuditRequest
+	(*ListAuditResponse)(nil),       // 62: kvtier.v1.ListAuditResponse
+	(*RecordTraceRequest)(nil),      // 63: kvtier.v1.RecordTraceRequest
+	(*RecordTraceResponse)(nil),     // 64: kvtier.v1.RecordTraceResponse
+	(*TraceRequest)(nil),            // 65: kvtier.v1.TraceRequest
+	(*VerifyClaimsRequest)(nil),     // 66: kvtier.v1.VerifyClaimsRequest
+	(*VerifyClaimsResponse)(nil),    // 67: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesRequest)(nil),       // 68: kvtier.v1.ScrubPagesRequest
+	(*ScrubPagesResponse)(nil),      // 69: kvtier.v1.ScrubPagesResponse
+	(*ListNamespacesRequest)(nil),   // 70: kvtier.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 71: kvtier.v1.ListNamespacesResponse
+	(*StorageUsage)(nil),            // 72: kvtier.v1.StorageUsage
+	(*NamespaceStatus)(nil),         // 73: kvtier.v1.NamespaceStatus
+	(*ListTenantsRequest)(nil),      // 74: kvtier.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),     // 75: kvtier.v1.ListTenantsResponse
+	(*EngineURL)(nil),               // 76: kvtier.v1.EngineURL
+	(*TenantStatus)(nil),            // 77: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 78: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 79: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 80: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 81: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 82: kvtier.v1.NodePurgeStatus
+	nil,                             // 83: kvtier.v1.GetStatusResponse.CountersEntry
+	nil,                             // 84: kvtier.v1.CacheUsage.MissedTokensEntry
+	(*timestamppb.Timestamp)(nil),   // 85: google.protobuf.Timestamp
+	(Tier)(0),                       // 86: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 87: google.protobuf.Duration
+	(*NamespaceSelector)(nil),       // 88: kvtier.v1.NamespaceSelector
+	(Reason)(0),                     // 89: kvtier.v1.Reason
+	(*PlanStep)(nil),                // 90: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 91: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 92: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 93: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	84,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	82,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
-	4,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
-	7,   // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
-	3,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
-	16,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
-	7,   // 6: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	85,  // 7: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
-	9,   // 8: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
-	7,   // 9: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	8,   // 10: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
-	85,  // 11: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	14,  // 12: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
-	14,  // 13: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
-	15,  // 14: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	85,  // 15: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	86,  // 16: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	86,  // 17: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	85,  // 18: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	86,  // 19: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	86,  // 20: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	25,  // 21: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	84,  // 22: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
-	7,   // 23: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	86,  // 24: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
-	26,  // 25: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	29,  // 26: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
-	28,  // 27: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
-	27,  // 28: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
-	29,  // 29: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
-	83,  // 30: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
-	30,  // 31: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
-	30,  // 32: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
-	86,  // 33: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
-	86,  // 34: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
-	86,  // 35: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
-	86,  // 36: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
-	84,  // 37: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
-	33,  // 38: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
-	0,   // 39: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	33,  // 40: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
-	87,  // 41: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	36,  // 42: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
-	84,  // 43: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
-	88,  // 44: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
-	89,  // 45: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	41,  // 46: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	42,  // 47: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
-	86,  // 48: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	86,  // 49: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	90,  // 50: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	44,  // 51: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	91,  // 52: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	43,  // 53: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	45,  // 54: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	91,  // 55: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	43,  // 56: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	89,  // 57: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	91,  // 58: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	45,  // 59: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	45,  // 60: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	45,  // 61: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	84,  // 62: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	92,  // 63: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	87,  // 64: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	86,  // 65: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
-	64,  // 66: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	87,  // 67: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	72,  // 68: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	71,  // 69: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	76,  // 70: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	75,  // 71: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
-	84,  // 72: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
-	71,  // 73: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	87,  // 74: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	81,  // 75: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
-	1,   // 76: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	5,   // 77: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	10,  // 78: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	12,  // 79: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	23,  // 80: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	17,  // 81: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	19,  // 82: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	21,  // 83: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	31,  // 84: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	34,  // 85: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
-	37,  // 86: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	39,  // 87: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	46,  // 88: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	48,  // 89: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	50,  // 90: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	52,  // 91: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	54,  // 92: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	56,  // 93: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	58,  // 94: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	60,  // 95: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	69,  // 96: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	73,  // 97: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	77,  // 98: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	79,  // 99: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	62,  // 100: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	65,  // 101: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	67,  // 102: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	2,   // 103: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	6,   // 104: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	11,  // 105: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	13,  // 106: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	24,  // 107: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	18,  // 108: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	20,  // 109: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	22,  // 110: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	32,  // 111: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	35,  // 112: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
-	38,  // 113: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	40,  // 114: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	47,  // 115: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	49,  // 116: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	51,  // 117: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	53,  // 118: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	55,  // 119: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	57,  // 120: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	59,  // 121: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	61,  // 122: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	70,  // 123: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	74,  // 124: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	78,  // 125: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	80,  // 126: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	63,  // 127: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	66,  // 128: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	68,  // 129: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	103, // [103:130] is the sub-list for method output_type
-	76,  // [76:103] is the sub-list for method input_type
-	76,  // [76:76] is the sub-list for extension type_name
-	76,  // [76:76] is the sub-list for extension extendee
-	0,   // [0:76] is the sub-list for field type_name
+	85,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	83,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	5,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
+	8,   // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
+	4,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
+	17,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
+	3,   // 6: kvtier.v1.GetStatusResponse.object_store:type_name -> kvtier.v1.ObjectStoreStatus
+	8,   // 7: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
+	86,  // 8: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	10,  // 9: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
+	8,   // 10: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
+	9,   // 11: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
+	86,  // 12: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	15,  // 13: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
+	15,  // 14: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
+	16,  // 15: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
+	86,  // 16: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	87,  // 17: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	87,  // 18: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	86,  // 19: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	87,  // 20: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	87,  // 21: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	26,  // 22: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	85,  // 23: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	8,   // 24: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
+	87,  // 25: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
+	27,  // 26: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	3,   // 27: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
+	30,  // 28: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
+	29,  // 29: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
+	28,  // 30: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
+	30,  // 31: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
+	84,  // 32: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	31,  // 33: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
+	31,  // 34: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
+	87,  // 35: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	87,  // 36: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	87,  // 37: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	87,  // 38: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	85,  // 39: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
+	34,  // 40: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	0,   // 41: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
+	34,  // 42: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
+	88,  // 43: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	37,  // 44: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
+	85,  // 45: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
+	89,  // 46: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
+	90,  // 47: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	42,  // 48: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	43,  // 49: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
+	87,  // 50: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	87,  // 51: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	91,  // 52: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	45,  // 53: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	92,  // 54: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	44,  // 55: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	46,  // 56: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	92,  // 57: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	44,  // 58: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	90,  // 59: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	92,  // 60: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	46,  // 61: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	46,  // 62: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	46,  // 63: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	85,  // 64: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	93,  // 65: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	88,  // 66: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	87,  // 67: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	65,  // 68: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	88,  // 69: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	73,  // 70: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	72,  // 71: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	77,  // 72: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	76,  // 73: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
+	85,  // 74: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
+	72,  // 75: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	88,  // 76: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	82,  // 77: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	1,   // 78: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	6,   // 79: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	11,  // 80: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	13,  // 81: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	24,  // 82: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	18,  // 83: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
+	20,  // 84: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	22,  // 85: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	32,  // 86: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	35,  // 87: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
+	38,  // 88: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	40,  // 89: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	47,  // 90: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	49,  // 91: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	51,  // 92: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	53,  // 93: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	55,  // 94: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	57,  // 95: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	59,  // 96: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	61,  // 97: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	70,  // 98: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	74,  // 99: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	78,  // 100: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	80,  // 101: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	63,  // 102: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	66,  // 103: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	68,  // 104: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	2,   // 105: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	7,   // 106: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	12,  // 107: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	14,  // 108: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	25,  // 109: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	19,  // 110: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	21,  // 111: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	23,  // 112: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	33,  // 113: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	36,  // 114: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
+	39,  // 115: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	41,  // 116: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	48,  // 117: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	50,  // 118: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	52,  // 119: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	54,  // 120: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	56,  // 121: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	58,  // 122: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	60,  // 123: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	62,  // 124: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	71,  // 125: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	75,  // 126: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	79,  // 127: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	81,  // 128: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	64,  // 129: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	67,  // 130: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	69,  // 131: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	105, // [105:132] is the sub-list for method output_type
+	78,  // [78:105] is the sub-list for method input_type
+	78,  // [78:78] is the sub-list for extension type_name
+	78,  // [78:78] is the sub-list for extension extendee
+	0,   // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -7166,7 +7350,7 @@ func file_kvtier_v1_admin_proto_init() {
 	}
 	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_types_proto_init()
-	file_kvtier_v1_admin_proto_msgTypes[46].OneofWrappers = []any{
+	file_kvtier_v1_admin_proto_msgTypes[47].OneofWrappers = []any{
 		(*DrainNodeResponse_Proposal)(nil),
 		(*DrainNodeResponse_Status)(nil),
 	}
@@ -7176,7 +7360,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   83,
+			NumMessages:   84,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -2838,6 +2838,134 @@ func (x *HintSessionResponse) GetAffectedBlocks() uint64 {
 	return 0
 }
 
+// ReservePackRequest is the request of PeerService.ReservePack.
+type ReservePackRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Node id of the uploader, 16 bytes.
+	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	// Object name of the pack. Empty: the request only reports used.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Size of the pack.
+	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Keys of the first blocks of stored packs that were used recently, 16 bytes each.
+	Used          []byte `protobuf:"bytes,4,opt,name=used,proto3" json:"used,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReservePackRequest) Reset() {
+	*x = ReservePackRequest{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReservePackRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReservePackRequest) ProtoMessage() {}
+
+func (x *ReservePackRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReservePackRequest.ProtoReflect.Descriptor instead.
+func (*ReservePackRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{46}
+}
+
+func (x *ReservePackRequest) GetNode() []byte {
+	if x != nil {
+		return x.Node
+	}
+	return nil
+}
+
+func (x *ReservePackRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ReservePackRequest) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *ReservePackRequest) GetUsed() []byte {
+	if x != nil {
+		return x.Used
+	}
+	return nil
+}
+
+// ReservePackResponse is the response of PeerService.ReservePack. If no field is set, the upload may start.
+type ReservePackResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Another pack starts with the same block.
+	Duplicate bool `protobuf:"varint,1,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
+	// There is no room yet.
+	Full          bool `protobuf:"varint,2,opt,name=full,proto3" json:"full,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReservePackResponse) Reset() {
+	*x = ReservePackResponse{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReservePackResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReservePackResponse) ProtoMessage() {}
+
+func (x *ReservePackResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReservePackResponse.ProtoReflect.Descriptor instead.
+func (*ReservePackResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{47}
+}
+
+func (x *ReservePackResponse) GetDuplicate() bool {
+	if x != nil {
+		return x.Duplicate
+	}
+	return false
+}
+
+func (x *ReservePackResponse) GetFull() bool {
+	if x != nil {
+		return x.Full
+	}
+	return false
+}
+
 var File_kvtier_v1_peers_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_peers_proto_rawDesc = "" +
@@ -3025,7 +3153,15 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\trequester\x18\x05 \x01(\tR\trequester\"V\n" +
 	"\x13HintSessionResponse\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12'\n" +
-	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks2\xa3\x14\n" +
+	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks\"f\n" +
+	"\x12ReservePackRequest\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x12\n" +
+	"\x04used\x18\x04 \x01(\fR\x04used\"G\n" +
+	"\x13ReservePackResponse\x12\x1c\n" +
+	"\tduplicate\x18\x01 \x01(\bR\tduplicate\x12\x12\n" +
+	"\x04full\x18\x02 \x01(\bR\x04full2\xf1\x14\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -3055,7 +3191,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x13ListLocalNamespaces\x12 .kvtier.v1.ListNamespacesRequest\x1a!.kvtier.v1.ListNamespacesResponse\x12Q\n" +
 	"\x10ListLocalTenants\x12\x1d.kvtier.v1.ListTenantsRequest\x1a\x1e.kvtier.v1.ListTenantsResponse\x12N\n" +
 	"\x0fListLocalMisses\x12\x1c.kvtier.v1.ListMissesRequest\x1a\x1d.kvtier.v1.ListMissesResponse\x12U\n" +
-	"\x0eGetLocalPurges\x12 .kvtier.v1.GetLocalPurgesRequest\x1a!.kvtier.v1.GetLocalPurgesResponse\x12O\n" +
+	"\x0eGetLocalPurges\x12 .kvtier.v1.GetLocalPurgesRequest\x1a!.kvtier.v1.GetLocalPurgesResponse\x12L\n" +
+	"\vReservePack\x12\x1d.kvtier.v1.ReservePackRequest\x1a\x1e.kvtier.v1.ReservePackResponse\x12O\n" +
 	"\fVerifyClaims\x12\x1e.kvtier.v1.VerifyClaimsRequest\x1a\x1f.kvtier.v1.VerifyClaimsResponse\x12I\n" +
 	"\n" +
 	"ScrubPages\x12\x1c.kvtier.v1.ScrubPagesRequest\x1a\x1d.kvtier.v1.ScrubPagesResponse\x12R\n" +
@@ -3074,7 +3211,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_peers_proto_rawDescData
 }
 
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*ProposeRequest)(nil),             // 0: kvtier.v1.ProposeRequest
 	(*ProposeResponse)(nil),            // 1: kvtier.v1.ProposeResponse
@@ -3122,59 +3259,61 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*GetLocalPurgesResponse)(nil),     // 43: kvtier.v1.GetLocalPurgesResponse
 	(*HintSessionRequest)(nil),         // 44: kvtier.v1.HintSessionRequest
 	(*HintSessionResponse)(nil),        // 45: kvtier.v1.HintSessionResponse
-	(Tier)(0),                          // 46: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 47: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 48: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 49: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 50: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 51: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 52: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 53: kvtier.v1.NodePurgeStatus
-	(*durationpb.Duration)(nil),        // 54: google.protobuf.Duration
-	(*GetSessionRequest)(nil),          // 55: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 56: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 57: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 58: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 59: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 60: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 61: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 62: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 63: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 64: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 65: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 66: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 67: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 68: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 69: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 70: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 71: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 72: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 73: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 74: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 75: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 76: kvtier.v1.ScrubPagesResponse
+	(*ReservePackRequest)(nil),         // 46: kvtier.v1.ReservePackRequest
+	(*ReservePackResponse)(nil),        // 47: kvtier.v1.ReservePackResponse
+	(Tier)(0),                          // 48: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 49: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 50: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 51: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 52: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 53: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 54: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 55: kvtier.v1.NodePurgeStatus
+	(*durationpb.Duration)(nil),        // 56: google.protobuf.Duration
+	(*GetSessionRequest)(nil),          // 57: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 58: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 59: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 60: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 61: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 62: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 63: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 64: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 65: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 66: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 67: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 68: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 69: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 70: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 71: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 72: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 73: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 74: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 75: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 76: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 77: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 78: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	4,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	46, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	46, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	46, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	48, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	48, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	48, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	12, // 4: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
 	14, // 5: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	47, // 6: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	48, // 7: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	49, // 6: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	50, // 7: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
 	38, // 8: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
 	40, // 9: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
 	39, // 10: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
 	41, // 11: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
 	41, // 12: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	49, // 13: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	50, // 14: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	51, // 15: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	46, // 16: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	52, // 17: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	53, // 18: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	54, // 19: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	51, // 13: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	52, // 14: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	53, // 15: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	48, // 16: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	54, // 17: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	55, // 18: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	56, // 19: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
 	0,  // 20: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
 	2,  // 21: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
 	5,  // 22: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
@@ -3187,58 +3326,60 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	21, // 29: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
 	23, // 30: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
 	25, // 31: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	55, // 32: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	56, // 33: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	57, // 32: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	58, // 33: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
 	44, // 34: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	57, // 35: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	58, // 36: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	59, // 35: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	60, // 36: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
 	27, // 37: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
 	28, // 38: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
 	30, // 39: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
 	32, // 40: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	59, // 41: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	61, // 41: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
 	33, // 42: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	60, // 43: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	61, // 44: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	62, // 45: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	62, // 43: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	63, // 44: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	64, // 45: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
 	42, // 46: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	63, // 47: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	64, // 48: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	34, // 49: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	36, // 50: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 51: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 52: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	6,  // 53: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	8,  // 54: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	10, // 55: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	13, // 56: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	16, // 57: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	18, // 58: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	20, // 59: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	22, // 60: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	24, // 61: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	26, // 62: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	65, // 63: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	66, // 64: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	45, // 65: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	67, // 66: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	68, // 67: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	51, // 68: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	29, // 69: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	31, // 70: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	69, // 71: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	70, // 72: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	71, // 73: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	72, // 74: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	73, // 75: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	74, // 76: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	43, // 77: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	75, // 78: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	76, // 79: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	35, // 80: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	37, // 81: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	51, // [51:82] is the sub-list for method output_type
-	20, // [20:51] is the sub-list for method input_type
+	46, // 47: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	65, // 48: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	66, // 49: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	34, // 50: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	36, // 51: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 52: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 53: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	6,  // 54: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	8,  // 55: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	10, // 56: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	13, // 57: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	16, // 58: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	18, // 59: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	20, // 60: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	22, // 61: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	24, // 62: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	26, // 63: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	67, // 64: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	68, // 65: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	45, // 66: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	69, // 67: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	70, // 68: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	53, // 69: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	29, // 70: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	31, // 71: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	71, // 72: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	72, // 73: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	73, // 74: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	74, // 75: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	75, // 76: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	76, // 77: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	43, // 78: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	47, // 79: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	77, // 80: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	78, // 81: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	35, // 82: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	37, // 83: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	52, // [52:84] is the sub-list for method output_type
+	20, // [20:52] is the sub-list for method input_type
 	20, // [20:20] is the sub-list for extension type_name
 	20, // [20:20] is the sub-list for extension extendee
 	0,  // [0:20] is the sub-list for field type_name
@@ -3260,7 +3401,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   46,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -49,6 +49,7 @@ const (
 	PeerService_ListLocalTenants_FullMethodName    = "/kvtier.v1.PeerService/ListLocalTenants"
 	PeerService_ListLocalMisses_FullMethodName     = "/kvtier.v1.PeerService/ListLocalMisses"
 	PeerService_GetLocalPurges_FullMethodName      = "/kvtier.v1.PeerService/GetLocalPurges"
+	PeerService_ReservePack_FullMethodName         = "/kvtier.v1.PeerService/ReservePack"
 	PeerService_VerifyClaims_FullMethodName        = "/kvtier.v1.PeerService/VerifyClaims"
 	PeerService_ScrubPages_FullMethodName          = "/kvtier.v1.PeerService/ScrubPages"
 	PeerService_ListInstances_FullMethodName       = "/kvtier.v1.PeerService/ListInstances"
@@ -120,6 +121,8 @@ type PeerServiceClient interface {
 	ListLocalMisses(ctx context.Context, in *ListMissesRequest, opts ...grpc.CallOption) (*ListMissesResponse, error)
 	// GetLocalPurges returns the purges that the receiver has applied, and its progress.
 	GetLocalPurges(ctx context.Context, in *GetLocalPurgesRequest, opts ...grpc.CallOption) (*GetLocalPurgesResponse, error)
+	// ReservePack asks the leader for room in the object store, and tells it which packs are in use.
+	ReservePack(ctx context.Context, in *ReservePackRequest, opts ...grpc.CallOption) (*ReservePackResponse, error)
 	// VerifyClaims is forwarded to the node to be verified.
 	VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error)
 	// ScrubPages is forwarded to the node to be scrubbed.
@@ -408,6 +411,16 @@ func (c *peerServiceClient) GetLocalPurges(ctx context.Context, in *GetLocalPurg
 	return out, nil
 }
 
+func (c *peerServiceClient) ReservePack(ctx context.Context, in *ReservePackRequest, opts ...grpc.CallOption) (*ReservePackResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReservePackResponse)
+	err := c.cc.Invoke(ctx, PeerService_ReservePack_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *peerServiceClient) VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(VerifyClaimsResponse)
@@ -513,6 +526,8 @@ type PeerServiceServer interface {
 	ListLocalMisses(context.Context, *ListMissesRequest) (*ListMissesResponse, error)
 	// GetLocalPurges returns the purges that the receiver has applied, and its progress.
 	GetLocalPurges(context.Context, *GetLocalPurgesRequest) (*GetLocalPurgesResponse, error)
+	// ReservePack asks the leader for room in the object store, and tells it which packs are in use.
+	ReservePack(context.Context, *ReservePackRequest) (*ReservePackResponse, error)
 	// VerifyClaims is forwarded to the node to be verified.
 	VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error)
 	// ScrubPages is forwarded to the node to be scrubbed.
@@ -611,6 +626,9 @@ func (UnimplementedPeerServiceServer) ListLocalMisses(context.Context, *ListMiss
 }
 func (UnimplementedPeerServiceServer) GetLocalPurges(context.Context, *GetLocalPurgesRequest) (*GetLocalPurgesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetLocalPurges not implemented")
+}
+func (UnimplementedPeerServiceServer) ReservePack(context.Context, *ReservePackRequest) (*ReservePackResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReservePack not implemented")
 }
 func (UnimplementedPeerServiceServer) VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method VerifyClaims not implemented")
@@ -1131,6 +1149,24 @@ func _PeerService_GetLocalPurges_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PeerService_ReservePack_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReservePackRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).ReservePack(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_ReservePack_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).ReservePack(ctx, req.(*ReservePackRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _PeerService_VerifyClaims_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(VerifyClaimsRequest)
 	if err := dec(in); err != nil {
@@ -1317,6 +1353,10 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetLocalPurges",
 			Handler:    _PeerService_GetLocalPurges_Handler,
+		},
+		{
+			MethodName: "ReservePack",
+			Handler:    _PeerService_ReservePack_Handler,
 		},
 		{
 			MethodName: "VerifyClaims",

@@ -142,6 +142,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 		evidence.missedAt = req.GetMissedAt().AsTime()
 	}
 	evidence.collect(ctx)
+	evidence.collectStored()
 	evidence.collectResharded(ctx)
 	evidence.searchOtherNamespaces(ctx)
 	if err := ctx.Err(); err != nil {
@@ -353,6 +354,18 @@ func (e *blockEvidence) collect(ctx context.Context) {
 	}
 	if s.Cluster.Node() != nil {
 		e.collectFromPeers(ctx)
+	}
+}
+
+// collectStored adds the blocks in the object store.
+func (e *blockEvidence) collectStored() {
+	stored := make([]paging.PartSet, len(e.hashes))
+	e.svc.Monitor.ObjectStore.Locate(e.id, e.hashes, stored)
+	for i, parts := range stored {
+		if !parts.IsEmpty() {
+			e.reachable[i] = e.reachable[i].Union(parts)
+			e.holders[i] = append(e.holders[i], "the object store")
+		}
 	}
 }
 

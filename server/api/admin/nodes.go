@@ -165,6 +165,7 @@ func (s *Service) FillUsage(status *kvtierv1.NodeStatus) {
 	status.Version = s.Monitor.Version
 	status.NotReady = s.Monitor.NotReady()
 	status.Tiers = s.tierStatus(&snapshot)
+	status.ObjectStore = snapshot.ObjectStore
 	_, status.Problems = s.Monitor.Health()
 	status.Traffic = s.nodeTraffic(&snapshot)
 	if node := s.Cluster.Node(); node != nil {
@@ -198,6 +199,7 @@ func (s *Service) collectUsage(
 			if resp, err := s.Cluster.Node().Peer(id).GetNodeStatus(ctx, &kvtierv1.GetNodeStatusRequest{}); err == nil {
 				node.Version = resp.GetVersion()
 				node.Tiers = resp.GetTiers()
+				node.ObjectStore = resp.GetObjectStore()
 				node.Traffic = resp.GetTraffic()
 				node.Problems = resp.GetProblems()
 				node.NotReady = resp.GetNotReady()

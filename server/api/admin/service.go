@@ -73,6 +73,7 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 		Warnings:        slices.Clone(s.Warnings),
 		Counters:        m.Values(),
 		Tiers:           s.tierStatus(&m),
+		ObjectStore:     m.ObjectStore,
 		Cluster:         s.clusterStatus(),
 		Clients:         s.Attachments.List(),
 	}

@@ -150,6 +150,9 @@ func (m *Snapshot) collect(emit emitFunc) {
 	emit(transferBytes, float64(h.PromotedBytes), "ram", "hbm")
 	emit(transferBytes, float64(h.OffloadedBytes), "hbm", "ram")
 
+	if m.ObjectStore != nil {
+		collectSeries(emit, objectStoreSeries, m.ObjectStore)
+	}
 	if m.HBM != nil {
 		collectTier(emit, "hbm", m.HBM, h.DeviceEvictedBlocks)
 		emit(queuedPages, float64(h.DeviceQueuePages), "hbm")

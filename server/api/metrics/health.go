@@ -117,6 +117,10 @@ func (m *Monitor) tierProblems() (out []string) {
 		}
 	}
 
+	if problem := m.ObjectStore.Status().GetProblem(); problem != "" {
+		out = append(out, "object store: "+problem)
+	}
+
 	// An exhausted write budget also makes write-back drop blocks, so report it as the cause in
 	// preference to slow disks.
 	stats := m.Hierarchy.Metrics()

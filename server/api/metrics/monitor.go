@@ -24,6 +24,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/disks"
+	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/server/sessions/plans"
 	"github.com/kvtier/kvtier/tier"
@@ -53,11 +54,12 @@ type Monitor struct {
 	Namespaces  func() map[paging.NamespaceID]*paging.Namespace // of all nodes
 
 	// These are nil if the node does not have them.
-	Devices  attach.Devices
-	Certs    *auth.CertReloader
-	Cluster  *cluster.Ref
-	Sessions *sessions.Service
-	Plans    *plans.Runner
+	Devices     attach.Devices
+	Certs       *auth.CertReloader
+	Cluster     *cluster.Ref
+	Sessions    *sessions.Service
+	Plans       *plans.Runner
+	ObjectStore *objectstore.Store
 
 	history trafficHistory
 }
@@ -82,6 +84,8 @@ type Snapshot struct {
 	HBM       *tier.Usage           // nil without the tier
 	Devices   map[string]tier.Usage // HBM usage by device name
 	Cluster   *ClusterSnapshot      // nil unless the node is in a cluster
+
+	ObjectStore *kvtierv1.ObjectStoreStatus // nil without one
 }
 
 // ConfigStatus describes the reloads of the configuration.
@@ -124,6 +128,7 @@ func (m *Monitor) Snapshot() Snapshot {
 		Traffic:     m.Hierarchy.Traffic(),
 		RAM:         m.RAM.Usage(),
 		Disks:       m.Disks.Statuses(),
+		ObjectStore: m.ObjectStore.Status(),
 	}
 	s.NVMe = disks.Total(s.Disks)
 	s.Denied, s.DeniedAdmin = m.Denials.Counts()

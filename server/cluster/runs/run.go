@@ -53,6 +53,15 @@ func (r Reach) With(run *Run) Reach {
 // fingerprint returns 16 bits of a key that clients cannot choose. It is never 0.
 func fingerprint(k *ids.BlockKey) uint16 { return max(binary.LittleEndian.Uint16(k[:]), 1) }
 
+// Of returns the run of at most paging.RunBlocks consecutive blocks.
+func Of(keys []ids.BlockKey, previous ids.BlockKey) Run {
+	r := Run{Previous: previous}
+	for i := range keys[1:] {
+		r.Next[i] = fingerprint(&keys[i+1])
+	}
+	return r
+}
+
 // Len returns the number of blocks.
 func (r *Run) Len() int {
 	if i := slices.Index(r.Next[:], 0); i >= 0 {

@@ -52,6 +52,14 @@ type Config struct {
 	NVMeWriteDepth  int        `yaml:"nvme-write-depth"`
 	NVMeWriteBudget units.Size `yaml:"nvme-write-budget"` // bytes per day
 
+	// The object store, which all nodes of a cluster share.
+	ObjectStore          string        `yaml:"object-store"` // URL; empty for none
+	ObjectStoreBytes     units.Size    `yaml:"object-store-size"`
+	ObjectStoreEpoch     uint32        `yaml:"object-store-epoch"`
+	ObjectStoreBandwidth units.Size    `yaml:"object-store-bandwidth"` // bytes per second
+	ObjectStoreRequests  int           `yaml:"object-store-requests"`
+	ObjectStorePoll      time.Duration `yaml:"object-store-poll"`
+
 	// Limits and timeouts.
 	LeaseTTL         time.Duration `yaml:"lease-ttl"`
 	ShutdownTimeout  time.Duration `yaml:"shutdown-timeout"`
@@ -277,6 +285,10 @@ func (c Config) WithDefaults() Config {
 	c.Policy = cmp.Or(c.Policy, tier.DefaultPolicy)
 	c.FlushAfter = cmp.Or(c.FlushAfter, tier.DefaultFlushDelay)
 	c.StagingBytes = cmp.Or(c.StagingBytes, max(min(defaultStagingBytes, c.RAMBytes/stagingDivisor), paging.UnitBytes))
+	c.ObjectStoreEpoch = cmp.Or(c.ObjectStoreEpoch, 1)
+	c.ObjectStoreBandwidth = cmp.Or(c.ObjectStoreBandwidth, defaultObjectStoreBandwidth)
+	c.ObjectStoreRequests = cmp.Or(c.ObjectStoreRequests, defaultObjectStoreRequests)
+	c.ObjectStorePoll = cmp.Or(c.ObjectStorePoll, defaultObjectStorePoll)
 	c.LeaseTTL = cmp.Or(c.LeaseTTL, defaultLeaseTTL)
 	c.ShutdownTimeout = cmp.Or(c.ShutdownTimeout, defaultShutdownTimeout)
 	c.AuthTimeout = cmp.Or(c.AuthTimeout, defaultAuthTimeout)

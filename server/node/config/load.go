@@ -358,6 +358,7 @@ func applySetting(c *Config, s Setting, text, origin string) error {
 var syntaxHints = map[string]string{
 	"bool":     "true or false",
 	"int":      "an integer",
+	"uint32":   "a positive integer",
 	"duration": "a duration such as 10s, 1m30s or 250ms",
 }
 

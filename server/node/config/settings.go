@@ -73,6 +73,17 @@ func (c *Config) Settings() (all []Setting) {
 	f.Var(intList(&c.NUMANodes), "numa-node",
 		"NUMA `node` to spread the RAM tier over; repeatable (default: all nodes with CPUs and memory)")
 
+	f.StringVar(&c.ObjectStore, "object-store", c.ObjectStore,
+		"`URL` of a tier that outlives the nodes: s3://bucket/prefix or file:///path; use one value on all nodes")
+	f.Var(&c.ObjectStoreBytes, "object-store-size", "size limit of the object store, for the whole cluster")
+	f.Uint32Var(&c.ObjectStoreEpoch, "object-store-epoch", c.ObjectStoreEpoch,
+		"writer epoch; one above the object store's takes it over from another cluster")
+	f.Var(&c.ObjectStoreBandwidth, "object-store-bandwidth", "bytes per second that a node uploads to the object store")
+	f.IntVar(&c.ObjectStoreRequests, "object-store-requests", c.ObjectStoreRequests,
+		"concurrent reads from the object store")
+	f.DurationVar(&c.ObjectStorePoll, "object-store-poll", c.ObjectStorePoll,
+		"how often a node checks the object store for changes, and its own tiers for blocks to upload")
+
 	f.DurationVar(&c.LeaseTTL, "lease-ttl", c.LeaseTTL, "default lease lifetime")
 	f.DurationVar(&c.ShutdownTimeout, "shutdown-timeout", c.ShutdownTimeout, "time limit for a graceful shutdown")
 	f.DurationVar(&c.AuthTimeout, "auth-timeout", c.AuthTimeout,

@@ -64,6 +64,7 @@ func (c Config) Validate() error {
 	var p problems
 	c.validateSizes(&p)
 	c.validateDisks(&p)
+	c.validateObjectStore(&p)
 	c.validateSockets(&p)
 	c.validateTimeoutsAndLimits(&p)
 	c.validateListeners(&p)

@@ -21,6 +21,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -40,6 +41,8 @@ type Config struct {
 	Saved     paging.PurgeList             // the list that was saved last
 	Save      func(paging.PurgeList) error // durably replaces the saved list
 	Logger    *slog.Logger
+
+	ObjectStore *objectstore.Store // nil if there is none
 
 	// Applied is called with the latest generation after each change of the list.
 	Applied func(generation uint64)
@@ -84,7 +87,7 @@ func (m *Manager) Purge(ctx context.Context, s paging.Selector, requester string
 	m.saveMu.Lock()
 	defer m.saveMu.Unlock()
 
-	list, err := m.currentList().With(s, time.Now().UnixMilli())
+	list, err := m.List().With(s, time.Now().UnixMilli())
 	if err != nil {
 		return 0, err
 	}
@@ -208,7 +211,7 @@ func (m *Manager) reconcile(ctx context.Context, node *cluster.Node) error {
 
 	// A standalone node takes its purges into a cluster only if it founds that cluster.
 	m.saveMu.Lock()
-	known := m.currentList()
+	known := m.List()
 	if caughtUp && !alone {
 		known = known.WithoutStandalone()
 	}
@@ -241,10 +244,18 @@ func (m *Manager) reconcile(ctx context.Context, node *cluster.Node) error {
 func (m *Manager) merge(list paging.PurgeList) {
 	m.saveMu.Lock()
 	defer m.saveMu.Unlock()
-	_ = m.applyLocked(list.Merge(m.currentList())) // Status reports the error, and Follow retries
+	_ = m.applyLocked(list.Merge(m.List())) // Status reports the error, and Follow retries
 }
 
-func (m *Manager) currentList() paging.PurgeList {
+// Adopt applies the purges of the object store that this node lacks. Follow passes them on to the cluster.
+func (m *Manager) Adopt(purges paging.PurgeList) {
+	m.saveMu.Lock()
+	defer m.saveMu.Unlock()
+	_ = m.applyLocked(m.List().Merge(purges)) // Status reports the error, and the next call retries
+}
+
+// List returns the purges that this node has applied.
+func (m *Manager) List() paging.PurgeList {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.list
@@ -277,8 +288,9 @@ func (m *Manager) setList(list paging.PurgeList, saveErr error) {
 	m.cfg.Logger.Info("applied purges", "generation", list.Latest())
 
 	m.mu.Lock()
-	defer m.mu.Unlock()
 	m.list, m.saveErr = list, saveErr
+	m.mu.Unlock()
+	m.cfg.ObjectStore.Wake()
 }
 
 // Status returns the purges that this node has applied, and its progress.
@@ -305,5 +317,6 @@ func (m *Manager) Status() (paging.PurgeList, *kvtierv1.NodePurgeStatus) {
 	if saveErr != nil {
 		status.Error = "cannot save the list of purges: " + saveErr.Error()
 	}
+	m.cfg.ObjectStore.AddPurgeProgress(status)
 	return list, status
 }

@@ -229,7 +229,7 @@ func (e *evacuation) run(ctx context.Context) {
 			e.capacityBytes = e.queryCapacity(ctx, finder)
 		}
 		if len(backlog) > 0 && len(finder.up) == 0 {
-			reason = "no other node is up"
+			reason, remaining = "no other node is up", backlog
 			break
 		}
 
@@ -261,6 +261,15 @@ func (e *evacuation) run(ctx context.Context) {
 		}
 	}
 
+	if len(remaining) > 0 && e.r.cfg.ObjectStore != nil {
+		if err := e.upload(ctx, remaining); err != nil {
+			reason += "; object store: " + err.Error()
+		} else {
+			reason, remaining = units.Count(len(remaining), "block")+" went to the object store: "+reason, nil
+			e.reportRemaining(nil)
+		}
+	}
+
 	// An interrupted attempt reports no result, so that ensureEvacuation starts a new one if needed.
 	if ctx.Err() != nil || !e.isPlanActive() {
 		return
@@ -277,6 +286,15 @@ func (e *evacuation) run(ctx context.Context) {
 		p.Ended = true
 		p.Reason = reason
 	})
+}
+
+// upload saves blocks in the object store.
+func (e *evacuation) upload(ctx context.Context, blocks []unreplicatedBlock) error {
+	toSave := make([]paging.BlockID, len(blocks))
+	for i := range blocks {
+		toSave[i] = blocks[i].id
+	}
+	return e.r.cfg.ObjectStore.Save(ctx, toSave)
 }
 
 // copySettings passes the priorities and pins of local blocks on to a node that has a copy. It asks

@@ -14,6 +14,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/directory"
+	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
@@ -24,8 +25,10 @@ type Config struct {
 	Self     ids.NodeID
 	Sessions *sessions.Service
 	// Tiers returns the capacity and usage of the local tiers.
-	Tiers  func() (budget, used placement.TierBytes)
-	Logger *slog.Logger // nil disables logging
+	Tiers func() (budget, used placement.TierBytes)
+	// ObjectStore, if set, takes the blocks of a drain that no other node does.
+	ObjectStore *objectstore.Store
+	Logger      *slog.Logger // nil disables logging
 }
 
 const (

@@ -89,6 +89,16 @@ func describePool(p *kvtierv1.PoolStatus) string {
 		size(p.SpilledBytes), size(p.RefusedBytes), size(p.ReceivedBytes), size(p.DuplicateBytes), limit)
 }
 
+// describeObjectStore summarizes the object store and this node's traffic with it.
+func describeObjectStore(s *kvtierv1.ObjectStoreStatus) string {
+	if s.Epoch == 0 {
+		return s.Url + ", not in use"
+	}
+	size := func(bytes uint64) string { return units.FormatBytes(int64(bytes)) }
+	return fmt.Sprintf("%s, epoch %d: %s of %s in %s; %s loaded, %s uploaded", s.Url, s.Epoch, size(s.UsedBytes),
+		size(s.BudgetBytes), units.Count(int(s.Packs), "pack"), size(s.ReadBytes), size(s.UploadedBytes))
+}
+
 // printStatus prints the node's summary, its tiers and its attached engines.
 func printStatus(out *cli.Output, s *kvtierv1.GetStatusResponse) error {
 	rows := [][]string{
@@ -112,6 +122,9 @@ func printStatus(out *cli.Output, s *kvtierv1.GetStatusResponse) error {
 		if t.Pool != nil {
 			rows = append(rows, []string{"pool", describePool(t.Pool)})
 		}
+	}
+	if s.ObjectStore != nil {
+		rows = append(rows, []string{"object store", describeObjectStore(s.ObjectStore)})
 	}
 	if s.State != "joining" { // a joining node has no cluster yet; its problems say why
 		rows = append(rows, clusterRows(s.Cluster)...)

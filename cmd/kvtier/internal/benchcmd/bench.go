@@ -60,7 +60,7 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 		policyBenchmark(stderr), replayBenchmark(nodeConfig, tempDir, stderr),
 		localBenchmark(nodeConfig, tempDir), commitBenchmark(nodeConfig, tempDir),
 		pressureBenchmark(nodeConfig, tempDir),
-		deviceBenchmark(),
+		deviceBenchmark(), objectStoreBenchmark(tempDir),
 		nvmeBenchmark(tempDir), diskBenchmark(nodeConfig, tempDir), indexBenchmark(tempDir),
 		crashBenchmark(nodeConfig, tempDir), directoryBenchmark(program, tempDir),
 	}, transferBenchmarks(nodeConfig, tempDir, stderr)...) {

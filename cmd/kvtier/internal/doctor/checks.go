@@ -82,6 +82,7 @@ func allChecks(c *config.Config) []check {
 		{name: diskSpaceCheck, run: onEachDisk(checkDiskSpace), atStartup: len(c.NVMeDirs) == 0},
 		{name: "direct I/O", run: onEachDisk(checkDirectIO)},
 		{name: "disk speed", run: onEachDisk(checkDiskSpeed)},
+		{name: "object store", run: checkObjectStore},
 		{name: "CUDA driver", run: checkCUDADriver},
 		{name: "CUDA devices", run: checkCUDADevices},
 		{name: "GPU sharing", run: checkGPUSharing},

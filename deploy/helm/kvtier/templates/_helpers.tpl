@@ -91,6 +91,12 @@ hbm: {{ .Values.gpus.hbm | quote }}
 {{- fail "gpus.hbm needs gpus.enabled" }}
 {{- end }}
 spill-bandwidth: {{ .Values.spillBandwidth | quote }}
+{{- if .Values.objectStore.url }}
+object-store: {{ .Values.objectStore.url | quote }}
+object-store-size: {{ .Values.objectStore.size | quote }}
+object-store-epoch: {{ .Values.objectStore.epoch | int64 }}
+object-store-bandwidth: {{ .Values.objectStore.bandwidth | quote }}
+{{- end }}
 peer-connections: {{ .Values.peerConnections | int64 }}
 {{- with .Values.peerLinks }}
 peer-links: {{ toJson . }}

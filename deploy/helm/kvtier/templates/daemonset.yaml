@@ -25,6 +25,9 @@ spec:
         {{- end }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
+      {{- with .Values.objectStore.serviceAccount }}
+      serviceAccountName: {{ . }}
+      {{- end }}
       automountServiceAccountToken: false
       enableServiceLinks: false
       {{- if .Values.hostNetwork }}
@@ -96,6 +99,10 @@ spec:
             - {name: NVIDIA_VISIBLE_DEVICES, value: all}
             - {name: NVIDIA_DRIVER_CAPABILITIES, value: compute}
             {{- end }}
+          {{- with .Values.objectStore.credentialsSecret }}
+          envFrom:
+            - secretRef: {name: {{ . }}}
+          {{- end }}
           ports:
             - {name: grpc, containerPort: 7440}
             - {name: peer, containerPort: 7441}

@@ -63,6 +63,18 @@ function storageRows(node) {
   });
 }
 
+function objectStoreSummary(store) {
+  const facts = [
+    store.url,
+    store.epoch > 0 ? `epoch ${store.epoch}` : "not in use",
+    `${bytes(store.usedBytes)} of ${bytes(store.budgetBytes)}`,
+    `${bytes(store.readBytes)} loaded`,
+    `${bytes(store.uploadedBytes)} uploaded`,
+    store.badPacks > 0 && plural(store.badPacks, "bad pack"),
+  ];
+  return el("p", el("strong", "Object store "), muted(facts.filter(Boolean).join(" · ")));
+}
+
 function nodePanel(node) {
   const facts = [
     role(node),
@@ -85,6 +97,7 @@ function nodePanel(node) {
       ["Pages", (row) => count(row.usage.pages), "number"],
       ["Activity since startup", (row) => muted(row.details.filter(Boolean).join(" · ") || NONE), "third"],
     ]),
+    node.objectStore && objectStoreSummary(node.objectStore),
   );
 }
 

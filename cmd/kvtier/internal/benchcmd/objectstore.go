@@ -1,0 +1,37 @@
+package benchcmd
+
+import (
+	"context"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/report"
+)
+
+func objectStoreBenchmark(tempDir *string) benchmark {
+	var url string
+	return benchmark{
+		use: "object-store", short: "Compare loads from an object store with plain downloads",
+		long: `Load a prompt of 256 KiB blocks from an object store into the RAM tier. The baselines are a
+parallel download of the same packs and, with 30 ms added to every request, one object per
+block. The prompt has 256 MiB, or 1 GiB with --full.`,
+		bind: func(cmd *cobra.Command) {
+			cmd.Flags().StringVar(&url, "object-store", "",
+				"`URL` under which to create a temporary prefix (default: a temporary directory)")
+		},
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+			cfg := bench.ObjectStoreConfig{
+				URL:      url,
+				TempDir:  *tempDir,
+				Bytes:    256 << 20,
+				Rounds:   3,
+				Progress: onProgress,
+			}
+			if full {
+				cfg.Bytes, cfg.Rounds = 1<<30, 5
+			}
+			return bench.ObjectStore(ctx, cfg)
+		},
+	}
+}

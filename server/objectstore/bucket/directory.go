@@ -1,0 +1,252 @@
+package bucket
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"math"
+	"math/rand/v2"
+	"os"
+	"path"
+	"regexp"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+const (
+	// maxDirectoryCalls limits the threads that a hung file system can hold.
+	maxDirectoryCalls = 512
+
+	readBufferBytes = 512 << 10
+)
+
+var uploadName = regexp.MustCompile(`^(.+)\.[0-9a-f]{16}\.tmp$`)
+
+// CutUploadSuffix reports whether a listed object is an unfinished upload, and returns the name that it
+// was to have.
+func CutUploadSuffix(listed string) (name string, isUpload bool) {
+	if !strings.HasSuffix(listed, ".tmp") {
+		return listed, false
+	}
+	if match := uploadName.FindStringSubmatch(listed); match != nil {
+		return match[1], true
+	}
+	return listed, false
+}
+
+// directory is a Bucket in a directory, usually on a shared file system. It follows no symlink below
+// that directory. It never creates the directory itself, whose absence may mean a missing mount.
+type directory struct {
+	path  string
+	calls chan struct{} // one token per running call
+}
+
+// detach runs call on another goroutine, which it abandons if ctx ends: file I/O cannot be interrupted.
+func (d *directory) detach(ctx context.Context, call func() error) error {
+	select {
+	case d.calls <- struct{}{}:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+
+	result := make(chan error, 1)
+	go func() {
+		result <- call()
+		<-d.calls
+	}()
+
+	select {
+	case err := <-result:
+		return err
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// openAt opens an entry of dir, unless it is a symlink. It does not wait for the writer of a named pipe.
+func openAt(dir *os.File, name string, flags int) (*os.File, error) {
+	full := path.Join(dir.Name(), name)
+	fd, err := unix.Openat(int(dir.Fd()), name, flags|unix.O_NOFOLLOW|unix.O_CLOEXEC|unix.O_NONBLOCK, 0o660)
+	if errors.Is(err, unix.ENOENT) {
+		return nil, paging.ErrNotFound
+	} else if err != nil {
+		return nil, &fs.PathError{Op: "open", Path: full, Err: err}
+	}
+	return os.NewFile(uintptr(fd), full), nil
+}
+
+// openDir opens a subdirectory, one element at a time. With create, it first creates those that are missing.
+func (d *directory) openDir(name string, create bool) (*os.File, error) {
+	name = path.Clean(name)
+	if !fs.ValidPath(name) {
+		return nil, fmt.Errorf("object name %q: %w", name, paging.ErrInvalid)
+	}
+
+	dir, err := os.OpenFile(d.path, os.O_RDONLY|unix.O_DIRECTORY, 0)
+	if err != nil {
+		return nil, fmt.Errorf("%w; create or mount the directory", err)
+	}
+
+	for element := range strings.SplitSeq(name, "/") {
+		parent := dir
+		if create && unix.Mkdirat(int(parent.Fd()), element, 0o770) == nil {
+			err = parent.Sync()
+		}
+		if err == nil {
+			dir, err = openAt(parent, element, unix.O_RDONLY|unix.O_DIRECTORY)
+		}
+		_ = parent.Close()
+		if err != nil {
+			return nil, err
+		}
+	}
+	return dir, nil
+}
+
+// inParent calls f with the directory that holds an object.
+func (d *directory) inParent(name string, create bool, f func(dir *os.File, base string) error) error {
+	dir, err := d.openDir(path.Dir(name), create)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return f(dir, path.Base(name))
+}
+
+func (d *directory) Get(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	if length == 0 {
+		length = math.MaxInt64
+	}
+
+	// The pipe keeps an abandoned read away from the caller's memory.
+	r, w := io.Pipe()
+	opened, failed := make(chan struct{}), make(chan error, 1)
+	send := func(dir *os.File, base string) error {
+		file, err := openAt(dir, base, unix.O_RDONLY)
+		if err != nil {
+			return err
+		}
+		defer file.Close()
+
+		close(opened)
+		buffer := make([]byte, min(length, readBufferBytes))
+		_, err = io.CopyBuffer(w, io.NewSectionReader(file, offset, length), buffer)
+		return err
+	}
+	go func() {
+		err := d.detach(ctx, func() error { return d.inParent(name, false /* create */, send) })
+		w.CloseWithError(err)
+		if err != nil {
+			failed <- err
+		}
+	}()
+
+	select {
+	case <-opened:
+		return r, nil
+	case err := <-failed:
+		return nil, err
+	}
+}
+
+func (d *directory) Put(ctx context.Context, name string, data []byte) error {
+	write := func(dir *os.File, base string) error {
+		upload := fmt.Sprintf("%s.%016x.tmp", base, rand.Uint64())
+		file, err := openAt(dir, upload, unix.O_WRONLY|unix.O_CREAT|unix.O_EXCL)
+		if err != nil {
+			return err
+		}
+
+		_, err = file.Write(data)
+		if err = errors.Join(err, file.Sync(), file.Close(), ctx.Err()); err == nil {
+			err = unix.Renameat(int(dir.Fd()), upload, int(dir.Fd()), base)
+		}
+		if err != nil {
+			_ = unix.Unlinkat(int(dir.Fd()), upload, 0)
+			return err
+		}
+		return dir.Sync()
+	}
+	return d.detach(ctx, func() error { return d.inParent(name, true /* create */, write) })
+}
+
+func (d *directory) Delete(ctx context.Context, name string) error {
+	unlink := func(flags int) func(*os.File, string) error {
+		return func(dir *os.File, base string) error { return unix.Unlinkat(int(dir.Fd()), base, flags) }
+	}
+
+	return d.detach(ctx, func() error {
+		err := d.inParent(name, false /* create */, unlink(0))
+		if errors.Is(err, unix.ENOENT) || errors.Is(err, paging.ErrNotFound) {
+			return nil
+		}
+
+		// Remove the object's directory too, which fails unless that is empty.
+		if err == nil {
+			_ = d.inParent(path.Dir(name), false /* create */, unlink(unix.AT_REMOVEDIR))
+		}
+		return err
+	})
+}
+
+func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) error {
+	for pending := []string{dir}; len(pending) > 0; pending = pending[1:] {
+		var objects []Object
+		var subdirs []string
+		next := pending[0]
+		err := d.detach(ctx, func() (err error) {
+			objects, subdirs, err = d.readDir(next)
+			return err
+		})
+		if errors.Is(err, paging.ErrNotFound) {
+			continue
+		} else if err != nil {
+			return err
+		}
+
+		for _, o := range objects {
+			if !f(o) {
+				return nil
+			}
+		}
+		pending = append(pending, subdirs...)
+	}
+	return nil
+}
+
+// readDir lists one directory. A symlink or special file gets a trailing slash, so that it counts as
+// content but matches no object's name.
+func (d *directory) readDir(name string) (objects []Object, subdirs []string, _ error) {
+	dir, err := d.openDir(name, false /* create */)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer dir.Close()
+
+	entries, err := dir.Readdirnames(0)
+	if err != nil {
+		return nil, nil, err
+	}
+
+	for _, entry := range entries {
+		var st unix.Stat_t
+		switch err := unix.Fstatat(int(dir.Fd()), entry, &st, unix.AT_SYMLINK_NOFOLLOW); {
+		case errors.Is(err, unix.ENOENT): // deleted meanwhile
+		case err != nil:
+			return nil, nil, &fs.PathError{Op: "stat", Path: path.Join(dir.Name(), entry), Err: err}
+		case st.Mode&unix.S_IFMT == unix.S_IFDIR:
+			subdirs = append(subdirs, name+entry+"/")
+		case st.Mode&unix.S_IFMT == unix.S_IFREG:
+			objects = append(objects, Object{Name: name + entry, Bytes: st.Size, Modified: time.Unix(st.Mtim.Unix())})
+		default:
+			objects = append(objects, Object{Name: name + entry + "/"})
+		}
+	}
+	return objects, subdirs, nil
+}

@@ -1,0 +1,267 @@
+package objectstore
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/objectstore/bucket"
+)
+
+const (
+	// headroomDivisor sets the fraction of the budget that eviction keeps free for uploads.
+	headroomDivisor = 10
+
+	// reservationTTL is how long after its admission a pack may still appear.
+	reservationTTL = requestTimeout + 15*time.Second
+
+	maxDeletesPerPoll = 1 << 14
+	concurrentDeletes = 8
+)
+
+var errNotReady = fmt.Errorf("the object store is not ready: %w", paging.ErrUnavailable)
+
+// keeper is the leader's account of the budget. A pack counts from its admission until a listing shows that
+// it is gone, so slow deletes hold up uploads instead of overfilling the bucket. It is safe for concurrent
+// use.
+type keeper struct {
+	cfg   *Config
+	index *index
+
+	mu            sync.Mutex
+	isLeader      bool
+	hasFollowed   bool      // another node has been the leader
+	trustedAfter  time.Time // a listing that starts earlier may lack packs that another leader admitted
+	isReady       bool      // storedBytes is from a later listing
+	storedBytes   int64
+	reserved      map[ids.BlockKey][]reservation // by anchor; packs that storedBytes may lack
+	reservedBytes int64
+	reservedPacks int
+}
+
+// reservation is an admitted upload.
+type reservation struct {
+	id      packID
+	node    ids.NodeID
+	bytes   int64
+	expires time.Time
+}
+
+// observeLeader records who leads.
+func (k *keeper) observeLeader(isLeader, known bool, now time.Time) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if !known {
+		return
+	}
+
+	if isLeader && !k.isLeader && k.hasFollowed {
+		k.trustedAfter, k.isReady = now.Add(reservationTTL), false
+	}
+	k.isLeader, k.hasFollowed = isLeader, k.hasFollowed || !isLeader
+}
+
+// settle takes the result of a listing, and ends the reservations that this accounts for.
+func (k *keeper) settle(storedBytes int64, listStart time.Time) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+
+	k.storedBytes, k.isReady = storedBytes, !listStart.Before(k.trustedAfter)
+	for anchor, all := range k.reserved {
+		k.reserved[anchor] = slices.DeleteFunc(all, func(r reservation) bool {
+			isSettled := k.index.wasListed(&r.id) || listStart.After(r.expires)
+			if isSettled {
+				k.reservedBytes -= r.bytes
+				k.reservedPacks--
+			}
+			return isSettled
+		})
+	}
+	maps.DeleteFunc(k.reserved, func(_ ids.BlockKey, all []reservation) bool { return len(all) == 0 })
+}
+
+// reserve decides whether a node may upload a pack.
+func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+
+	// A node that asks again has failed to upload the first pack.
+	isDuplicate := slices.ContainsFunc(k.reserved[r.id.anchor], func(other reservation) bool {
+		return other.node != r.node && other.id.scope == r.id.scope && other.id.parts.Contains(r.id.parts)
+	})
+	for _, l := range k.index.in(r.id.namespace, r.id.generation)(&r.id.anchor, nil) {
+		isDuplicate = isDuplicate || l.Holder.parts.Contains(r.id.parts)
+	}
+
+	hasRoom := k.storedBytes+k.reservedBytes+r.bytes <= k.cfg.BudgetBytes &&
+		k.index.len()+k.reservedPacks < k.cfg.MaxPacks
+	if isDuplicate || !hasRoom || !k.isReady || !k.isLeader {
+		return &kvtierv1.ReservePackResponse{Duplicate: isDuplicate, Full: !isDuplicate}
+	}
+
+	k.reserved[r.id.anchor] = append(k.reserved[r.id.anchor], r)
+	k.reservedBytes += r.bytes
+	k.reservedPacks++
+	return &kvtierv1.ReservePackResponse{}
+}
+
+// victims returns the packs to evict. Each comes from the tenant that stores the most, so every tenant can
+// keep an equal share. Within a tenant, the least recently used chain goes first, from its end.
+func (k *keeper) victims() (victims []bucket.Object) {
+	var bytes int64
+	count := 0
+	k.index.each(func(p *pack) { bytes, count = bytes+p.bytes, count+1 })
+	extraBytes := bytes - (k.cfg.BudgetBytes - k.cfg.BudgetBytes/headroomDivisor)
+	extraPacks := count - (k.cfg.MaxPacks - k.cfg.MaxPacks/headroomDivisor)
+	if extraBytes <= 0 && extraPacks <= 0 {
+		return nil
+	}
+
+	// Whichever limit is exceeded, shares are measured in what it limits.
+	isOverBytes := extraBytes > 0
+	cost := func(p *pack) int64 {
+		if isOverBytes {
+			return p.bytes
+		}
+		return 1
+	}
+
+	queues, usage := map[label][]*pack{}, map[label]int64{}
+	for _, p := range k.evictionOrder() {
+		queues[p.tenant] = append(queues[p.tenant], p)
+		usage[p.tenant] += cost(p)
+	}
+
+	tenants := slices.Collect(maps.Keys(usage))
+	for (extraBytes > 0 || extraPacks > 0) && len(tenants) > 0 && len(victims) < maxDeletesPerPoll {
+		largest := slices.MaxFunc(tenants, func(a, b label) int { return cmp.Compare(usage[a], usage[b]) })
+		if len(queues[largest]) == 0 {
+			break
+		}
+
+		p := queues[largest][0]
+		queues[largest] = queues[largest][1:]
+		usage[largest] -= cost(p)
+		extraBytes, extraPacks = extraBytes-p.bytes, extraPacks-1
+		victims = append(victims, bucket.Object{Name: p.name(), Bytes: p.bytes})
+	}
+	return victims
+}
+
+// evictionOrder returns copies of all packs, the least valuable first.
+func (k *keeper) evictionOrder() (packs []*pack) {
+	k.index.each(func(p *pack) { packs = append(packs, new(*p)) })
+
+	// A pack is useless without those before it, so pass each use on toward the start of its chain.
+	slices.SortFunc(packs, func(a, b *pack) int { return cmp.Compare(b.position, a.position) })
+	usedAfter := map[ids.BlockKey]time.Time{}
+	for _, p := range packs {
+		if used := usedAfter[p.anchor]; used.After(p.used) {
+			p.used = used
+		}
+		if p.used.After(usedAfter[p.run.Previous]) {
+			usedAfter[p.run.Previous] = p.used
+		}
+	}
+
+	// For the same reason, the packs behind a gap go first.
+	isReachable := map[ids.BlockKey]bool{{}: true}
+	for _, p := range slices.Backward(packs) {
+		if isReachable[p.run.Previous] {
+			isReachable[p.anchor] = true
+		} else {
+			p.used = time.Time{}
+		}
+	}
+
+	slices.SortStableFunc(packs, func(a, b *pack) int { return a.used.Compare(b.used) })
+	return packs
+}
+
+// ReservePack implements the PeerService method. s may be nil.
+func (s *Store) ReservePack(req *kvtierv1.ReservePackRequest) (*kvtierv1.ReservePackResponse, error) {
+	if s == nil {
+		return nil, fmt.Errorf("the leader has no object-store setting: %w", paging.ErrUnavailable)
+	}
+	epoch := s.epoch.Load()
+	if epoch == 0 {
+		return nil, errNotReady
+	}
+
+	now := time.Now()
+	for used := req.GetUsed(); len(used) >= len(ids.BlockKey{}); used = used[len(ids.BlockKey{}):] {
+		s.index.touch(ids.BlockKey(used), now)
+	}
+	if req.GetName() == "" {
+		return &kvtierv1.ReservePackResponse{}, nil
+	}
+
+	id, ok := parsePackName(req.GetName())
+	if !ok || id.epoch != epoch || len(req.GetNode()) != len(ids.NodeID{}) || int64(req.GetBytes()) <= 0 {
+		return nil, fmt.Errorf("not a pack of epoch %d: %w", epoch, paging.ErrInvalid)
+	}
+
+	// The account is only valid while this node has been the leader without a break.
+	leader, known := s.leader()
+	s.keeper.observeLeader(leader == s.node.ID, known, now)
+	r := reservation{id, ids.NodeID(req.GetNode()), int64(req.GetBytes()), now.Add(reservationTTL)}
+	resp := s.keeper.reserve(r)
+	if resp.GetFull() {
+		s.Wake()
+	}
+	return resp, nil
+}
+
+// deleteLoop deletes what the polls find, apart from them, so that slow deletes delay no purge or takeover.
+func (s *Store) deleteLoop(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case objects := <-s.toDelete:
+			err := s.deleteAll(ctx, objects)
+			if ctx.Err() == nil {
+				s.report(&s.deleteErr, err)
+			}
+			s.isDeleting.Store(false)
+			if err == nil && len(objects) > 0 {
+				s.Wake() // the next listing frees the space, and completes a purge
+			}
+		}
+	}
+}
+
+// deleteAll is the only code that deletes objects. Each has the name of a pack of this epoch or an earlier one.
+func (s *Store) deleteAll(ctx context.Context, objects []bucket.Object) error {
+	deletes, ctx := errgroup.WithContext(ctx)
+	deletes.SetLimit(concurrentDeletes)
+	for _, o := range objects {
+		if ctx.Err() != nil || s.epoch.Load() == 0 {
+			break
+		}
+
+		deletes.Go(func() error {
+			ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+			defer cancel()
+			if err := s.cfg.Bucket.Delete(ctx, o.Name); err != nil {
+				return fmt.Errorf("delete a pack: %w", err)
+			}
+
+			s.deletedBytes.Add(o.Bytes)
+			if id, ok := parsePackName(o.Name); ok {
+				s.index.remove(&id)
+			}
+			return nil
+		})
+	}
+	return deletes.Wait()
+}

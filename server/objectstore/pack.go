@@ -1,0 +1,173 @@
+package objectstore
+
+import (
+	"encoding/base32"
+	"encoding/binary"
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/zeebo/blake3"
+
+	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/runs"
+)
+
+// This file defines the names and contents of packs; see docs/reference/formats.md.
+
+const (
+	packsDir = "packs/"
+
+	tagBytes      = 24 // after each page
+	identityBytes = 16 // of a tag
+
+	descriptionBytes = len(ids.BlockKey{}) + runs.EncodedBytes + 4 + 8*paging.MaxPartWords + 4
+)
+
+// nameEncoding is safe on file systems that ignore case, and keeps a name within 255 bytes.
+var nameEncoding = base32.NewEncoding("0123456789abcdefghijklmnopqrstuv").WithPadding(base32.NoPadding)
+
+// label stands for a tenant's or model's name, which may not be safe in a path.
+type label [8]byte
+
+func labelOf(name string) label {
+	sum := blake3.Sum256([]byte("kvtier store label" + name))
+	return label(sum[:])
+}
+
+// scope identifies one generation of a namespace.
+type scope struct {
+	tenant, model label
+	namespace     paging.NamespaceID
+	generation    uint64
+}
+
+func scopeOf(id paging.NamespaceID, ns *paging.Namespace, generation uint64) scope {
+	return scope{labelOf(ns.Tenant), labelOf(ns.Layout.Model), id, generation}
+}
+
+// isSelectedBy is the equivalent of paging.Selector.Matches.
+func (s *scope) isSelectedBy(selector paging.Selector) bool {
+	return (selector.Tenant == "" || labelOf(selector.Tenant) == s.tenant) &&
+		(selector.Model == "" || labelOf(selector.Model) == s.model) &&
+		(selector.Namespace == paging.NamespaceID{} || selector.Namespace == s.namespace)
+}
+
+// purgedBy returns a function that reports whether one of purges has ended a scope.
+func purgedBy(purges paging.PurgeList) func(scope) bool {
+	known := map[scope]bool{}
+	return func(s scope) bool {
+		isPurged, ok := known[s]
+		if !ok {
+			isPurged = slices.ContainsFunc(purges,
+				func(p paging.Purge) bool { return p.Generation > s.generation && s.isSelectedBy(p.Selector) })
+			known[s] = isPurged
+		}
+		return isPurged
+	}
+}
+
+// packID is what the name of a pack says.
+type packID struct {
+	scope
+	epoch    uint32
+	anchor   ids.BlockKey
+	run      runs.Run
+	position uint32         // of the anchor in its chain
+	parts    paging.PartSet // of each block, including those that have no page at its position
+	nonce    uint32         // makes the name unique, so that no pack is ever overwritten
+}
+
+// name returns the name of the pack's object.
+func (p *packID) name() string {
+	b := p.run.Append(slices.Clone(p.anchor[:]))
+	b = binary.LittleEndian.AppendUint32(b, p.position)
+	for i := range paging.MaxPartWords {
+		b = binary.LittleEndian.AppendUint64(b, p.parts.Word(i))
+	}
+	b = binary.LittleEndian.AppendUint32(b, p.nonce)
+	return fmt.Sprintf("%s%x/%x-%x-%d/%d-%s",
+		packsDir, p.tenant[:], p.model[:], p.namespace[:], p.generation, p.epoch, nameEncoding.EncodeToString(b))
+}
+
+// parsePackName is the inverse of packID.name. It accepts only names that name could have returned.
+func parsePackName(name string) (p packID, ok bool) {
+	fields := strings.FieldsFunc(name, func(r rune) bool { return r == '/' || r == '-' })
+	if len(fields) != 7 {
+		return p, false
+	}
+	b, err := nameEncoding.DecodeString(fields[6])
+	if err != nil || len(b) != descriptionBytes {
+		return p, false
+	}
+
+	// The final comparison catches every malformed field.
+	for i, dst := range [][]byte{p.tenant[:], p.model[:], p.namespace[:]} {
+		decoded, _ := hex.DecodeString(fields[1+i])
+		copy(dst, decoded)
+	}
+	p.generation, _ = strconv.ParseUint(fields[4], 10, 64)
+	epoch, _ := strconv.ParseUint(fields[5], 10, 32)
+	p.epoch = uint32(epoch)
+
+	p.anchor, b = ids.BlockKey(b), b[len(p.anchor):]
+	p.run, b = runs.Decode(b), b[runs.EncodedBytes:]
+	p.position, b = binary.LittleEndian.Uint32(b), b[4:]
+	for i := range paging.MaxPartWords {
+		p.parts, b = p.parts.WithWord(i, binary.LittleEndian.Uint64(b)), b[8:]
+	}
+	p.nonce = binary.LittleEndian.Uint32(b)
+	return p, p.name() == name
+}
+
+// offsets returns where each page starts, by part and block, and the size of the pack. The pages are
+// ordered by part, so that a rank reads one range. A page that the pack lacks has the offset -1.
+func (p *packID) offsets(layout *paging.Layout) (offsets [][paging.RunBlocks]int64, size int64) {
+	offsets = make([][paging.RunBlocks]int64, len(layout.Parts))
+	blocks := p.run.Len()
+	for part := range offsets {
+		only := p.parts.Intersect(paging.PartsOf(part))
+		for i := range offsets[part] {
+			offsets[part][i] = -1
+			if i < blocks && !layout.PagesAt(int(p.position)+i, only).IsEmpty() {
+				offsets[part][i] = size
+				size += int64(layout.Parts[part].PageBytes) + tagBytes
+			}
+		}
+	}
+	return offsets, size
+}
+
+// tag returns the bytes that follow a page. The first identityBytes say which page it is, and the rest where
+// it belongs.
+func (p *packID) tag(hash paging.BlockHash, part int, offset int64, checksum uint64) (tag [tagBytes]byte) {
+	digest := func(dst, key []byte, numbers ...uint64) {
+		key = slices.Clone(key)
+		for _, n := range numbers {
+			key = binary.LittleEndian.AppendUint64(key, n)
+		}
+		sum := blake3.Sum256(key)
+		copy(dst, sum[:])
+	}
+
+	key := paging.StorageKey(p.namespace, hash, part)
+	digest(tag[:identityBytes], key[:], p.generation, checksum)
+	digest(tag[identityBytes:], p.anchor[:], p.generation, checksum, uint64(offset), uint64(p.nonce))
+	return tag
+}
+
+// pack is a stored pack.
+type pack struct {
+	packID
+	bytes int64
+
+	// Guarded by the lock of the index.
+	used   time.Time // when it was written or reported as used
+	seen   time.Time // when it was last known to exist
+	listed bool      // a listing has shown it, and not only this node's upload
+	bad    bool      // it must not be read; it stays in the index until a listing lacks it
+}

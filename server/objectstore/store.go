@@ -1,0 +1,436 @@
+package objectstore
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/runs"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
+	"github.com/kvtier/kvtier/server/objectstore/bucket"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const (
+	// requestTimeout limits an upload, a delete, a pause in a listing, and the exchange of epochs and purges.
+	requestTimeout = time.Minute
+
+	// A node that is not the leader adds one poll interval between listings for this many packs, because
+	// stores charge for each page of a listing.
+	packsPerInterval = 2000
+
+	// restFactor is the least pause after a listing or a scan, as a multiple of its duration.
+	restFactor = 10
+
+	// joinPollInterval is the pause while the node waits for its cluster.
+	joinPollInterval = 100 * time.Millisecond
+)
+
+// Config holds the settings of a Store. All are required.
+type Config struct {
+	Bucket       bucket.Bucket
+	URL          string // for display
+	BudgetBytes  int64
+	Epoch        uint32 // to start, if it is above the bucket's
+	Bandwidth    int64  // of this node's uploads, in bytes per second
+	Requests     int    // concurrent reads
+	MaxPacks     int
+	PollInterval time.Duration
+	StallTimeout time.Duration // how long a read may make no progress
+	Logger       *slog.Logger
+}
+
+// Node is what a Store needs from the rest of its node.
+type Node struct {
+	ID        ids.NodeID
+	Hierarchy *tier.Hierarchy
+	Cluster   *cluster.Ref // nil on a standalone node, which is its own leader
+
+	// Purges returns the purges that Hierarchy has applied, and AdoptPurges applies those that it lacks.
+	Purges      func() paging.PurgeList
+	AdoptPurges func(paging.PurgeList)
+
+	// Changed is called when the result of Reach may have changed.
+	Changed func(anchor ids.BlockKey)
+}
+
+// Store is one node's access to the bucket. It is safe for concurrent use.
+type Store struct {
+	cfg  Config
+	node Node
+
+	index    index
+	places   runs.PlaceCache
+	requests fairslots.Pool
+	breaker  breaker
+	keeper   keeper
+	uploader uploader
+	signal   chan struct{} // wakes pollLoop
+
+	toDelete   chan []bucket.Object // has room unless isDeleting
+	isDeleting atomic.Bool
+
+	// epoch is 0 until the purges in the bucket have been applied, and after another cluster has taken over.
+	epoch atomic.Uint32
+
+	usedBytes, readBytes, readRequests, uploadedBytes, deletedBytes, badPacks, failures atomic.Int64
+
+	polling  chan struct{} // holds a token during a poll, and guards the fields below
+	purges   purgeLog
+	nextList time.Time // on the leader
+
+	mu        sync.Mutex
+	pollErr   error  // result of the latest poll
+	uploadErr error  // result of the latest round of uploads
+	deleteErr error  // likewise for deletes
+	listed    bool   // a poll has succeeded
+	recorded  uint64 // latest purge that the bucket records
+	erased    uint64 // latest purge whose packs are gone
+}
+
+// New returns a Store that finds nothing until Run has polled the bucket.
+func New(cfg Config) *Store {
+	s := &Store{
+		cfg:      cfg,
+		index:    index{limit: cfg.MaxPacks, byAnchor: map[ids.BlockKey][]*pack{}},
+		requests: fairslots.Pool{Slots: cfg.Requests},
+		signal:   make(chan struct{}, 1),
+		toDelete: make(chan []bucket.Object, 1),
+		polling:  make(chan struct{}, 1),
+		purges:   purgeLog{bucket: cfg.Bucket, records: map[string]paging.Purge{}},
+	}
+	s.keeper = keeper{cfg: &s.cfg, index: &s.index, reserved: map[ids.BlockKey][]reservation{}}
+	s.uploader = uploader{running: make(chan struct{}, 1), limiter: cluster.NewRateLimiter(cfg.Bandwidth)}
+	return s
+}
+
+// Connect must be called once, before Run and AddPurgeProgress.
+func (s *Store) Connect(node Node) { s.node, s.index.changed = node, node.Changed }
+
+// Run polls the bucket and uploads blocks until ctx ends.
+func (s *Store) Run(ctx context.Context) {
+	var loops sync.WaitGroup
+	defer loops.Wait()
+	loops.Go(func() { s.uploadLoop(ctx) })
+	loops.Go(func() { s.deleteLoop(ctx) })
+	s.pollLoop(ctx)
+}
+
+// Wake makes the Store poll the bucket now, as it should after a purge. s may be nil.
+func (s *Store) Wake() {
+	if s == nil {
+		return
+	}
+	select {
+	case s.signal <- struct{}{}:
+	default:
+	}
+}
+
+func (s *Store) pollLoop(ctx context.Context) {
+	for ctx.Err() == nil {
+		delay := min(joinPollInterval, s.cfg.PollInterval)
+		if s.owner() != "" {
+			_ = s.poll(ctx, false /* mustList */) // Status reports the error
+			delay = s.cfg.PollInterval
+		}
+
+		select {
+		case <-ctx.Done():
+		case <-s.signal:
+		case <-time.After(delay):
+		}
+	}
+}
+
+// owner names the cluster or the standalone node. It is empty until a member knows its cluster's purges.
+func (s *Store) owner() string {
+	switch node := s.node.Cluster.Node(); {
+	case s.node.Cluster == nil:
+		return "node-" + s.node.ID.String()
+	case node != nil && node.CaughtUp():
+		return "cluster-" + node.ID()
+	}
+	return ""
+}
+
+// leader returns the node that admits uploads and deletes packs, if one is known.
+func (s *Store) leader() (_ ids.NodeID, known bool) {
+	if node := s.node.Cluster.Node(); node != nil {
+		return node.Directory().Leader()
+	}
+	return s.node.ID, s.node.Cluster == nil
+}
+
+// localPurges returns the purges that belong in the bucket.
+func (s *Store) localPurges() paging.PurgeList {
+	if s.node.Cluster == nil {
+		return s.node.Purges()
+	}
+	return s.node.Purges().WithoutStandalone()
+}
+
+// poll exchanges purges with the bucket, and lists the packs if that is due.
+func (s *Store) poll(ctx context.Context, mustList bool) error {
+	select {
+	case s.polling <- struct{}{}:
+		defer func() { <-s.polling }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+
+	purges, err := s.syncControl(ctx)
+	if err == nil {
+		err = s.syncPacks(ctx, purges, mustList)
+	}
+	if ctx.Err() == nil {
+		s.report(&s.pollErr, err)
+	}
+	return err
+}
+
+// report stores the result of an activity in last, and logs when it starts to fail.
+func (s *Store) report(last *error, err error) {
+	s.mu.Lock()
+	wasFailing := *last != nil
+	*last = err
+	s.mu.Unlock()
+
+	if err != nil {
+		s.failures.Add(1)
+	}
+	if err != nil && !wasFailing {
+		s.cfg.Logger.Warn("the object store is failing", "url", s.cfg.URL, "error", err)
+	}
+}
+
+// syncControl confirms the epoch, and makes this node and the bucket know each other's purges. It returns
+// those of the bucket.
+func (s *Store) syncControl(ctx context.Context) (paging.PurgeList, error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+
+	owner := s.owner()
+	if owner == "" {
+		return nil, errNotReady
+	}
+
+	var purges paging.PurgeList
+	local := s.localPurges()
+	epoch, err := claimEpoch(ctx, s.cfg.Bucket, owner, s.cfg.Epoch)
+	if err == nil {
+		purges, err = s.purges.sync(ctx, epoch, local)
+	}
+	if errors.Is(err, errNotWriter) || errors.Is(err, paging.ErrCorrupt) {
+		s.epoch.Store(0)
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	s.node.AdoptPurges(purges)
+	s.epoch.Store(epoch)
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.recorded = local.Latest()
+	return purges, nil
+}
+
+// syncPacks brings the index up to date. On the leader, it also chooses what to delete.
+func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList bool) error {
+	leader, known := s.leader()
+	isLeader := known && leader == s.node.ID
+	start := time.Now()
+	s.keeper.observeLeader(isLeader, known, start)
+
+	due := s.nextList
+	if !isLeader {
+		due = due.Add(s.cfg.PollInterval * time.Duration(s.index.len()/packsPerInterval))
+	}
+
+	s.mu.Lock()
+	recorded, isErasing := s.recorded, s.erased < s.recorded
+	s.mu.Unlock()
+	if start.Before(due) && !mustList && !isErasing {
+		return nil
+	}
+
+	// An upload that began before a purge may land after this listing.
+	uploadsAreNewer := s.uploader.beganAfter(recorded)
+	found, err := s.list(ctx, purges)
+	if err != nil {
+		return fmt.Errorf("list the packs: %w", err)
+	}
+
+	s.nextList = start.Add(restFactor * time.Since(start))
+	s.usedBytes.Store(found.bytes)
+
+	s.mu.Lock()
+	s.listed = true
+	if !found.hasPurged && uploadsAreNewer {
+		s.erased = recorded
+	}
+	s.mu.Unlock()
+
+	if isLeader {
+		s.keeper.settle(found.bytes, start)
+	}
+	if s.isDeleting.CompareAndSwap(false, true) {
+		unwanted := found.bad
+		if isLeader {
+			unwanted = slices.Concat(found.bad, found.garbage, s.keeper.victims())
+		}
+		s.toDelete <- unwanted
+	}
+	return nil
+}
+
+// listing is the outcome of Store.list.
+type listing struct {
+	bytes     int64           // of all packs and unfinished uploads
+	hasPurged bool            // some of them belong to a purged generation
+	garbage   []bucket.Object // purged, abandoned, or beyond the limit of the index
+	bad       []bucket.Object // found unreadable by this node
+}
+
+// list makes the index equal to the bucket. It ignores objects whose names are not those of packs.
+func (s *Store) list(ctx context.Context, purges paging.PurgeList) (found listing, _ error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	watchdog := time.AfterFunc(requestTimeout, cancel)
+	defer watchdog.Stop()
+
+	start, isPurged, epoch := time.Now(), purgedBy(purges), s.epoch.Load()
+	wasFull := s.index.len() >= s.cfg.MaxPacks
+	err := s.cfg.Bucket.List(ctx, packsDir, func(o bucket.Object) bool {
+		watchdog.Reset(requestTimeout)
+		name, isUpload := bucket.CutUploadSuffix(o.Name)
+		id, ok := parsePackName(name)
+		if !ok || id.epoch > epoch {
+			return true
+		}
+
+		var isGarbage bool
+		switch {
+		case isPurged(id.scope):
+			isGarbage, found.hasPurged = true, true
+		case isUpload:
+			isGarbage = start.Sub(o.Modified) > 2*requestTimeout
+		default:
+			isGarbage = !s.index.add(&id, o.Bytes, o.Modified, true /* listed */) && wasFull
+		}
+
+		found.bytes += o.Bytes
+		if isGarbage && len(found.garbage) < maxDeletesPerPoll {
+			found.garbage = append(found.garbage, o)
+		}
+		return true
+	})
+	if err != nil {
+		return found, err
+	}
+
+	s.index.each(func(p *pack) {
+		if p.seen.Before(start) {
+			s.index.remove(&p.packID)
+		} else if p.bad {
+			found.bad = append(found.bad, bucket.Object{Name: p.name(), Bytes: p.bytes})
+		}
+	})
+	return found, nil
+}
+
+// Reach returns reach with the stored runs under an anchor. s may be nil.
+func (s *Store) Reach(anchor ids.BlockKey, reach runs.Reach) runs.Reach {
+	if s == nil {
+		return reach
+	}
+	return s.index.reach(anchor, reach)
+}
+
+// EachAnchor calls f with the anchors of a tenant's packs. s may be nil.
+func (s *Store) EachAnchor(tenant paging.TenantTag, f func(ids.BlockKey)) {
+	if s == nil {
+		return
+	}
+	s.index.each(func(p *pack) {
+		if p.anchor.Tenant() == tenant {
+			f(p.anchor)
+		}
+	})
+}
+
+// MayHold reports whether a selector matches a pack, or the bucket's content is unknown. s may be nil.
+func (s *Store) MayHold(selector paging.Selector) (found bool) {
+	if s == nil {
+		return false
+	}
+
+	s.mu.Lock()
+	found = !s.listed || s.pollErr != nil
+	s.mu.Unlock()
+	s.index.each(func(p *pack) { found = found || p.isSelectedBy(selector) })
+	return found
+}
+
+// AddPurgeProgress adds to a node's status what remains to be done in the bucket. s may be nil.
+func (s *Store) AddPurgeProgress(status *kvtierv1.NodePurgeStatus) {
+	if s == nil {
+		return
+	}
+
+	latest := s.localPurges().Latest()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	switch err := cmp.Or(s.pollErr, s.deleteErr); {
+	case s.erased >= latest:
+	case err != nil:
+		status.Error = cmp.Or(status.GetError(), "object store: "+err.Error())
+	case s.recorded < latest:
+		status.Error = cmp.Or(status.GetError(), "object store: the purge is not recorded there yet")
+	default:
+		status.Erasing = true
+	}
+}
+
+// Status describes the store. It returns nil if s is nil.
+func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
+	if s == nil {
+		return nil
+	}
+
+	status := &kvtierv1.ObjectStoreStatus{
+		Url:           s.cfg.URL,
+		BudgetBytes:   uint64(s.cfg.BudgetBytes),
+		UsedBytes:     uint64(s.usedBytes.Load()),
+		Packs:         uint64(s.index.len()),
+		ReadBytes:     uint64(s.readBytes.Load()),
+		ReadRequests:  uint64(s.readRequests.Load()),
+		UploadedBytes: uint64(s.uploadedBytes.Load()),
+		DeletedBytes:  uint64(s.deletedBytes.Load()),
+		BadPacks:      uint64(s.badPacks.Load()),
+		Errors:        uint64(s.failures.Load()),
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.listed {
+		status.Epoch = s.epoch.Load()
+	}
+	if err := cmp.Or(s.pollErr, s.breaker.check(time.Now()), s.deleteErr, s.uploadErr); err != nil {
+		status.Problem = err.Error()
+	}
+	return status
+}
