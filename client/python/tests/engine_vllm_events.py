@@ -36,7 +36,6 @@ from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStor
 
 import kvtier
 import kvtier.vllm.events as connector_events
-from kvtier.vllm.salts import HashSalts
 
 sys.path.insert(0, str(ROOT / "examples"))
 
@@ -274,21 +273,6 @@ def test_loaded_blocks_are_announced_once(llm: Any, node: Node, router: Router) 
     assert sorted(reported) == sorted([*want, *want])
 
 
-def test_connector_reset_announces_removals(llm: Any, node: Node, router: Router) -> None:
-    """vLLM resets the connector even when its own blocks are in use and stay cached."""
-    ids = prompt(100, seed=7)
-    generate(llm, [ids])
-    wait_until_stored(llm, node, ids)
-    step_until_idle(llm)
-    want = {to_event_hash(block_hash) for block_hash in vllm_hashes(llm, ids)}
-    assert connector_scheduler(llm).reset()
-
-    connector_scheduler(llm)._salts = HashSalts()  # restore the salt for later tests
-    step_until_idle(llm)
-    eventually("BlockRemoved", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "CPU"))))
-    assert not connector_scheduler(llm).event_publisher._published
-
-
 def test_published_blocks_are_bounded(llm: Any, router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     event_publisher = connector_scheduler(llm).event_publisher
     generate(llm, [prompt(100, seed=5)])
@@ -450,3 +434,18 @@ def test_dynamo_tracks_block_locations_and_agrees_with_node(llm: Any, node: Node
             assert node_matches == want, "the node must agree with Dynamo"
     finally:
         router.close()
+
+
+# Keep this test last: the engine's hashes stay private afterwards.
+def test_connector_reset_announces_removals(llm: Any, node: Node, router: Router) -> None:
+    """vLLM resets the connector even when its own blocks are in use and stay cached."""
+    ids = prompt(100, seed=7)
+    generate(llm, [ids])
+    wait_until_stored(llm, node, ids)
+    step_until_idle(llm)
+    want = {to_event_hash(block_hash) for block_hash in vllm_hashes(llm, ids)}
+    assert connector_scheduler(llm).reset()
+
+    step_until_idle(llm)
+    eventually("BlockRemoved", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "CPU"))))
+    assert not connector_scheduler(llm).event_publisher._published
