@@ -12,6 +12,7 @@ import (
 	"path"
 	"regexp"
 	"strings"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -25,6 +26,8 @@ const (
 
 	readBufferBytes = 512 << 10
 )
+
+var readBuffers = sync.Pool{New: func() any { return new([readBufferBytes]byte) }}
 
 var uploadName = regexp.MustCompile(`^(.+)\.[0-9a-f]{16}\.tmp$`)
 
@@ -135,8 +138,9 @@ func (d *directory) Get(ctx context.Context, name string, offset, length int64) 
 		defer file.Close()
 
 		close(opened)
-		buffer := make([]byte, min(length, readBufferBytes))
-		_, err = io.CopyBuffer(w, io.NewSectionReader(file, offset, length), buffer)
+		buffer := readBuffers.Get().(*[readBufferBytes]byte)
+		defer readBuffers.Put(buffer)
+		_, err = io.CopyBuffer(w, io.NewSectionReader(file, offset, length), buffer[:])
 		return err
 	}
 	go func() {

@@ -1,0 +1,68 @@
+package objectstore
+
+import (
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
+)
+
+func newTestKeeper(budgetBytes int64, maxPacks int) *keeper {
+	s := New(Config{BudgetBytes: budgetBytes, MaxPacks: maxPacks})
+	s.Connect(Node{Changed: func(ids.BlockKey) {}})
+	return &s.keeper
+}
+
+func (k *keeper) admits(anchor byte, bytes int64, now time.Time) bool {
+	id := packID{anchor: ids.BlockKey{anchor}, parts: paging.PartsOf(0)}
+	resp := k.reserve(reservation{id: id, bytes: bytes, expires: now.Add(reservationTTL)})
+	return !resp.GetFull() && !resp.GetDuplicate()
+}
+
+func TestNewLeaderWaitsForItsPredecessorsUploads(t *testing.T) {
+	k, now := newTestKeeper(100, 10), time.Now()
+	k.observeLeader(false /* isLeader */, true /* known */, now)
+	k.observeLeader(true /* isLeader */, true /* known */, now)
+
+	k.settle(0, now.Add(requestTimeout))
+	if k.admits(1, 10, now) {
+		t.Error("admitted a pack while earlier uploads may still arrive")
+	}
+	k.settle(0, now.Add(reservationTTL))
+	if !k.admits(1, 10, now) {
+		t.Error("refused a pack after earlier uploads have ended")
+	}
+}
+
+func TestLostUploadCountsUntilItCannotArrive(t *testing.T) {
+	k, now := newTestKeeper(100, 10), time.Now()
+	k.observeLeader(true /* isLeader */, true /* known */, now)
+	k.settle(0, now)
+	if !k.admits(1, 60, now) {
+		t.Fatal("refused the first pack")
+	}
+
+	k.settle(0, now.Add(requestTimeout))
+	if k.admits(2, 60, now) {
+		t.Error("admitted more than the budget")
+	}
+	k.settle(0, now.Add(2*reservationTTL))
+	if !k.admits(2, 60, now) {
+		t.Error("the lost upload still counts")
+	}
+}
+
+func TestNumberOfPacksIsLimited(t *testing.T) {
+	const limit = 10
+	k, now := newTestKeeper(1<<30, limit), time.Now()
+	k.observeLeader(true /* isLeader */, true /* known */, now)
+	k.settle(0, now)
+	for i := range byte(2 * limit) {
+		k.index.add(&packID{anchor: ids.BlockKey{i + 1}}, 1, now, true /* listed */)
+	}
+
+	if k.index.len() != limit || k.admits(100, 1, now) || len(k.victims()) != 1 {
+		t.Errorf("%d packs and %d victims, want %d, 1 and no room", k.index.len(), len(k.victims()), limit)
+	}
+}
