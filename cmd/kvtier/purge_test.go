@@ -47,3 +47,17 @@ func TestPurgeNamesAnOfflineDisk(t *testing.T) {
 		return strings.Contains(stderr, "/missing/disk") && strings.Contains(stderr, "nvme-dir")
 	})
 }
+
+// An object store that cannot be listed may hold the model, so its purge is recorded and stays pending.
+func TestPurgeWaitsForTheObjectStore(t *testing.T) {
+	socket := startServe(t, "--object-store", "file:///missing/bucket", "--object-store-size", "1GiB")
+	kvtier(t, "purge", "--model", "m", "--yes", "--timeout", "1ms", "--socket", socket)
+
+	testutil.Eventually(t, "the status names the directory", func() bool {
+		code, stdout, stderr := kvtier(t, "purge", "--status", "--socket", socket)
+		if code == exitOK {
+			t.Fatal("purge --status succeeded without the object store")
+		}
+		return strings.Contains(stdout+stderr, "/missing/bucket")
+	})
+}

@@ -5679,7 +5679,9 @@ type ListNamespacesResponse struct {
 	// There are more than 1,024 namespaces, and the smallest are left out.
 	Truncated bool `protobuf:"varint,3,opt,name=truncated,proto3" json:"truncated,omitempty"`
 	// Disks whose contents are missing because they are failed or still loading, as "NODE:PATH".
-	UnreadDisks   []string `protobuf:"bytes,4,rep,name=unread_disks,json=unreadDisks,proto3" json:"unread_disks,omitempty"`
+	UnreadDisks []string `protobuf:"bytes,4,rep,name=unread_disks,json=unreadDisks,proto3" json:"unread_disks,omitempty"`
+	// The object store may hold selected pages, even of namespaces that no node knows.
+	InObjectStore bool `protobuf:"varint,5,opt,name=in_object_store,json=inObjectStore,proto3" json:"in_object_store,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5740,6 +5742,13 @@ func (x *ListNamespacesResponse) GetUnreadDisks() []string {
 		return x.UnreadDisks
 	}
 	return nil
+}
+
+func (x *ListNamespacesResponse) GetInObjectStore() bool {
+	if x != nil {
+		return x.InObjectStore
+	}
+	return false
 }
 
 // StorageUsage is a total over all nodes. A block on two nodes counts twice.
@@ -6968,14 +6977,15 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\brepaired\x18\x05 \x01(\x04R\brepaired\x12\x18\n" +
 	"\adetails\x18\x06 \x03(\tR\adetails\"Q\n" +
 	"\x15ListNamespacesRequest\x128\n" +
-	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\"\xc2\x01\n" +
+	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\"\xea\x01\n" +
 	"\x16ListNamespacesResponse\x12:\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x1a.kvtier.v1.NamespaceStatusR\n" +
 	"namespaces\x12+\n" +
 	"\x11unreachable_nodes\x18\x02 \x03(\tR\x10unreachableNodes\x12\x1c\n" +
 	"\ttruncated\x18\x03 \x01(\bR\ttruncated\x12!\n" +
-	"\funread_disks\x18\x04 \x03(\tR\vunreadDisks\"\x9b\x01\n" +
+	"\funread_disks\x18\x04 \x03(\tR\vunreadDisks\x12&\n" +
+	"\x0fin_object_store\x18\x05 \x01(\bR\rinObjectStore\"\x9b\x01\n" +
 	"\fStorageUsage\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12\x1b\n" +
 	"\thbm_bytes\x18\x02 \x01(\x04R\bhbmBytes\x12\x1b\n" +

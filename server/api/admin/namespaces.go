@@ -206,6 +206,7 @@ func (s *Service) ListNamespaces(
 
 	// Add the usage of this node and of each peer.
 	out := &kvtierv1.ListNamespacesResponse{UnreadDisks: s.unreadDisks()}
+	out.InObjectStore = slices.ContainsFunc(selection, s.Monitor.ObjectStore.MayHold)
 	merge(s.localNamespaces(selection))
 	list := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.ListNamespacesResponse, error) {
 		return peer.ListLocalNamespaces(ctx, req)

@@ -39,17 +39,14 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 			return nil, err
 		}
 		noMatch := len(matches.GetNamespaces()) == 0
-		isStored := s.Monitor.ObjectStore.MayHold(selector)
+		isStored := matches.GetInObjectStore()
 		if noMatch && !isStored && len(matches.GetUnreachableNodes()) == 0 && len(matches.GetUnreadDisks()) == 0 {
 			return nil, fmt.Errorf("nothing matches %v; see kvtier namespaces: %w", selector, paging.ErrNotFound)
 		}
-		if noMatch || matches.GetTruncated() {
+		if noMatch || isStored || matches.GetTruncated() {
 			selectors = s.Locator.Resolve(selector)
 		} else {
 			selectors = purgeSelectors(selector, matches.GetNamespaces())
-		}
-		if isStored && !slices.Contains(selectors, selector) {
-			selectors = append(selectors, selector)
 		}
 	}
 

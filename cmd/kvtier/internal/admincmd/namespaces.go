@@ -106,6 +106,9 @@ func printNamespaces(out *cli.Output, stderr io.Writer, list *kvtierv1.ListNames
 	if len(list.UnreadDisks) > 0 {
 		fmt.Fprintln(stderr, "the list does not include failed or loading disks:", strings.Join(list.UnreadDisks, ", "))
 	}
+	if list.InObjectStore {
+		fmt.Fprintln(stderr, "the list does not include the pages in the object store")
+	}
 	warnUnreachable(stderr, list.UnreachableNodes)
 	return err
 }

@@ -99,7 +99,7 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 	}
 
 	// Show what matches before asking for confirmation. A selector that matches nothing is probably
-	// a typo, so it is an error, unless a node or disk is missing from the list.
+	// a typo, so it is an error, unless a node, a disk or the object store is missing from the list.
 	selector, err := p.filter.resolve(ctx, cmd, a)
 	if err != nil {
 		return err
@@ -108,7 +108,7 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 	if err != nil {
 		return err
 	}
-	complete := len(matched.UnreachableNodes) == 0 && len(matched.UnreadDisks) == 0
+	complete := len(matched.UnreachableNodes) == 0 && len(matched.UnreadDisks) == 0 && !matched.InObjectStore
 	if len(matched.Namespaces) == 0 && complete && !p.all {
 		return fmt.Errorf("nothing matches %v; see kvtier namespaces", selector)
 	}
