@@ -175,6 +175,31 @@ func TestObjectStoreOnS3(t *testing.T) {
 		}
 	})
 
+	t.Run("UsesTheCredentialChain", func(t *testing.T) {
+		file := filepath.Join(t.TempDir(), "config")
+		for key, value := range map[string]string{
+			"AWS_ACCESS_KEY_ID": "", "AWS_SECRET_ACCESS_KEY": "", "AWS_EC2_METADATA_DISABLED": "true",
+			"AWS_CONFIG_FILE": file, "AWS_SHARED_CREDENTIALS_FILE": os.DevNull,
+		} {
+			t.Setenv(key, value)
+		}
+		put := func() error {
+			return must(bucket.Open("s3://"+s3Bucket+"/chain"+options)).Put(t.Context(), "x", []byte("x"))
+		}
+		if err := put(); !strings.Contains(fmt.Sprint(err), "find AWS credentials") {
+			t.Errorf("without credentials, Put = %v", err)
+		}
+
+		profile := "[profile p]\naws_access_key_id = " + s3Key + "\naws_secret_access_key = " + s3Secret + "\n"
+		if err := os.WriteFile(file, []byte(profile), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		t.Setenv("AWS_PROFILE", "p")
+		if err := put(); err != nil {
+			t.Errorf("with a profile, Put = %v", err)
+		}
+	})
+
 	t.Run("ExplainsBadSettings", func(t *testing.T) {
 		for _, c := range []struct{ bucket, secret, want string }{
 			{"missing", s3Secret, `bucket "missing" does not exist`},

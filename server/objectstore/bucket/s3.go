@@ -14,6 +14,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/config"
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 	"github.com/minio/minio-go/v7/pkg/encrypt"
@@ -22,7 +24,7 @@ import (
 )
 
 const (
-	credentialsTimeout = 2 * time.Second
+	credentialsTimeout = 5 * time.Second
 	maxIdleConnections = 256
 )
 
@@ -87,21 +89,50 @@ func newS3Client(options url.Values) (*minio.Core, error) {
 	}
 	transport.MaxIdleConnsPerHost = maxIdleConnections
 
+	// This reads the environment and the profiles, but makes no request.
+	awsConfig, err := config.LoadDefaultConfig(context.Background(), config.WithRegion(options.Get("region")))
+	if err != nil {
+		return nil, fmt.Errorf("read the AWS configuration: %w: %w", err, paging.ErrInvalid)
+	}
+
 	client, err := minio.NewCore(endpoint.Host, &minio.Options{
-		Creds: credentials.NewChainCredentials([]credentials.Provider{
-			&credentials.EnvAWS{},
-			&credentials.FileAWSCredentials{},
-			&credentials.IAM{Client: &http.Client{Timeout: credentialsTimeout}},
-		}),
+		Creds:      credentials.New(awsCredentials{awsConfig.Credentials}),
 		Secure:     secure,
 		Transport:  transport,
-		Region:     cmp.Or(options.Get("region"), os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION")),
+		Region:     awsConfig.Region,
 		MaxRetries: 1, // one attempt; the callers know how long a retry is useful
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", err, paging.ErrInvalid)
 	}
 	return client, nil
+}
+
+// awsCredentials gives minio-go the credential chain of the AWS SDK.
+type awsCredentials struct{ chain aws.CredentialsProvider }
+
+// IsExpired is always true, because the chain has its own cache.
+func (awsCredentials) IsExpired() bool { return true }
+
+func (c awsCredentials) RetrieveWithCredContext(*credentials.CredContext) (credentials.Value, error) {
+	return c.Retrieve()
+}
+
+func (c awsCredentials) Retrieve() (credentials.Value, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), credentialsTimeout)
+	defer cancel()
+
+	found, err := c.chain.Retrieve(ctx)
+	if err != nil {
+		return credentials.Value{}, fmt.Errorf("find AWS credentials: %w; set AWS_ACCESS_KEY_ID and "+
+			"AWS_SECRET_ACCESS_KEY, a profile or a role: %w", err, paging.ErrDenied)
+	}
+	return credentials.Value{
+		AccessKeyID:     found.AccessKeyID,
+		SecretAccessKey: found.SecretAccessKey,
+		SessionToken:    found.SessionToken,
+		SignerType:      credentials.SignatureV4,
+	}, nil
 }
 
 func (b *s3) Get(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
