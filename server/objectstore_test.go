@@ -41,6 +41,7 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"LeavesForeignObjects":      testStoreLeavesForeignObjects,
 	"RefusesAForeignPrefix":     testStoreRefusesAForeignPrefix,
 	"PurgeWaitsForTheStore":     testStorePurgeWaitsForTheStore,
+	"PurgeSkipsWaitingUploads":  testStorePurgeSkipsWaitingUploads,
 	"NeedsEveryPurge":           testStoreNeedsEveryPurge,
 	"StopsAnOldWriter":          testStoreStopsAnOldWriter,
 	"HangsWithoutHarm":          testStoreHangsWithoutHarm,
@@ -640,6 +641,7 @@ func testStoreLeavesForeignObjects(t *testing.T, s *testStore) {
 	foreign := []string{
 		"beside", storePrefix + "2/" + pack, pack, inside + "notes", inside + "packs/notes", inside + "purges/notes",
 		inside + pack + ".bak", inside + dir + "0" + base, inside + dir + "sub/" + base, inside + "x/" + pack,
+		inside + "epochs/2024-notes", inside + "epochs/7-node-a.bak",
 		inside + dir + "2" + base[1:], // a later epoch
 	}
 	for _, name := range foreign {
@@ -693,6 +695,18 @@ func testStorePurgeWaitsForTheStore(t *testing.T, s *testStore) {
 	}
 	s.deletesHang.Store(false)
 	testutil.Eventually(t, "the pack is deleted", func() bool { return len(s.packs(t)) == 0 })
+}
+
+func testStorePurgeSkipsWaitingUploads(t *testing.T, s *testStore) {
+	const budget = 1 << 20
+	n := s.start(t, func(cfg *config.Config) { cfg.ObjectStoreBytes = budget })
+	n.register(t, "other", 4096)
+
+	// No room is made, so the uploads of the chain's end keep waiting.
+	s.deletesHang.Store(true)
+	n.reuse(t, n.register(t, "m", 8192), blockHashes(0, 150))
+	testutil.Eventually(t, "the store is full", func() bool { return n.status().UsedBytes > budget*9/10 })
+	n.purge(t, paging.Selector{Model: "other"}, admin.PurgeDone)
 }
 
 func testStoreNeedsEveryPurge(t *testing.T, s *testStore) {

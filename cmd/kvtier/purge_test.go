@@ -54,10 +54,10 @@ func TestPurgeWaitsForTheObjectStore(t *testing.T) {
 	kvtier(t, "purge", "--model", "m", "--yes", "--timeout", "1ms", "--socket", socket)
 
 	testutil.Eventually(t, "the status names the directory", func() bool {
-		code, stdout, stderr := kvtier(t, "purge", "--status", "--socket", socket)
+		code, _, stderr := kvtier(t, "purge", "--status", "--socket", socket)
 		if code == exitOK {
 			t.Fatal("purge --status succeeded without the object store")
 		}
-		return strings.Contains(stdout+stderr, "/missing/bucket")
+		return strings.Contains(stderr, "/missing/bucket") && !strings.Contains(stderr, "nodes remove")
 	})
 }

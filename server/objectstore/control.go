@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"slices"
 
 	"github.com/zeebo/blake3"
@@ -29,6 +30,9 @@ const (
 
 	maxRecordBytes = 16 << 10
 )
+
+// epochName matches the objects that start an epoch, but no unfinished upload or foreign object.
+var epochName = regexp.MustCompile(`^` + epochsDir + `[1-9][0-9]*-(cluster|node)-[0-9a-z-]+$`)
 
 // errNotWriter means that the prefix belongs to someone else.
 var errNotWriter = errors.New("this node neither reads nor writes it")
@@ -84,9 +88,8 @@ func latestEpoch(ctx context.Context, b bucket.Bucket) (latest uint32, owners []
 		var epoch uint32
 		var owner string
 		_, err := fmt.Sscanf(o.Name, epochFormat, &epoch, &owner)
-		_, isUpload := bucket.CutUploadSuffix(o.Name)
 		switch {
-		case err != nil || isUpload || epoch < latest:
+		case err != nil || !epochName.MatchString(o.Name) || epoch < latest:
 		case epoch == latest:
 			owners = append(owners, owner)
 		default:

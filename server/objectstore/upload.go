@@ -292,7 +292,8 @@ func (s *Store) uploadPack(ctx context.Context, d *draft) error {
 	if d.epoch = s.epoch.Load(); d.epoch == 0 {
 		return errNotReady
 	}
-	defer s.uploader.track(s.node.Hierarchy.LatestPurge())()
+	latestPurge := s.node.Hierarchy.LatestPurge()
+	defer s.uploader.track(latestPurge)()
 
 	d.run = runs.Of(cluster.ClaimKeys(d.namespace, d.hashes), d.previous)
 	data, err := s.encode(ctx, d)
@@ -301,7 +302,7 @@ func (s *Store) uploadPack(ctx context.Context, d *draft) error {
 	} else if err != nil {
 		return err
 	}
-	if err := s.awaitRoom(ctx, d.name(), len(data)); err != nil {
+	if err := s.awaitRoom(ctx, d.name(), len(data), latestPurge); err != nil {
 		return err
 	}
 
@@ -377,10 +378,15 @@ func (s *Store) encode(ctx context.Context, d *draft) ([]byte, error) {
 	return data, nil
 }
 
-// awaitRoom waits until the leader admits a pack.
-func (s *Store) awaitRoom(ctx context.Context, name string, bytes int) error {
+// awaitRoom waits until the leader admits a pack. It gives up at a purge after latestPurge, which may cover
+// the pack and cannot complete while the upload runs.
+func (s *Store) awaitRoom(ctx context.Context, name string, bytes int, latestPurge uint64) error {
 	req := &kvtierv1.ReservePackRequest{Node: s.node.ID[:], Name: name, Bytes: uint64(bytes)}
 	for deadline := time.Now().Add(roomTimeout); time.Now().Before(deadline); {
+		if s.node.Hierarchy.LatestPurge() != latestPurge {
+			return errOutdated
+		}
+
 		switch resp, err := s.askLeader(ctx, req); {
 		case err != nil:
 			return err

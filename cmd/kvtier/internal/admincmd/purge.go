@@ -221,11 +221,14 @@ func (p *purgeCommand) report(matched *kvtierv1.ListNamespacesResponse, status *
 		}
 		rows = append(rows, []string{n.Name, n.State, note})
 
-		switch n.State {
-		case admin.PurgePending:
+		switch {
+		case n.State == admin.PurgePending && n.Generation >= status.Generation:
+			errs = append(errs, fmt.Errorf("node %s no longer serves purged pages, but the purge is pending: %s",
+				n.Name, n.Error))
+		case n.State == admin.PurgePending:
 			errs = append(errs, fmt.Errorf("node %s is pending: it may hold and serve purged pages until it is back; "+
 				"to remove it for good, run \"kvtier nodes remove %s\" and wipe its disks", n.Name, n.Name))
-		case admin.PurgeErasing:
+		case n.State == admin.PurgeErasing:
 			errs = append(errs, fmt.Errorf("node %s no longer serves purged pages, but is still erasing them", n.Name))
 		}
 		for _, disk := range n.OfflineDisks {
