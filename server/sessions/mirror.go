@@ -122,6 +122,20 @@ func (m *mirrorer) lag(rec *dirstate.Session, blocks uint64) uint64 {
 	return blocks
 }
 
+// queryLag is like lag, but asks the backup, which may have evicted blocks since they were copied. All
+// blocks from the first missing one count, because a failover would recompute them.
+func (m *mirrorer) queryLag(ctx context.Context, rec *dirstate.Session, hashes []paging.BlockHash) uint64 {
+	ctx, cancel := context.WithTimeout(ctx, backupTimeout)
+	defer cancel()
+
+	lag := m.lag(rec, uint64(len(hashes)))
+	missing, err := m.migrator.findMissing(ctx, rec, 0, hashes, backupOf(rec), true /* skipUnreadable */)
+	if err != nil || len(missing.rows) == 0 {
+		return lag
+	}
+	return max(lag, uint64(len(hashes)-slices.Min(missing.rows)))
+}
+
 // targetOf returns the copy that a session should have, or the zero value if its backup is unreachable.
 func (m *mirrorer) targetOf(rec *dirstate.Session) mirrorTarget {
 	info, ok := m.cluster.Members().View().Find(backupOf(rec))

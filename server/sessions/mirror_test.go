@@ -118,6 +118,13 @@ func TestMirrorFollowsEnginesAndFailures(t *testing.T) {
 		if _, err := backup.Tiers.Drop(tc.NamespaceID, chain(chainA, 0, 5)); err != nil {
 			t.Fatal(err)
 		}
+		shown, err := owner.svc.Get(
+			t.Context(),
+			&kvtierv1.GetSessionRequest{Session: "s", Tenant: "t", Placement: true},
+		)
+		if lag := shown.GetSession().GetMirrorLagBlocks(); err != nil || lag != uint64(length) {
+			t.Errorf("without its first blocks, the copy lags by %d, want %d: %v", lag, length, err)
+		}
 		time.Sleep(mirrorRecheckInterval)
 		appendAndExpect(backup)
 
