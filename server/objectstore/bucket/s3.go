@@ -74,6 +74,8 @@ func openS3(u *url.URL) (_ *s3, err error) {
 }
 
 // newS3Client configures a client from a URL's options and the standard AWS environment.
+//
+//nolint:contextcheck // it makes no request
 func newS3Client(options url.Values) (*minio.Core, error) {
 	endpoint, err := url.Parse(cmp.Or(options.Get("endpoint"), os.Getenv("AWS_ENDPOINT_URL_S3"),
 		os.Getenv("AWS_ENDPOINT_URL"), "https://s3.amazonaws.com"))
