@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -263,6 +264,14 @@ func (r *ClusterRun) countDiskReads(ctx context.Context, node int) error {
 func (r *ClusterRun) audit(ctx context.Context) error {
 	batch := int(max(1, min(auditBlocks, r.Config.Node.RAM/4/r.Config.BlockBytes)))
 	for i, e := range r.Engines {
+		// A block that missed was committed again, and a fetch may not name it twice.
+		seen := map[paging.BlockHash]bool{}
+		e.Stored = slices.DeleteFunc(e.Stored, func(hash paging.BlockHash) bool {
+			repeated := seen[hash]
+			seen[hash] = true
+			return repeated
+		})
+
 		recovered, lost, err := e.Audit(ctx, e.Stored, batch)
 		if err != nil {
 			return fmt.Errorf("final audit of node %d: %w", i+1, err)
