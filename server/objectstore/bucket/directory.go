@@ -25,6 +25,7 @@ const (
 	maxDirectoryCalls = 512
 
 	readBufferBytes = 512 << 10
+	maxPutAttempts  = 8
 )
 
 var readBuffers = sync.Pool{New: func() any { return new([readBufferBytes]byte) }}
@@ -177,7 +178,16 @@ func (d *directory) Put(ctx context.Context, name string, data []byte) error {
 		}
 		return dir.Sync()
 	}
-	return d.detach(ctx, func() error { return d.inParent(name, true /* create */, write) })
+
+	// A concurrent Delete may remove the new directory while it is still empty.
+	return d.detach(ctx, func() (err error) {
+		for range maxPutAttempts {
+			if err = d.inParent(name, true /* create */, write); !errors.Is(err, paging.ErrNotFound) {
+				break
+			}
+		}
+		return err
+	})
 }
 
 func (d *directory) Delete(ctx context.Context, name string) error {
@@ -234,7 +244,9 @@ func (d *directory) readDir(name string) (objects []Object, subdirs []string, _ 
 	defer dir.Close()
 
 	entries, err := dir.Readdirnames(0)
-	if err != nil {
+	if errors.Is(err, unix.ENOENT) { // removed since it was opened
+		return nil, nil, paging.ErrNotFound
+	} else if err != nil {
 		return nil, nil, err
 	}
 
