@@ -19,6 +19,8 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 	"github.com/kvtier/kvtier/tier"
@@ -91,11 +93,6 @@ func (b *delayedBucket) Get(ctx context.Context, name string, offset, length int
 	return b.Bucket.Get(ctx, name, offset, length)
 }
 
-// storeSource makes an object store the only remote source of a hierarchy.
-type storeSource struct{ *objectstore.Store }
-
-func (storeSource) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
-
 // storeBench is a RAM tier with an object store, and one prompt.
 type storeBench struct {
 	bucket *delayedBucket
@@ -147,7 +144,16 @@ func ObjectStore(ctx context.Context, cfg ObjectStoreConfig) (_ *ObjectStoreRepo
 		Bucket: b.bucket, BudgetBytes: 4 * cfg.Bytes, Epoch: 1, Requests: storeRequests, MaxPacks: 1 << 16,
 		PollInterval: time.Hour, StallTimeout: time.Minute, Logger: log,
 	})
-	if b.tiers, err = tier.Open(ctx, tier.Config{Arena: arena, Peers: storeSource{b.store}, Logger: log}); err != nil {
+	pages, err := transport.Open(transport.Config{Store: b.store.Carrier()})
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, pages.Close()) }()
+
+	b.tiers, err = tier.Open(ctx, tier.Config{
+		Arena: arena, Peers: cluster.StoreOnly{Transport: pages}, Store: b.store.Carrier(), Logger: log,
+	})
+	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, b.tiers.Close(context.WithoutCancel(ctx))) }()

@@ -150,6 +150,7 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcAddr net.
 		TLS:                j.tls,
 		Insecure:           j.cfg.AllowsInsecure(config.PeerListener),
 		RDMA:               tiers.rdma,
+		Store:              tiers.store.Carrier(),
 		Capacity:           tiers.capacity(),
 		MaxClaims:          int64(j.cfg.MaxClaims),
 		Aliases:            tiers.aliases,

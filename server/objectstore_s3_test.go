@@ -161,8 +161,9 @@ func TestObjectStoreOnS3(t *testing.T) {
 		// A fault that outlasts the retry is a miss, and no reason to give up the pack.
 		proxy.failures.Store(2)
 		n.expectHits(t, ns, blockHashes(20, 4), 0)
+		n.awaitStored(t, ns, blockHashes(20, 4)) // after a probe
 		n.expectHits(t, ns, blockHashes(20, 4), 4)
-		if status := n.status(); status.BadPacks != 0 || status.ReadRequests != 7 {
+		if status := n.status(); status.BadPacks != 0 || status.ReadRequests != 8 {
 			t.Errorf("status = %v", status)
 		}
 	})

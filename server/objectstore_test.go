@@ -44,6 +44,8 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"PurgeSkipsWaitingUploads":  testStorePurgeSkipsWaitingUploads,
 	"NeedsEveryPurge":           testStoreNeedsEveryPurge,
 	"StopsAnOldWriter":          testStoreStopsAnOldWriter,
+	"YieldsToRecomputing":       testStoreYieldsToRecomputing,
+	"ReplacesADeadPeer":         testStoreReplacesADeadPeer,
 	"HangsWithoutHarm":          testStoreHangsWithoutHarm,
 	"TakesWhatADrainCannotCopy": testStoreTakesWhatADrainCannotCopy,
 }
@@ -780,6 +782,41 @@ func testStoreHangsWithoutHarm(t *testing.T, s *testStore) {
 
 	s.hangs.Store(true)
 	n.stop(t)
+}
+
+func testStoreYieldsToRecomputing(t *testing.T, s *testStore) {
+	hashes := blockHashes(0, 16)
+	n := s.start(t, nil)
+	n.store(t, n.register(t, "m", 4096), hashes)
+	n.stop(t)
+
+	n = s.start(t, func(cfg *config.Config) { cfg.ObjectStoreEpoch, cfg.PeerTimeout = 2, time.Minute })
+	n.c = n.client(t, client.Config{Engine: "test", PrefillRate: 1000})
+	ns := n.register(t, "m", 4096)
+	s.readsHang.Store(true)
+	l := must(n.c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 20 * time.Second}))
+	if l.Rows != 0 || l.Misses[0].Reason != paging.ReasonTooSlow {
+		t.Fatalf("%d hits and the misses %v, want too_slow", l.Rows, l.Misses)
+	}
+
+	testutil.Eventually(t, "a fetch misses without a request", func() bool {
+		before := s.packReads.Load()
+		return fetchPrefix(t, n.c, ns, hashes, twoParts) == 0 && s.packReads.Load() == before
+	})
+	s.readsHang.Store(false)
+	testutil.Eventually(t, "the store is used again", func() bool {
+		return fetchPrefix(t, n.c, ns, hashes, twoParts) == len(hashes)
+	})
+}
+
+func testStoreReplacesADeadPeer(t *testing.T, s *testStore) {
+	first, second := s.startCluster(t, 1)
+	ns, hashes := second.register(t, "m", 4096), blockHashes(0, 2*paging.RunBlocks)
+	first.register(t, "m", 4096)
+	second.store(t, ns, hashes)
+	first.awaitStored(t, ns, hashes)
+	second.stop(t)
+	first.expectHits(t, ns, hashes, len(hashes))
 }
 
 func testStoreTakesWhatADrainCannotCopy(t *testing.T, s *testStore) {

@@ -1,7 +1,6 @@
 package server
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,7 +14,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
+	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/changefeed"
 	"github.com/kvtier/kvtier/server/node/config"
@@ -63,6 +64,8 @@ type tierSet struct {
 	rdma    rdma.Network       // nil without RDMA
 	store   *objectstore.Store // nil without an object store
 
+	storeOnly *transport.Transport // reads the store on a standalone node
+
 	changes  *changefeed.Feed // distributes the block changes of hier
 	presence *presence.Index  // set by Server.buildServices
 	aliases  *aliases.Table   // likewise
@@ -100,10 +103,17 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		return err
 	}
 	var remote tier.Peers
+	var store tier.Store
 	if t.store != nil {
-		remote = remoteSources{cmp.Or(peers, new(deferredPeers)), t.store}
-	} else if peers != nil {
+		store = t.store.Carrier()
+	}
+	if peers != nil {
 		remote = peers
+	} else if store != nil {
+		if t.storeOnly, err = transport.Open(transport.Config{Store: t.store.Carrier()}); err != nil {
+			return err
+		}
+		remote = cluster.StoreOnly{Transport: t.storeOnly}
 	}
 
 	t.hier, err = tier.Open(ctx, tier.Config{
@@ -111,6 +121,7 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		Disks:         t.disks.Configs(),
 		Devices:       devices,
 		Peers:         remote,
+		Store:         store,
 		TrackChanges:  true,
 		RAMPolicy:     t.cfg.Policy,
 		DiskPolicy:    t.cfg.Policy,
@@ -221,6 +232,9 @@ func (t *tierSet) close(ctx context.Context) error {
 	if t.hier != nil {
 		errs = append(errs, t.hier.Close(ctx))
 		t.saveLearned()
+	}
+	if t.storeOnly != nil {
+		errs = append(errs, t.storeOnly.Close())
 	}
 	if t.disks != nil {
 		errs = append(errs, t.disks.Close())

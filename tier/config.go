@@ -17,6 +17,7 @@ type Config struct {
 	Disks   []Disk   // optional; at most MaxDisks
 	Devices []Device // HBM; optional; at most MaxDevices
 	Peers   Peers    // other nodes; optional
+	Store   Store    // optional; needs Peers
 	// TrackChanges enables the change feed; see Changes.
 	TrackChanges bool
 

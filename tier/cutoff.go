@@ -80,14 +80,14 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 	c.nextCheck = now.Add(cutoffInterval)
 	forecasts := l.forecastsLocked(now)
 	anyMeasured := slices.ContainsFunc(forecasts, func(fc laneForecast) bool { return fc.rate > 0 })
-	if c.fullPlanRows == 0 && !anyMeasured {
+	if c.fullPlanRows == 0 && !anyMeasured && l.storeParts == nil {
 		return false
 	}
 
 	// Start from the full plan every time, so that rows that were cut earlier can return if their
 	// source has become faster.
 	fullRows := l.planLocked(l.maxRows)
-	rows := c.rowsWorthLoading(now, l.predictArrivalsLocked(fullRows, forecasts))
+	rows := c.rowsWorthLoading(now, l.predictArrivalsLocked(now, fullRows, forecasts))
 	if rows < fullRows {
 		l.probeLocked(rows)
 	}
@@ -142,13 +142,15 @@ func (l *loader) slowPartsLocked(i int, parts paging.PartSet) paging.PartSet {
 
 // predictArrivalsLocked predicts, for each row of a plan of the given length, the seconds until
 // that row and all earlier ones are resident.
-func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []float64 {
+func (l *loader) predictArrivalsLocked(now time.Time, rows int, forecasts []laneForecast) []float64 {
 	c := l.h.catalog
 
 	// The sources work in parallel, and each delivers its pages in row order. A prefix is therefore
 	// complete when its slowest source has delivered its share.
 	arrivals := make([]float64, rows)
 	bytesBySource := make([]int64, len(forecasts))
+	var storeBlocks int
+	var storeBytes int64
 	latestArrival := 0.0
 	for i := range rows {
 		l.h.mu.maybeYield((1 + l.parts.Len()) * lookupCost)
@@ -158,23 +160,48 @@ func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []flo
 		}
 
 		// Charge each page to its source. The last forecast is the one for the peers.
-		b := l.blockLocked(i)
+		b, storeBytesBefore := l.blockLocked(i), storeBytes
 		for _, part := range l.slowPartsLocked(i, wanted).All() {
 			source := len(forecasts) - 1
 			if b != nil && !l.rows[i].skipDisk && c.servedFromDisks(b).Has(part) {
 				source = c.disks.diskOf(c.disk.ref(b, part)).num
+			} else if l.storeParts != nil && l.storeParts[i].Has(part) {
+				storeBytes += int64(l.ns.pageBytes[part])
+				continue
 			}
 			bytesBySource[source] += int64(l.ns.pageBytes[part])
 			latestArrival = max(latestArrival, forecasts[source].seconds(bytesBySource[source]))
+		}
+		if storeBytes > storeBytesBefore {
+			storeBlocks++
+			latestArrival = max(latestArrival, l.storeTime(now, storeBlocks, storeBytes).Seconds())
 		}
 		arrivals[i] = latestArrival
 	}
 	return arrivals
 }
 
+// storeTime predicts how long the object store needs from now on for some of the fetch's blocks.
+func (l *loader) storeTime(now time.Time, blocks int, bytes int64) time.Duration {
+	latency, transfer := l.h.cfg.Store.Estimate(blocks, bytes)
+	wait := max(0, latency-now.Sub(l.began))
+
+	// A store that delivers nothing cannot be measured. Expect it to stay silent for as long again, so that
+	// an engine waits at most about as long as it would compute.
+	if l.cutoff.blocksPerSecond > 0 {
+		wait = max(wait, now.Sub(l.progressed))
+	}
+	return wait + transfer
+}
+
 // probeLocked reads one page of row i in the background if its disk is idle. A disk that is too slow
-// for every fetch would otherwise have no chance to show that it has recovered.
+// for every fetch would otherwise have no chance to show that it has recovered. The same goes for the
+// object store.
 func (l *loader) probeLocked(i int) {
+	if l.storeParts != nil {
+		l.h.cfg.Store.Probe()
+	}
+
 	c, b := l.h.catalog, l.blockLocked(i)
 	if b == nil {
 		return

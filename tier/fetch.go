@@ -131,7 +131,8 @@ type fetch struct {
 
 	resultBytes int64 // total size of the returned pages
 
-	peerParts      []paging.PartSet // per row, what peers claim to have; nil if not looked up
+	peerParts      []paging.PartSet // per row, what peers or the store have; nil if not looked up
+	storeParts     []paging.PartSet // per row, those of peerParts that only the store has; nil if there are none
 	unreachableRow int              // index plus one of the first missing row if an unreachable peer has it; else 0
 }
 

@@ -24,9 +24,11 @@ type loader struct {
 	alloc  allocOptions
 	cutoff cutoff
 
-	nextRow          int           // first row that has not been started
-	arrived          fifo[int]     // started rows whose transfers have all ended
-	maxInFlightBytes int64         // no row is started while more bytes than this are in flight
+	nextRow          int       // first row that has not been started
+	arrived          fifo[int] // started rows whose transfers have all ended
+	maxInFlightBytes int64     // no row is started while more bytes than this are in flight
+	began            time.Time
+	progressed       time.Time     // when a transfer last ended, or else began
 	replans          int           // how often a failure has shortened the plan
 	preferredPeers   bool          // see preferPeersLocked
 	onReady          func(row int) // optional; may be called more than once for a row
@@ -56,7 +58,7 @@ func newLoader(ctx context.Context, f *fetch) *loader {
 	}
 
 	now := time.Now()
-	l := &loader{fetch: f}
+	l := &loader{fetch: f, began: now, progressed: now}
 	l.ctx, l.cancel = f.h.lifecycle.cancelOnClose(ctx)
 	l.flow = &flow{ctx: l.ctx, priority: demandPriority, tenant: f.ns.tenant}
 	l.maxInFlightBytes = min(maxLoadingBytes, f.h.catalog.ram.shares[f.ns.tenant.num].limit/loadingDivisor)
@@ -142,6 +144,9 @@ func (l *loader) collectLocked() {
 		if result.reason != paging.ReasonNone {
 			failed = append(failed, result)
 		}
+	}
+	if len(l.flow.results) > 0 {
+		l.progressed = time.Now()
 	}
 	l.flow.results = l.flow.results[:0]
 
@@ -291,6 +296,11 @@ func (l *loader) advanceRowLocked(i int) allocFailure {
 	failure := h.evictor.loadLocked(waiter{l.flow, i}, to, blk, missing, l.alloc, row.skipDisk)
 	if !failure.failed() {
 		row.pending = uint16(missing.Len())
+	}
+	if l.storeParts != nil {
+		for t := h.scheduler.firstArrivingLocked(to, blk); t != nil; t = t.next {
+			t.onlyInStore = l.storeParts[i].Has(t.part)
+		}
 	}
 	return failure
 }

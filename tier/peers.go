@@ -29,6 +29,17 @@ type Peers interface {
 	FetchRemote(ctx context.Context, ns paging.NamespaceID, pages []RemotePage, done func(i int, sum uint64, err error))
 }
 
+// Store describes an object store, whose pages Peers.FetchRemote reads if no peer delivers them. Its methods
+// do no I/O and are called concurrently. Only Locate is never called with the Hierarchy's lock held.
+type Store interface {
+	// Locate is like Peers.Locate.
+	Locate(ns paging.NamespaceID, hashes []paging.BlockHash, parts []paging.PartSet)
+	// Estimate predicts the wait for the first byte of a load, and then for the rest. Each is 0 if unknown.
+	Estimate(blocks int, bytes int64) (latency, transfer time.Duration)
+	// Probe asks for a new measurement in the background, because a load was not worth its time.
+	Probe()
+}
+
 // RemotePage is a page to read from a peer.
 type RemotePage struct {
 	Hash paging.BlockHash
@@ -98,6 +109,20 @@ func (f *fetch) locateRows(start int, peerParts []paging.PartSet) {
 	found := make([]paging.PartSet, len(hashes))
 	f.h.cfg.Peers.Locate(f.req.Namespace, hashes, found)
 	copy(peerParts, found[len(before)+start-from:])
+	if f.h.cfg.Store == nil {
+		return
+	}
+
+	clear(found)
+	f.h.cfg.Store.Locate(f.req.Namespace, hashes, found)
+	for i, stored := range found[len(before)+start-from:][:len(peerParts)] {
+		if only := stored.Minus(peerParts[i]); !only.IsEmpty() {
+			if f.storeParts == nil {
+				f.storeParts = make([]paging.PartSet, len(f.rows))
+			}
+			f.storeParts[start+i], peerParts[i] = only, peerParts[i].Union(only)
+		}
+	}
 }
 
 // allLocalLocked reports whether this node stores every requested block.

@@ -60,13 +60,14 @@ type transfer struct {
 	slot   Ref
 	buffer *bufferRead
 
-	bytes   int64
-	source  Ref // the page's ref in from
-	lane    *lane
-	state   transferState
-	waiters []waiter
-	first   [1]waiter // backs waiters, since most transfers have only one
-	next    *transfer // in scheduler.arriving
+	bytes       int64
+	source      Ref // the page's ref in from
+	lane        *lane
+	state       transferState
+	onlyInStore bool // its time says nothing about the peers
+	waiters     []waiter
+	first       [1]waiter // backs waiters, since most transfers have only one
+	next        *transfer // in scheduler.arriving
 
 	// abandonedIn is set if the transfer ended while its read was running. The block may then be gone,
 	// and this namespace is still charged for the slot.
@@ -392,8 +393,8 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 
 		start := time.Now()
 		arrivals := arrivalBuffer{mu: s.mu, finishLocked: func(a arrival) {
-			if a.err == nil {
-				f.peerMeter.record(start, a.at, batch.transfers[a.index].bytes, true /* hasBacklog */)
+			if t := batch.transfers[a.index]; a.err == nil && !t.onlyInStore {
+				f.peerMeter.record(start, a.at, t.bytes, true /* hasBacklog */)
 			}
 			s.finishLocked(batch.transfers[a.index], f, a.sum, a.err)
 		}}

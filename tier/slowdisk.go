@@ -189,7 +189,7 @@ func (l *loader) preferPeersLocked() {
 	l.preferredPeers = true
 	h.mu.Unlock()
 	peerParts := make([]paging.PartSet, len(l.rows))
-	h.cfg.Peers.Locate(l.req.Namespace, l.req.Hashes, peerParts)
+	l.locateRows(0, peerParts)
 	h.mu.Lock()
 
 	// Keep what an earlier lookup found, because the plan relies on it.

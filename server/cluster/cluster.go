@@ -73,6 +73,9 @@ type Config struct {
 	Network       peer.Network // nil means TCP
 	RDMA          rdma.Network // nil means that all pages use TCP
 
+	// Store, if set, is a source of the pages that peers lack or fail to deliver.
+	Store *transport.StoreCarrier
+
 	// Mux, if set, is a peer port that was opened without a cluster. The Node takes it over.
 	Mux *peer.Mux
 
@@ -217,6 +220,7 @@ func New(cfg Config) (_ *Node, err error) {
 		Mux:          n.mux,
 		Source:       (*pageSource)(n),
 		RDMA:         cfg.RDMA,
+		Store:        cfg.Store,
 		BulkConns:    cfg.PeerConnections,
 		StallTimeout: cfg.PeerTimeout,
 		Logger:       n.log,

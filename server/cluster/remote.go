@@ -150,18 +150,27 @@ func (n *Node) FetchRemote(
 	}
 
 	firstPageOf = append(firstPageOf, len(pages))
-	sink := &fetchSink{n: n, pages: pages, keys: make([]ids.BlockKey, len(pages)), done: done}
+	sink := &fetchSink{hints: n.hints, pages: pages, keys: make([]ids.BlockKey, len(pages)), done: done}
 	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: sink}
 	req.Generation = n.tier.Load().Generation(ns)
 	reachability := reachabilityCache{n: n}
 
+	var inStore []paging.PartSet
+	if n.cfg.Store != nil {
+		inStore = make([]paging.PartSet, len(hashes))
+		n.cfg.Store.Locate(ns, hashes, inStore)
+	}
+
 	// List the possible sources of each page: the reachable holders of its part that have not
-	// recently missed.
+	// recently missed, and the store.
 	n.visitHolders(ClaimKeys(ns, hashes), func(block int, k ids.BlockKey, holders []dirstate.Holder) {
 		holders = slices.DeleteFunc(slices.Clone(holders),
 			func(h dirstate.Holder) bool {
 				return !reachability.stateOf(h.Node).reachable || n.hints.hasPeerMiss(k, h.Node)
 			})
+		if inStore != nil {
+			holders = append(holders, dirstate.Holder{Node: transport.StoreID, Parts: inStore[block]})
+		}
 		for i := firstPageOf[block]; i < firstPageOf[block+1]; i++ {
 			page := &pages[i]
 			sink.keys[i] = k
@@ -175,19 +184,48 @@ func (n *Node) FetchRemote(
 		}
 	})
 
-	if err := n.pages.Fetch(ctx, &req); err != nil { // the sink was not called
-		for i := range pages {
-			done(i, 0, err)
-		}
+	sink.fetch(ctx, n.pages, &req)
+}
+
+// StoreOnly implements tier.Peers for a standalone node with an object store.
+type StoreOnly struct{ *transport.Transport }
+
+// Locate implements tier.Peers.
+func (StoreOnly) Locate(paging.NamespaceID, []paging.BlockHash, []paging.PartSet) {}
+
+// HasUnreachableHolder implements tier.Peers.
+func (StoreOnly) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
+
+// FetchRemote implements tier.Peers.
+func (s StoreOnly) FetchRemote(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	pages []tier.RemotePage,
+	done func(i int, sum uint64, err error),
+) {
+	sink, holders := &fetchSink{pages: pages, done: done}, []ids.NodeID{transport.StoreID}
+	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: sink}
+	for i, p := range pages {
+		req.Pages[i] = transport.WantedPage{Hash: p.Hash, Part: p.Part, Bytes: uint32(len(p.Dst)), Holders: holders}
 	}
+	sink.fetch(ctx, s.Transport, &req)
 }
 
 // fetchSink receives the pages of one FetchRemote.
 type fetchSink struct {
-	n     *Node
+	hints *hints // nil without peers
 	pages []tier.RemotePage
 	keys  []ids.BlockKey
 	done  func(i int, sum uint64, err error)
+}
+
+// fetch runs a request whose sink is s.
+func (s *fetchSink) fetch(ctx context.Context, t *transport.Transport, req *transport.FetchRequest) {
+	if err := t.Fetch(ctx, req); err != nil { // the sink was not called
+		for i := range s.pages {
+			s.done(i, 0, err)
+		}
+	}
 }
 
 // Slot implements transport.Sink.
@@ -197,9 +235,9 @@ func (s *fetchSink) Slot(i int) ([]byte, error) { return s.pages[i].Dst, nil }
 func (s *fetchSink) Done(i int, r transport.Result) {
 	// Skip a holder for a while if it turned out not to have the page.
 	var pageErr *transport.PageError
-	if errors.As(r.Err, &pageErr) &&
+	if errors.As(r.Err, &pageErr) && pageErr.From != transport.StoreID &&
 		(pageErr.Reason == paging.ReasonNotFound || pageErr.Reason == transport.ReasonMismatch) {
-		s.n.hints.recordPeerMiss(s.keys[i], pageErr.From)
+		s.hints.recordPeerMiss(s.keys[i], pageErr.From)
 	}
 	s.done(i, r.Checksum, r.Err)
 }

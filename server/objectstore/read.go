@@ -7,37 +7,31 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/runs"
+	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/kvtier/kvtier/tier/speed"
 )
 
-const (
-	// rangeBytes is the span of a pack after which a new request starts.
-	rangeBytes = 16 << 20
+const readAttempts = 2
 
-	readAttempts = 2
+var errStalled = errors.New("the object store sent nothing")
 
-	// After maxFailures reads in a row have failed, reads pause. The pause doubles while they keep failing.
-	maxFailures = 3
-	minPause    = 5 * time.Second
-	maxPause    = 5 * time.Minute
-)
-
-var (
-	errStalled = errors.New("the object store sent nothing")
-	errTooSlow = errors.New("the object store delivers no page in time")
-)
+// Carrier returns the store as a source for the page transport and the tiers. It returns nil if s is nil.
+func (s *Store) Carrier() *transport.StoreCarrier {
+	if s == nil {
+		return nil
+	}
+	return s.carrier
+}
 
 // Locate adds to parts[i] the stored parts of hashes[i], like tier.Peers.Locate. It does no I/O. s may be nil.
 func (s *Store) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, parts []paging.PartSet) {
-	if !s.isReadable() || len(hashes) == 0 {
+	if s == nil || s.epoch.Load() == 0 || len(hashes) == 0 || s.carrier.Problem() != nil {
 		return
 	}
 
@@ -71,10 +65,6 @@ func (s *Store) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, parts [
 	}
 }
 
-func (s *Store) isReadable() bool {
-	return s != nil && s.epoch.Load() != 0 && s.breaker.check(time.Now()) == nil
-}
-
 // eachCopy calls f with each pack that starts with a block, or in which Locate has found it.
 func (s *Store) eachCopy(view runs.Index[*pack], key *ids.BlockKey, f func(p *pack, offset int)) {
 	for _, l := range view(key, nil) {
@@ -89,7 +79,7 @@ func (s *Store) eachCopy(view runs.Index[*pack], key *ids.BlockKey, f func(p *pa
 	}
 }
 
-// wantedPage is a page of one FetchRemote.
+// wantedPage is a page of one Read.
 type wantedPage struct {
 	tier.RemotePage
 	index  int   // in the caller's list
@@ -104,27 +94,38 @@ type packRange struct {
 	pages []wantedPage
 }
 
-// FetchRemote reads pages that Locate has found, like the method of tier.Peers.
-func (s *Store) FetchRemote(
+// Split implements transport.Store. The requests are in the order of the prompt, whose beginning is useful
+// without its end. The pages that no pack has come first.
+func (s *Store) Split(id paging.NamespaceID, pages []tier.RemotePage) (requests [][]int) {
+	var missing []int
+	ranges := s.planRanges(id, pages, func(i int, _ uint64, _ error) { missing = append(missing, i) })
+	if missing != nil {
+		requests = append(requests, missing)
+	}
+	for _, r := range ranges {
+		indexes := make([]int, len(r.pages))
+		for i := range r.pages {
+			indexes[i] = r.pages[i].index
+		}
+		requests = append(requests, indexes)
+	}
+	return requests
+}
+
+// Read implements transport.Store, for pages that Locate has found.
+func (s *Store) Read(
 	ctx context.Context,
 	id paging.NamespaceID,
 	pages []tier.RemotePage,
+	progress func(bytes int),
 	done func(i int, sum uint64, err error),
-) {
-	// Start the requests in the order of the prompt, whose beginning is useful without its end.
-	var reads sync.WaitGroup
-	defer reads.Wait()
+) error {
 	for _, r := range s.planRanges(id, pages, done) {
-		release, err := s.requests.Acquire(ctx, string(r.pack.tenant[:]))
-		if err != nil {
-			r.fail(done, err)
-			continue
+		if err := s.readRange(ctx, r, progress, done); err != nil {
+			return err
 		}
-		reads.Go(func() {
-			defer release()
-			s.readRange(ctx, r, done)
-		})
 	}
+	return nil
 }
 
 // planRanges groups pages into requests. It fails those that no pack has.
@@ -135,7 +136,7 @@ func (s *Store) planRanges(
 ) (ranges []packRange) {
 	var ns *paging.Namespace
 	var view runs.Index[*pack]
-	if s.isReadable() {
+	if s.epoch.Load() != 0 {
 		ns, _ = s.node.Hierarchy.Namespace(id)
 		view = s.index.in(id, s.node.Hierarchy.Generation(id))
 	}
@@ -169,7 +170,7 @@ func (s *Store) planRanges(
 		slices.SortFunc(rest, func(a, b wantedPage) int { return cmp.Compare(a.offset, b.offset) })
 		for len(rest) > 0 {
 			n := 1
-			for n < len(rest) && rest[n].offset-rest[0].offset < rangeBytes && rest[n].offset >= rest[n-1].end() {
+			for n < len(rest) && rest[n].offset-rest[0].offset < transport.StoreRequestBytes && rest[n].offset >= rest[n-1].end() {
 				n++
 			}
 			ranges, rest = append(ranges, packRange{p, rest[:n]}), rest[n:]
@@ -178,54 +179,38 @@ func (s *Store) planRanges(
 	return ranges
 }
 
-func (r *packRange) fail(done func(int, uint64, error), err error) {
-	for _, page := range r.pages {
-		done(page.index, 0, err)
-	}
-}
-
-// readRange delivers or fails each page of r.
-func (s *Store) readRange(ctx context.Context, r packRange, done func(int, uint64, error)) {
-	if !s.isReadable() {
-		r.fail(done, errNotReady)
-		return
-	}
-
+// readRange is Read for one range.
+func (s *Store) readRange(ctx context.Context, r packRange, progress func(int), done func(int, uint64, error)) error {
 	var err error
-	var isBad bool
-	start, wanted := time.Now(), len(r.pages)
 	for range readAttempts {
-		err = s.request(ctx, &r, done)
-		isBad = errors.Is(err, paging.ErrNotFound) || errors.Is(err, paging.ErrCorrupt)
-		if err == nil || isBad || ctx.Err() != nil {
-			break
+		if err = s.request(ctx, &r, progress, done); err == nil || ctx.Err() != nil {
+			return err
 		}
-	}
+		if !errors.Is(err, paging.ErrNotFound) && !errors.Is(err, paging.ErrCorrupt) {
+			continue
+		}
 
-	switch {
-	case err == nil:
-		s.breaker.succeed()
-	case isBad:
 		if s.index.markBad(r.pack) {
 			s.badPacks.Add(1)
 		}
-	case ctx.Err() != nil:
-		// Callers with short deadlines give up before a request counts as stalled.
-		if len(r.pages) == wanted && time.Since(start) > speed.OverdueAfter {
-			s.breaker.fail(time.Now(), errTooSlow)
+		for _, page := range r.pages {
+			done(page.index, 0, err)
 		}
-		err = ctx.Err()
-	default:
-		s.failures.Add(1)
-		s.breaker.fail(time.Now(), err)
-		err = fmt.Errorf("%w: %w", err, paging.ErrUnavailable)
+		return nil
 	}
-	r.fail(done, err)
+
+	s.failures.Add(1)
+	return err
 }
 
 // request makes one request for r, and removes the pages that it delivers. It returns paging.ErrCorrupt if
 // the pack is truncated or damaged, or is not what its name says.
-func (s *Store) request(ctx context.Context, r *packRange, done func(int, uint64, error)) (err error) {
+func (s *Store) request(
+	ctx context.Context,
+	r *packRange,
+	progress func(int),
+	done func(int, uint64, error),
+) (err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	watchdog := time.AfterFunc(s.cfg.StallTimeout, func() { cancel(errStalled) })
@@ -244,7 +229,14 @@ func (s *Store) request(ctx context.Context, r *packRange, done func(int, uint64
 	}
 	defer body.Close()
 
-	source := &rangeReader{body: body, progress: func() { watchdog.Reset(s.cfg.StallTimeout) }}
+	var unwatched int // bytes since the watchdog was reset
+	source := &rangeReader{body: body, progress: func(n int) {
+		progress(n)
+		if unwatched += n; unwatched >= progressBytes {
+			unwatched = 0
+			watchdog.Reset(s.cfg.StallTimeout)
+		}
+	}}
 	for ; len(r.pages) > 0; r.pages = r.pages[1:] {
 		page := &r.pages[0]
 		var tag [tagBytes]byte
@@ -278,56 +270,16 @@ const progressBytes = 256 << 10
 // rangeReader reads a range that should not end early.
 type rangeReader struct {
 	body     io.Reader
-	progress func() // called after each progressBytes
-	bytes    int    // since then
+	progress func(bytes int)
 }
 
 func (r *rangeReader) Read(p []byte) (int, error) {
 	n, err := r.body.Read(p)
-	if r.bytes += n; r.bytes >= progressBytes {
-		r.bytes = 0
-		r.progress()
+	if n > 0 {
+		r.progress(n)
 	}
 	if errors.Is(err, io.EOF) {
 		err = fmt.Errorf("the pack is truncated: %w", paging.ErrCorrupt)
 	}
 	return n, err
-}
-
-// breaker pauses reads while they fail, so that few requests wait for a broken store. It is safe for
-// concurrent use.
-type breaker struct {
-	mu       sync.Mutex
-	failures int
-	pause    time.Duration
-	until    time.Time
-	cause    error
-}
-
-// check returns why reads are paused, or nil.
-func (b *breaker) check(now time.Time) error {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if now.Before(b.until) {
-		return b.cause
-	}
-	return nil
-}
-
-func (b *breaker) succeed() {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.failures, b.pause = 0, 0
-}
-
-// fail counts a failed read. A stall has cost so much time that it pauses reads by itself.
-func (b *breaker) fail(now time.Time, err error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-
-	b.failures++
-	if (b.failures >= maxFailures || errors.Is(err, errStalled)) && !now.Before(b.until) {
-		b.pause = min(max(2*b.pause, minPause), maxPause)
-		b.until, b.cause = now.Add(b.pause), fmt.Errorf("reads are paused for %v: %w", b.pause, err)
-	}
 }

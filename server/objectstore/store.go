@@ -16,7 +16,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/runs"
-	"github.com/kvtier/kvtier/server/internal/fairslots"
+	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -71,8 +71,7 @@ type Store struct {
 
 	index    index
 	places   runs.PlaceCache
-	requests fairslots.Pool
-	breaker  breaker
+	carrier  *transport.StoreCarrier
 	keeper   keeper
 	uploader uploader
 	signal   chan struct{} // wakes pollLoop
@@ -103,12 +102,12 @@ func New(cfg Config) *Store {
 	s := &Store{
 		cfg:      cfg,
 		index:    index{limit: cfg.MaxPacks, byAnchor: map[ids.BlockKey][]*pack{}},
-		requests: fairslots.Pool{Slots: cfg.Requests},
 		signal:   make(chan struct{}, 1),
 		toDelete: make(chan []bucket.Object, 1),
 		polling:  make(chan struct{}, 1),
 		purges:   purgeLog{bucket: cfg.Bucket, records: map[string]paging.Purge{}},
 	}
+	s.carrier = transport.NewStoreCarrier(s, cfg.Requests)
 	s.keeper = keeper{cfg: &s.cfg, index: &s.index, reserved: map[ids.BlockKey][]reservation{}}
 	s.uploader = uploader{running: make(chan struct{}, 1), limiter: cluster.NewRateLimiter(cfg.Bandwidth)}
 	return s
@@ -429,7 +428,7 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 	if s.listed {
 		status.Epoch = s.epoch.Load()
 	}
-	if err := cmp.Or(s.pollErr, s.breaker.check(time.Now()), s.deleteErr, s.uploadErr); err != nil {
+	if err := cmp.Or(s.pollErr, s.carrier.Problem(), s.deleteErr, s.uploadErr); err != nil {
 		status.Problem = err.Error()
 	}
 	return status

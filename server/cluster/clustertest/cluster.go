@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -36,6 +37,7 @@ type Env struct {
 	MigrationBandwidth int64
 	SpillBandwidth     int64
 	ClockSkew          map[int]time.Duration // initial skew by node index
+	Store              transport.Store       // optional
 }
 
 // Wrapper is a test's own node type. It embeds *Node and adds the services and helpers of the

@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/changefeed"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
@@ -126,8 +127,11 @@ func (n *Node) open() (err error) {
 	if n.Disk.Usage().BudgetBytes > 0 {
 		disks = append(disks, n.FaultyDisk)
 	}
-	n.Tiers, err = tier.OpenWithDisks(ctx, tier.Config{Arena: n.RAM, Peers: n.Cluster, TrackChanges: true}, disks...)
-	if err != nil {
+	tiers := tier.Config{Arena: n.RAM, Peers: n.Cluster, TrackChanges: true}
+	if cfg.Store != nil {
+		tiers.Store = cfg.Store
+	}
+	if n.Tiers, err = tier.OpenWithDisks(ctx, tiers, disks...); err != nil {
 		return err
 	}
 
@@ -172,6 +176,9 @@ func (n *Node) clusterConfig() cluster.Config {
 		},
 	}
 
+	if n.env.Store != nil {
+		cfg.Store = transport.NewStoreCarrier(n.env.Store, 4 /* requests */)
+	}
 	if os.Getenv("KVTIER_TEST_LOG") != "" {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, nil)).With("at", n.Index)
 	}

@@ -20,14 +20,8 @@ type carrier interface {
 	reserve(ctx context.Context, b *pageBatch) (stream, error)
 	// isUnhealthy reports whether the source cannot be reached at present.
 	isUnhealthy() bool
-	// medium names how pages travel. A source's speed is judged only against sources of the same medium.
-	medium() string
 	// check is called periodically to test the source. It must not block.
 	check(now time.Time)
-	// describe fills in the carrier's fields of s.
-	describe(s *PeerState)
-	// close ends the carrier's connections.
-	close()
 }
 
 // stream is a carrier's place for a batch.
@@ -88,7 +82,7 @@ func (b *pageBatch) add(i int, slot []byte) {
 // cost returns how much the batch counts against the in-flight budgets.
 func (b *pageBatch) cost() (bytes int64) {
 	for i := range b.pages {
-		bytes += b.call.t.inflightCost(int64(len(b.pages[i].slot)))
+		bytes += b.queue.source.cost(len(b.pages[i].slot))
 	}
 	return bytes
 }
@@ -97,7 +91,7 @@ func (b *pageBatch) cost() (bytes int64) {
 // decides what happens to the page. Whoever cancels a batch handles its pages.
 func (b *pageBatch) finish(p *batchPage) bool {
 	p.done = true
-	b.unreleasedBytes += b.call.t.inflightCost(int64(len(p.slot)))
+	b.unreleasedBytes += b.queue.source.cost(len(p.slot))
 	if b.unreleasedBytes >= budgetReleaseBytes {
 		b.releaseBudget()
 	}

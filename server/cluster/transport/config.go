@@ -15,9 +15,10 @@ import (
 
 // Config configures a Transport. Zero values select the defaults.
 type Config struct {
-	Mux    *peer.Mux    // the peer port; required
-	Source Source       // provides the pages that this node serves; required
-	RDMA   rdma.Network // nil means that all pages use TCP
+	Mux    *peer.Mux     // the peer port; required unless Store is the only source
+	Source Source        // provides the pages that this node serves; required with Mux
+	Store  *StoreCarrier // optional; see StoreID
+	RDMA   rdma.Network  // nil means that all pages use TCP
 
 	PeerBytes  int64 // bytes in flight from one peer; default 64 MiB, or 16 MiB per connection if more
 	TotalBytes int64 // bytes in flight from all peers; default 4 times the default PeerBytes
@@ -53,10 +54,10 @@ const (
 // withDefaults validates c and fills in its zero fields.
 func (c Config) withDefaults() (Config, error) {
 	var problems []error
-	if c.Mux == nil {
+	if c.Mux == nil && c.Store == nil {
 		problems = append(problems, errors.New("config field Mux is nil"))
 	}
-	if c.Source == nil {
+	if c.Source == nil && c.Mux != nil {
 		problems = append(problems, errors.New("config field Source is nil"))
 	}
 	if c.PeerBytes < 0 || c.TotalBytes < 0 || c.ServeBytes < 0 || c.BulkConns < 0 ||
@@ -71,7 +72,11 @@ func (c Config) withDefaults() (Config, error) {
 	// By default, allow two full requests per connection: a connection stays busy only if its next
 	// request is sent before the current one ends.
 	c.BulkConns = cmp.Or(c.BulkConns, config.DefaultPeerConnections())
-	defaultPeerBytes := max(64<<20, 2*maxBatchBytes*int64(max(c.BulkConns, len(c.Mux.Links()))))
+	conns := c.BulkConns
+	if c.Mux != nil {
+		conns = max(conns, len(c.Mux.Links()))
+	}
+	defaultPeerBytes := max(64<<20, 2*maxBatchBytes*int64(conns))
 	c.PeerBytes = cmp.Or(c.PeerBytes, defaultPeerBytes)
 	c.TotalBytes = cmp.Or(c.TotalBytes, 4*defaultPeerBytes)
 	c.ServeBytes = cmp.Or(c.ServeBytes, 4*defaultPeerBytes)

@@ -57,7 +57,7 @@ func (t *Transport) Monitor(ctx context.Context, node ids.NodeID) (context.Conte
 	}
 
 	p.markUsed()
-	c, err := p.carrier.(*peerLinks).mainControl(ctx)
+	c, err := p.links.mainControl(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -9,6 +9,7 @@
 // Source selection, budgets and failover (fetch.go, remote.go, slowpeer.go) do not depend on how pages
 // travel. They hand batches to the source's carrier (batch.go). A peer's carrier (link.go) spreads them
 // over the peer's addresses, adds connections under load, and requests them again if a link fails.
+// An object store is one more source, with its own carrier (store.go).
 //
 // # Connections
 //

@@ -47,7 +47,7 @@ func (r *FetchRequest) validate() error {
 	return nil
 }
 
-// Fetch reads pages from peers into the sink's slots. It returns after calling Sink.Done once for
+// Fetch reads pages from peers or the store into the sink's slots. It returns after calling Sink.Done once for
 // every page.
 //
 // Each page is requested from the source expected to deliver it soonest, with failover to the
@@ -72,9 +72,11 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 	// Assigning a page only queues it. The workers and the connections' readers do the rest.
 	call := newCall(ctx, t, r)
 	t.metrics.fetches.Add(1)
+	call.assigning.Add(1)
 	for i := range r.Pages {
 		call.assignSource(i)
 	}
+	call.assigning.Done()
 	call.wait()
 
 	// Even after an abort, other goroutines may still be inside the sink.
@@ -123,6 +125,8 @@ type fetchCall struct {
 	req     *FetchRequest
 	done    chan struct{}  // closed once every result is delivered
 	workers sync.WaitGroup // one per source with queued pages
+
+	assigning sync.WaitGroup // done once each page has had its first source
 
 	mu struct {
 		sync.Mutex
@@ -257,10 +261,10 @@ func (c *fetchCall) unassignLocked(i int) {
 // is left.
 func (c *fetchCall) chooseSourceLocked(i int) *remote {
 	page := &c.mu.pages[i]
-	source := c.bestSourceLocked(i)
+	source := c.bestSourceLocked(i, page.tried)
 	if source == nil && page.overdueAt != 0 {
 		page.tried, page.overdueAt = page.tried&^page.overdueAt, 0
-		source = c.bestSourceLocked(i)
+		source = c.bestSourceLocked(i, page.tried)
 	}
 	if source != nil {
 		page.tried |= c.req.Pages[i].bitsOf(source.id)
@@ -279,9 +283,9 @@ func (w *WantedPage) bitsOf(node ids.NodeID) (bits uint64) {
 	return bits
 }
 
-// bestSourceLocked returns the best source that page i has not tried, or nil.
-func (c *fetchCall) bestSourceLocked(i int) *remote {
-	page, wanted := &c.mu.pages[i], &c.req.Pages[i]
+// bestSourceLocked returns the best source of page i that is not in tried, or nil.
+func (c *fetchCall) bestSourceLocked(i int, tried uint64) *remote {
+	wanted := &c.req.Pages[i]
 
 	// Stack buffers avoid an allocation per page.
 	var candidateBuf [8]placement.Source
@@ -289,9 +293,9 @@ func (c *fetchCall) bestSourceLocked(i int) *remote {
 	candidates := candidateBuf[:0]
 	sources := peers[:0]
 
-	// The candidates are the holders that have not been tried, other than this node.
+	// The candidates are the holders that have not been tried. This node has no remote.
 	for k, holder := range wanted.Holders[:min(len(wanted.Holders), maxSourcesPerPage)] {
-		if page.tried>>k&1 == 1 || holder == c.t.self() {
+		if tried>>k&1 == 1 {
 			continue
 		}
 		source := c.t.remote(holder)
@@ -404,6 +408,12 @@ func (c *fetchCall) removeBatch(b *pageBatch) {
 // runQueue requests the queued pages from one source.
 func (c *fetchCall) runQueue(q *sourceQueue) {
 	for {
+		// A request to the store is slow and costs money, so let the pages that belong in it arrive.
+		if q.source.isStore() {
+			c.assigning.Wait()
+			time.Sleep(gatherDelay)
+		}
+
 		b := c.nextBatch(q)
 		if b == nil {
 			return
@@ -450,7 +460,10 @@ func (c *fetchCall) popPage(q *sourceQueue, r *PageRequest) (i int, slot []byte,
 	for len(q.pages) > 0 {
 		i = q.pages[0]
 		w := &c.req.Pages[i]
-		if !c.mu.pages[i].finished && !r.fits(w.Hash, w.Part, w.Bytes, c.t.batchLimit()) {
+
+		// The store's carrier takes the whole queue, and splits it by pack.
+		fits := q.source.isStore() || r.fits(w.Hash, w.Part, w.Bytes, c.t.batchLimit())
+		if !c.mu.pages[i].finished && !fits {
 			return 0, nil, false
 		}
 		q.pages = q.pages[1:]
@@ -557,12 +570,14 @@ func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
 
 	// Take the peer's budget first, so that a batch waiting for a slow peer uses none of the budget
 	// that all peers share.
-	if err := source.inflight.acquire(b.queue.ctx, cost); err != nil {
-		return err
-	}
-	if err := c.t.inflight.acquire(b.queue.ctx, cost); err != nil {
-		source.inflight.release(cost)
-		return err
+	if cost > 0 {
+		if err := source.inflight.acquire(b.queue.ctx, cost); err != nil {
+			return err
+		}
+		if err := c.t.inflight.acquire(b.queue.ctx, cost); err != nil {
+			source.inflight.release(cost)
+			return err
+		}
 	}
 
 	source.markUsed()

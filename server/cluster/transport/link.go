@@ -112,7 +112,7 @@ func (ls *peerLinks) isUnhealthyLocked() bool {
 	return !ls.main.worksLocked() && !slices.ContainsFunc(ls.mu.advertised, (*link).worksLocked)
 }
 
-// close implements carrier.
+// close ends the peer's connections.
 func (ls *peerLinks) close() {
 	ls.setAdvertised(nil)
 	ls.mu.Lock()
@@ -342,7 +342,7 @@ type LinkState struct {
 	RDMAErr     error // why pages use TCP although both ends have RDMA
 }
 
-// describe implements carrier.
+// describe fills in the health and the links of s.
 func (ls *peerLinks) describe(s *PeerState) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()

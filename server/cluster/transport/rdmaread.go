@@ -79,7 +79,7 @@ func (ls *peerLinks) failRDMA(d *download, err error) {
 	}
 }
 
-// medium implements carrier.
+// medium names how pages travel. A peer's speed is judged only against peers of the same medium.
 func (ls *peerLinks) medium() string {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()

@@ -18,7 +18,8 @@ type remote struct {
 	t        *Transport
 	id       ids.NodeID
 	carrier  carrier
-	inflight *budget // bytes requested and not yet received
+	links    *peerLinks // the carrier of a peer; nil for the store
+	inflight *budget    // bytes requested and not yet received; likewise
 
 	assignedBytes atomic.Int64 // bytes of pages currently assigned to this source
 	degraded      atomic.Bool  // speed.Excluded, for readers without the lock
@@ -42,7 +43,8 @@ type remote struct {
 
 func newRemote(t *Transport, id ids.NodeID) *remote {
 	p := &remote{t: t, id: id, inflight: newBudget(min(t.cfg.PeerBytes, t.cfg.TotalBytes))}
-	p.carrier = newPeerLinks(p)
+	p.links = newPeerLinks(p)
+	p.carrier = p.links
 	p.mu.lastUsed = time.Now()
 	return p
 }
@@ -55,14 +57,33 @@ func movingAverage[T time.Duration | float64](average, sample T) T {
 	return average + (sample-average)/8
 }
 
-// candidate describes the peer for source selection.
+func (p *remote) isStore() bool { return p.links == nil }
+
+// cost returns how much a page counts against the in-flight budgets. The store limits its own requests, so
+// that it cannot hold the budget of the peers.
+func (p *remote) cost(bytes int) int64 {
+	if p.isStore() {
+		return 0
+	}
+	return p.t.inflightCost(int64(bytes))
+}
+
+// candidate describes the source for selection. Requests to the store cost money and read whole ranges,
+// so it does not share a prompt with a peer that works.
 func (p *remote) candidate() placement.Source {
+	rank := placement.RankPeer
+	if p.isStore() {
+		rank = placement.RankStore
+	} else if p.degraded.Load() {
+		rank = placement.RankDegraded
+	}
+
 	excluded := p.carrier.isUnhealthy()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return placement.Source{
 		Node: p.id, RoundTrip: p.mu.rtt, QueuedBytes: p.assignedBytes.Load() + p.mu.backlog,
-		BytesPerSecond: p.mu.bytesPerSecond, Excluded: excluded, Degraded: p.degraded.Load(),
+		BytesPerSecond: p.mu.bytesPerSecond, Excluded: excluded, Rank: rank,
 	}
 }
 
@@ -83,8 +104,10 @@ func (p *remote) isUnused(now time.Time) bool {
 
 // releaseBudget returns bytes to the per-peer and global budgets.
 func (p *remote) releaseBudget(bytes int64) {
-	p.inflight.release(bytes)
-	p.t.inflight.release(bytes)
+	if bytes > 0 {
+		p.inflight.release(bytes)
+		p.t.inflight.release(bytes)
+	}
 }
 
 // setBacklogLocked records the peer's reported backlog, minus this node's own share.
@@ -139,7 +162,7 @@ func (p *remote) state() PeerState {
 	p.t.speedMu.Unlock()
 
 	s := PeerState{Node: p.id, InFlightBytes: p.inflight.inUse(), SpeedProblem: problem}
-	p.carrier.describe(&s)
+	p.links.describe(&s)
 
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -60,7 +60,7 @@ func (p *remote) load(r *PageRequest, backlog int64) float64 {
 func (t *Transport) judgePeers(now time.Time) {
 	byMedium := map[string][]*remote{}
 	for _, p := range t.peers() {
-		if medium := p.carrier.medium(); !p.carrier.isUnhealthy() {
+		if medium := p.links.medium(); !p.carrier.isUnhealthy() {
 			byMedium[medium] = append(byMedium[medium], p)
 		}
 	}
@@ -170,12 +170,16 @@ func (c *fetchCall) moveOverduePages(now time.Time) {
 // isOverdueLocked reports whether another source would deliver a queue's pages much sooner. It judges by
 // the first page that has another source and has not been moved before.
 func (c *fetchCall) isOverdueLocked(q *sourceQueue, now time.Time) bool {
+	// Even a slow peer is better than a store that delivers nothing, so pages may return to one.
+	isSilentStore := q.source.isStore() && q.receivedBytes == 0
 	if waited := now.Sub(q.since); waited >= speed.OverdueAfter && q.assignedBytes > 0 {
 		for i := range c.mu.pages {
-			if p := &c.mu.pages[i]; p.queue != q || p.moved {
+			p := &c.mu.pages[i]
+			if p.queue != q || (p.moved && !isSilentStore) {
 				continue
 			}
-			if other := c.bestSourceLocked(i); other != nil && !other.degraded.Load() {
+			other := c.bestSourceLocked(i, p.tried&^p.overdueAt)
+			if other != nil && (isSilentStore || !other.degraded.Load()) {
 				candidate := other.candidate()
 				return speed.Overdue(waited, q.receivedBytes, q.assignedBytes, candidate.TimeFor(q.assignedBytes))
 			}

@@ -53,9 +53,14 @@ func Open(cfg Config) (*Transport, error) {
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	t.mu.peers = map[ids.NodeID]*remote{}
 	t.mu.conns = map[*peer.Conn]struct{}{}
+	if cfg.Store != nil {
+		cfg.Store.remote.t = t
+	}
 	t.running.Go(t.probeLoop)
-	cfg.Mux.Handle(peer.Control, t.serveControl)
-	cfg.Mux.Handle(peer.Bulk, t.serveBulk)
+	if cfg.Mux != nil {
+		cfg.Mux.Handle(peer.Control, t.serveControl)
+		cfg.Mux.Handle(peer.Bulk, t.serveBulk)
+	}
 	return t, nil
 }
 
@@ -75,8 +80,10 @@ func (t *Transport) Close() error {
 		return nil
 	}
 
-	t.cfg.Mux.Handle(peer.Control, nil)
-	t.cfg.Mux.Handle(peer.Bulk, nil)
+	if t.cfg.Mux != nil {
+		t.cfg.Mux.Handle(peer.Control, nil)
+		t.cfg.Mux.Handle(peer.Bulk, nil)
+	}
 	t.running.Wait()
 	return nil
 }
@@ -143,9 +150,13 @@ func (t *Transport) startConn(conn *peer.Conn, writer, reader func()) bool {
 	return true
 }
 
-// remote returns the state of a peer, creating it if necessary. It returns nil for the local node,
+// remote returns the state of a source, creating it if necessary. It returns nil for the local node,
 // beyond maxPeers, and for new peers after Close.
 func (t *Transport) remote(id ids.NodeID) *remote {
+	if t.cfg.Store != nil && id == StoreID {
+		return t.cfg.Store.remote
+	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	p := t.mu.peers[id]
@@ -204,6 +215,9 @@ func (t *Transport) probeLoop() {
 				}
 			}
 			t.judgePeers(now)
+			if t.cfg.Store != nil {
+				t.cfg.Store.check(now)
+			}
 		}
 	}
 }
@@ -213,7 +227,7 @@ func (t *Transport) removePeer(p *remote) {
 	t.mu.Lock()
 	delete(t.mu.peers, p.id)
 	t.mu.Unlock()
-	p.carrier.close()
+	p.links.close()
 }
 
 // isProtocolError reports whether err was caused by invalid data from the peer.

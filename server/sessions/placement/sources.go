@@ -9,7 +9,7 @@ import (
 // This file holds the page transport's policies: which peer to fetch a page from, and when to stop
 // using a failing peer.
 
-// Source is a peer from which a page could be fetched.
+// Source is a peer or an object store from which a page could be fetched.
 type Source struct {
 	Node ids.NodeID
 	// RoundTrip is the round-trip time, or 0 if unknown.
@@ -20,9 +20,18 @@ type Source struct {
 	BytesPerSecond float64
 	// Excluded marks a source that must not be chosen.
 	Excluded bool
-	// Degraded marks a source that is chosen only if there is no other.
-	Degraded bool
+	Rank     Rank
 }
+
+// Rank orders the kinds of sources. A source is chosen only if there is none of a lower rank.
+type Rank uint8
+
+// The ranks.
+const (
+	RankPeer     Rank = iota
+	RankStore         // the object store
+	RankDegraded      // a peer that is far slower than the others
+)
 
 // TimeFor returns how long the source is expected to need for the given bytes.
 func (s *Source) TimeFor(bytes int64) time.Duration {
@@ -47,12 +56,12 @@ func ChooseSource(sources []Source, bytes int64) (best int, ok bool) {
 	var minSeconds float64
 	for i := range sources {
 		s := &sources[i]
-		if s.Excluded || (ok && s.Degraded && !sources[best].Degraded) {
+		if s.Excluded || (ok && s.Rank > sources[best].Rank) {
 			continue
 		}
 
 		seconds := s.secondsFor(bytes)
-		if !ok || seconds < minSeconds || s.Degraded != sources[best].Degraded {
+		if !ok || seconds < minSeconds || s.Rank < sources[best].Rank {
 			best = i
 			minSeconds = seconds
 			ok = true
