@@ -126,7 +126,7 @@ func ObjectStore(ctx context.Context, cfg ObjectStoreConfig) (_ *ObjectStoreRepo
 	if err != nil {
 		return nil, err
 	}
-	if isEmpty, err := objectstore.Check(ctx, raw); err != nil || !isEmpty {
+	if isEmpty, err := objectstore.Check(ctx, raw, 1 /* epoch */, "" /* claimFile */); err != nil || !isEmpty {
 		return nil, errors.Join(fmt.Errorf("cannot use %v", location), err)
 	}
 

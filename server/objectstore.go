@@ -30,6 +30,7 @@ func (t *tierSet) openObjectStore() error {
 		URL:          c.ObjectStore,
 		BudgetBytes:  int64(c.ObjectStoreBytes),
 		Epoch:        c.ObjectStoreEpoch,
+		ClaimFile:    c.StoreEpochFile(),
 		Bandwidth:    int64(c.ObjectStoreBandwidth),
 		Requests:     c.ObjectStoreRequests,
 		MaxPacks:     int(c.IndexBytes / packIndexDivisor / objectstore.PackIndexBytes),

@@ -135,7 +135,7 @@ func TestObjectStoreOnS3(t *testing.T) {
 	t.Setenv("AWS_SECRET_ACCESS_KEY", s3Secret)
 	proxy := startProxy(t, startSeaweedFS(t))
 	options := "?endpoint=" + proxy.url
-	newStore := func(t *testing.T) *testStore { return newTestStore("s3://"+s3Bucket+"/"+t.Name(), options) }
+	newStore := func(t *testing.T) *testStore { return newTestStore(t, "s3://"+s3Bucket+"/"+t.Name(), options) }
 
 	for name, test := range objectStoreTests {
 		t.Run(name, func(t *testing.T) { test(t, newStore(t)) })
@@ -207,9 +207,17 @@ func TestObjectStoreOnS3(t *testing.T) {
 			{s3Bucket, "wrong", "check the node's AWS credentials"},
 		} {
 			t.Setenv("AWS_SECRET_ACCESS_KEY", c.secret)
-			s := newTestStore("s3://"+c.bucket, options)
+			s := newTestStore(t, "s3://"+c.bucket, options)
 			awaitProblem(t, s.open(t, nil).testNode, c.want)
-			if _, err := objectstore.Check(t.Context(), s.raw); !strings.Contains(fmt.Sprint(err), c.want) {
+			if _, err := objectstore.Check(
+				t.Context(),
+				s.raw,
+				1,  /* epoch */
+				"", /* claimFile */
+			); !strings.Contains(
+				fmt.Sprint(err),
+				c.want,
+			) {
 				t.Errorf("Check = %v, want %q", err, c.want)
 			}
 		}

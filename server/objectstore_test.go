@@ -48,6 +48,10 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"ReplacesADeadPeer":         testStoreReplacesADeadPeer,
 	"HangsWithoutHarm":          testStoreHangsWithoutHarm,
 	"TakesWhatADrainCannotCopy": testStoreTakesWhatADrainCannotCopy,
+	"GoesMissing":               testStoreGoesMissing,
+	"GoesMissingDuringAPurge":   testStoreGoesMissingDuringAPurge,
+	"IsMissingOnANewMember":     testStoreIsMissingOnANewMember,
+	"AppearsLate":               testStoreAppearsLate,
 }
 
 func TestObjectStoreInADirectory(t *testing.T) {
@@ -119,9 +123,11 @@ const storePrefix = "cache"
 type testStore struct {
 	url         string
 	raw, parent bucket.Bucket // the prefix, and what contains it
+	mountPoint  bucket.Bucket // what nodes see instead of raw while isUnmounted
 
 	packReads, packWrites, listings       atomic.Int64
 	isDown, readsHang, deletesHang, hangs atomic.Bool
+	isUnmounted, unmountsAtListing        atomic.Bool
 }
 
 func newDirectoryStore(t *testing.T) *testStore {
@@ -129,12 +135,22 @@ func newDirectoryStore(t *testing.T) *testStore {
 	if err := os.Mkdir(filepath.Join(dir, storePrefix), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	return newTestStore("file://"+dir, "")
+	return newTestStore(t, "file://"+dir, "")
 }
 
-func newTestStore(parent, options string) *testStore {
+func newTestStore(t *testing.T, parent, options string) *testStore {
 	url := parent + "/" + storePrefix + options
-	return &testStore{url: url, raw: must(bucket.Open(url)), parent: must(bucket.Open(parent + options))}
+	return &testStore{
+		url: url, raw: must(bucket.Open(url)), parent: must(bucket.Open(parent + options)),
+		mountPoint: must(bucket.Open("file://" + t.TempDir())),
+	}
+}
+
+func (s *testStore) visible() bucket.Bucket {
+	if s.isUnmounted.Load() {
+		return s.mountPoint
+	}
+	return s.raw
 }
 
 // admit holds a call while hang is set, and fails it while the store is down.
@@ -157,7 +173,7 @@ func (s *testStore) Get(ctx context.Context, name string, offset, length int64) 
 	if err := s.admit(ctx, hang); err != nil {
 		return nil, err
 	}
-	return s.raw.Get(ctx, name, offset, length)
+	return s.visible().Get(ctx, name, offset, length)
 }
 
 func (s *testStore) Put(ctx context.Context, name string, data []byte) error {
@@ -167,14 +183,14 @@ func (s *testStore) Put(ctx context.Context, name string, data []byte) error {
 	if strings.HasPrefix(name, "packs/") {
 		s.packWrites.Add(1)
 	}
-	return s.raw.Put(ctx, name, data)
+	return s.visible().Put(ctx, name, data)
 }
 
 func (s *testStore) Delete(ctx context.Context, name string) error {
 	if err := s.admit(ctx, &s.deletesHang); err != nil {
 		return err
 	}
-	return s.raw.Delete(ctx, name)
+	return s.visible().Delete(ctx, name)
 }
 
 func (s *testStore) List(ctx context.Context, dir string, f func(bucket.Object) bool) error {
@@ -183,8 +199,9 @@ func (s *testStore) List(ctx context.Context, dir string, f func(bucket.Object) 
 	}
 	if dir == "packs/" {
 		s.listings.Add(1)
+		s.isUnmounted.CompareAndSwap(false, s.unmountsAtListing.Load())
 	}
-	return s.raw.List(ctx, dir, f)
+	return s.visible().List(ctx, dir, f)
 }
 
 // awaitListings waits for several polls.
@@ -265,6 +282,13 @@ func (s *testStore) start(t *testing.T, configure func(*config.Config)) storeNod
 
 func inEpoch(epoch uint32) func(*config.Config) {
 	return func(cfg *config.Config) { cfg.ObjectStoreEpoch = epoch }
+}
+
+// restart stops a standalone node, and opens it again with the same directory and socket.
+func (s *testStore) restart(t *testing.T, n storeNode, epoch uint32) storeNode {
+	t.Helper()
+	n.stop(t)
+	return s.open(t, func(cfg *config.Config) { *cfg, cfg.ObjectStoreEpoch = n.Config, epoch })
 }
 
 // startCluster starts two members.
@@ -852,4 +876,87 @@ func testStoreTakesWhatADrainCannotCopy(t *testing.T, s *testStore) {
 			return !slices.ContainsFunc(local, paging.PartSet.IsEmpty)
 		})
 	}
+}
+
+func testStoreGoesMissing(t *testing.T, s *testStore) {
+	n := s.start(t, nil)
+	hashes := blockHashes(0, 4)
+	n.store(t, n.register(t, "m", 4096), hashes)
+	pack := s.packs(t)[0]
+
+	// A restart does not make the empty prefix a new store either.
+	s.isUnmounted.Store(true)
+	awaitProblem(t, n.testNode, "set object-store-epoch to 2")
+	generation := n.purge(t, paging.Selector{Model: "m"}, admin.PurgePending)
+	n = s.restart(t, n, 1)
+	awaitProblem(t, n.testNode, "set object-store-epoch to 2")
+	n.awaitPurge(t, generation, admin.PurgePending)
+	if got := objectSizes(t, s.mountPoint, ""); len(got) != 0 {
+		t.Errorf("the node wrote %v", got)
+	}
+
+	s.isUnmounted.Store(false)
+	n.awaitPurge(t, generation, admin.PurgeDone)
+	if got := s.packs(t); len(got) != 0 {
+		t.Errorf("packs = %q after the purge", got)
+	}
+
+	// A takeover accepts an emptied store, even if a late upload has landed in it.
+	s.isUnmounted.Store(true)
+	putObject(t, s.mountPoint, pack, []byte("x"))
+	n = s.restart(t, n, 2)
+	n.awaitPurge(t, generation, admin.PurgeDone)
+	n.store(t, n.register(t, "m", 4096), hashes)
+
+	// The earlier store is not this cluster's any more.
+	s.isUnmounted.Store(false)
+	awaitProblem(t, n.testNode, "set object-store-epoch to 3")
+}
+
+func testStoreGoesMissingDuringAPurge(t *testing.T, s *testStore) {
+	n := s.start(t, func(cfg *config.Config) { cfg.ObjectStorePoll = time.Hour })
+	s.unmountsAtListing.Store(true)
+	generation := must(n.a.Purge(t.Context(), paging.Selector{}))
+	awaitProblem(t, n.testNode, "mount")
+	n.awaitPurge(t, generation, admin.PurgePending)
+}
+
+func testStoreIsMissingOnANewMember(t *testing.T, s *testStore) {
+	first := s.start(t, func(cfg *config.Config) { cfg.Bootstrap = true })
+	empty := newDirectoryStore(t)
+	second := empty.open(t, func(cfg *config.Config) { cfg.Join = first.PeerAddr() })
+	awaitProblem(t, second.testNode, "set object-store-epoch to 2")
+	if got := objectSizes(t, empty.raw, ""); len(got) != 0 {
+		t.Errorf("the new member wrote %v", got)
+	}
+}
+
+func testStoreAppearsLate(t *testing.T, s *testStore) {
+	n := s.start(t, nil)
+	hashes := blockHashes(0, 4)
+	n.store(t, n.register(t, "m", 4096), hashes)
+	n.store(t, n.register(t, "purged", 4096), hashes)
+	n.stop(t)
+
+	// A cluster that is to take over waits for the store.
+	s.isUnmounted.Store(true)
+	n = s.open(t, inEpoch(2))
+	awaitProblem(t, n.testNode, "no epoch to take over")
+	s.isUnmounted.Store(false)
+	n.awaitStored(t, n.register(t, "m", 4096), hashes)
+	n.stop(t)
+
+	// Any other takes the mount point for a new store, so its purges have to reach the real one later.
+	s.isUnmounted.Store(true)
+	n = s.start(t, nil)
+	n.register(t, "purged", 4096)
+	generation := n.purge(t, paging.Selector{Model: "purged"}, admin.PurgeDone)
+	s.isUnmounted.Store(false)
+	awaitProblem(t, n.testNode, "set object-store-epoch to 3")
+	n.awaitPurge(t, generation, admin.PurgePending)
+
+	n = s.restart(t, n, 3)
+	n.awaitPurge(t, generation, admin.PurgeDone)
+	n.expectHits(t, n.register(t, "m", 4096), hashes, len(hashes))
+	n.expectHits(t, n.register(t, "purged", 4096), hashes, 0)
 }

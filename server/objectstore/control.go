@@ -7,12 +7,16 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/zeebo/blake3"
 
+	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 )
 
@@ -34,7 +38,7 @@ const (
 // epochName matches the objects that start an epoch, but no unfinished upload or foreign object.
 var epochName = regexp.MustCompile(`^` + epochsDir + `[1-9][0-9]*-(cluster|node)-[0-9a-z-]+$`)
 
-// errNotWriter means that the prefix belongs to someone else.
+// errNotWriter means that the prefix belongs to someone else, or has gone missing.
 var errNotWriter = errors.New("this node neither reads nor writes it")
 
 // readRecord returns the content of a small object.
@@ -47,14 +51,66 @@ func readRecord(ctx context.Context, b bucket.Bucket, name string) ([]byte, erro
 	return io.ReadAll(io.LimitReader(r, maxRecordBytes))
 }
 
-// Check reports whether a prefix is empty, and fails unless it is either empty or kvtier's. It writes
-// nothing.
-func Check(ctx context.Context, b bucket.Bucket) (isEmpty bool, _ error) {
+// claimRecord is the content of Config.ClaimFile.
+type claimRecord struct {
+	Epoch uint32 `json:"epoch"`
+}
+
+// readClaim returns the latest epoch that this node knows its cluster to have used, or 0.
+func readClaim(file string) (uint32, error) {
+	var r claimRecord
+	if err := atomicfile.ReadJSON(file, &r); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return 0, fmt.Errorf("%w; make sure that the right store is in place, and remove the file", err)
+	}
+	return r.Epoch, nil
+}
+
+// Check reports whether a prefix is empty. It fails unless the prefix is empty or kvtier's, and fits the
+// arguments, which are those of Config. It writes nothing.
+func Check(ctx context.Context, b bucket.Bucket, epoch uint32, claimFile string) (isEmpty bool, _ error) {
+	claimed, err := readClaim(claimFile)
+	if err != nil {
+		return false, err
+	}
+	latest, _, err := inspect(ctx, b, epoch, claimed)
+	return latest == 0, err
+}
+
+// inspect is like latestEpoch, but fails if the prefix is foreign, or is not the one that the node expects. An
+// unmounted or replaced store looks like a new one, and a purge would seem to succeed there.
+func inspect(ctx context.Context, b bucket.Bucket, wanted, claimed uint32) (latest uint32, owners []string, _ error) {
+	isMarked, err := checkMarker(ctx, b, claimed > 0)
+	if isMarked {
+		latest, owners, err = latestEpoch(ctx, b)
+	}
+
+	switch {
+	case err != nil:
+	case latest < claimed && wanted <= claimed:
+		err = missingEpochError(claimed)
+	case latest == 0 && claimed == 0 && wanted > 1:
+		err = fmt.Errorf("the prefix has no epoch to take over, so %w; mount or restore the store or, "+
+			"if it is new, set object-store-epoch to 1", errNotWriter)
+	}
+	return latest, owners, err
+}
+
+func missingEpochError(epoch uint32) error {
+	return fmt.Errorf("the prefix lacks this cluster's epoch %d, so %w; mount or restore the store or, "+
+		"if it was emptied or replaced on purpose, set object-store-epoch to %d", epoch, errNotWriter, epoch+1)
+}
+
+// checkMarker reports whether the prefix has the marker, and fails if it has other objects instead. With
+// wasUsed, it ignores kvtier's directories, where writes may have landed after the prefix was emptied.
+func checkMarker(ctx context.Context, b bucket.Bucket, wasUsed bool) (isMarked bool, _ error) {
 	var found string
 	content, err := readRecord(ctx, b, markerName)
 	if errors.Is(err, paging.ErrNotFound) {
 		err = b.List(ctx, "", func(o bucket.Object) bool {
-			if name, _ := bucket.CutUploadSuffix(o.Name); name != markerName {
+			name, _ := bucket.CutUploadSuffix(o.Name)
+			dir, _, _ := strings.Cut(name, "/")
+			isLeftover := wasUsed && slices.Contains([]string{packsDir, purgesDir, epochsDir}, dir+"/")
+			if name != markerName && !isLeftover {
 				found = o.Name
 			}
 			return found == ""
@@ -69,7 +125,7 @@ func Check(ctx context.Context, b bucket.Bucket) (isEmpty bool, _ error) {
 
 	switch {
 	case errors.Is(err, paging.ErrNotFound) && found == "":
-		return true, nil
+		return false, nil
 	case errors.Is(err, paging.ErrNotFound):
 		return false, fmt.Errorf("the prefix holds %q but no %s, so %w; choose an empty prefix",
 			found, markerName, errNotWriter)
@@ -79,7 +135,7 @@ func Check(ctx context.Context, b bucket.Bucket) (isEmpty bool, _ error) {
 		return false, fmt.Errorf("%s is damaged or has another format, so %w; choose an empty prefix",
 			markerName, errNotWriter)
 	}
-	return false, nil
+	return true, nil
 }
 
 // latestEpoch returns the highest epoch that was started, or 0, and who started it.
@@ -100,20 +156,21 @@ func latestEpoch(ctx context.Context, b bucket.Bucket) (latest uint32, owners []
 	return latest, owners, err
 }
 
-// claimEpoch returns the epoch in which owner writes. It starts the epoch wanted if that is above all others.
+// claimEpoch returns the epoch in which owner writes. It starts the configured one if that is above all others.
 //
 // Two owners that start the same epoch write different objects, and each lists after writing. At least one
 // of them therefore sees the conflict at once, and the other at its next call.
-func claimEpoch(ctx context.Context, b bucket.Bucket, owner string, wanted uint32) (uint32, error) {
-	isEmpty, err := Check(ctx, b)
-	if err == nil && isEmpty {
+func (s *Store) claimEpoch(ctx context.Context, owner string, claimed uint32) (uint32, error) {
+	b, wanted := s.cfg.Bucket, s.cfg.Epoch
+	latest, owners, err := inspect(ctx, b, wanted, claimed)
+	if err == nil && latest == 0 {
+		// Otherwise a member that lacks the mount would start a store of its own.
+		if leader, known := s.leader(); !known || leader != s.node.ID {
+			return 0, fmt.Errorf("the leader has not started epoch %d in the prefix: %w", wanted, errNotReady)
+		}
 		err = b.Put(ctx, markerName, []byte(marker))
 	}
-	if err != nil {
-		return 0, err
-	}
 
-	latest, owners, err := latestEpoch(ctx, b)
 	if err == nil && wanted > latest {
 		if err = b.Put(ctx, fmt.Sprintf(epochFormat, wanted, owner), []byte(owner+"\n")); err == nil {
 			latest, owners, err = latestEpoch(ctx, b)
@@ -123,7 +180,45 @@ func claimEpoch(ctx context.Context, b bucket.Bucket, owner string, wanted uint3
 		err = fmt.Errorf("epoch %d of the prefix belongs to %q, so %w; to take over, set object-store-epoch to %d",
 			latest, owners, errNotWriter, latest+1)
 	}
+	if err == nil && latest > claimed {
+		err = s.saveClaim(latest)
+	}
 	return latest, err
+}
+
+// learnClaim is like readClaim, but also asks the leader, because this node may never have seen the store.
+func (s *Store) learnClaim(ctx context.Context) (uint32, error) {
+	claimed, err := readClaim(s.cfg.ClaimFile)
+	if err != nil || claimed >= s.cfg.Epoch {
+		return claimed, err
+	}
+	if resp, _ := s.askLeader(ctx, &kvtierv1.ReservePackRequest{}); resp.GetEpoch() > claimed { // each poll retries
+		return resp.GetEpoch(), s.saveClaim(resp.GetEpoch())
+	}
+	return claimed, nil
+}
+
+func (s *Store) saveClaim(epoch uint32) error {
+	if s.cfg.ClaimFile == "" {
+		return nil
+	}
+	return atomicfile.WriteJSON(s.cfg.ClaimFile, claimRecord{epoch})
+}
+
+// confirmEpoch fails if the store has gone missing since the latest poll.
+func (s *Store) confirmEpoch(ctx context.Context) error {
+	epoch := s.epoch.Load()
+	if epoch == 0 {
+		return errNotReady
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	_, err := readRecord(ctx, s.cfg.Bucket, fmt.Sprintf(epochFormat, epoch, *s.writer.Load()))
+	if errors.Is(err, paging.ErrNotFound) {
+		return missingEpochError(epoch)
+	}
+	return err
 }
 
 // purgeRecord is the content of an object in purgesDir.

@@ -192,19 +192,20 @@ func (s *Store) ReservePack(req *kvtierv1.ReservePackRequest) (*kvtierv1.Reserve
 	if s == nil {
 		return nil, fmt.Errorf("the leader has no object-store setting: %w", paging.ErrUnavailable)
 	}
-	epoch := s.epoch.Load()
-	if epoch == 0 {
-		return nil, errNotReady
-	}
 
 	now := time.Now()
 	for used := req.GetUsed(); len(used) >= len(ids.BlockKey{}); used = used[len(ids.BlockKey{}):] {
 		s.index.touch(ids.BlockKey(used), now)
 	}
 	if req.GetName() == "" {
-		return &kvtierv1.ReservePackResponse{}, nil
+		claimed, err := readClaim(s.cfg.ClaimFile)
+		return &kvtierv1.ReservePackResponse{Epoch: claimed}, err
 	}
 
+	epoch := s.epoch.Load()
+	if epoch == 0 {
+		return nil, errNotReady
+	}
 	id, ok := parsePackName(req.GetName())
 	if !ok || id.epoch != epoch || len(req.GetNode()) != len(ids.NodeID{}) || int64(req.GetBytes()) <= 0 {
 		return nil, fmt.Errorf("not a pack of epoch %d: %w", epoch, paging.ErrInvalid)

@@ -34,6 +34,9 @@ const (
 
 	// joinPollInterval is the pause while the node waits for its cluster.
 	joinPollInterval = 100 * time.Millisecond
+
+	// retryDelay is the pause while the node waits for its leader, unless the poll interval is shorter.
+	retryDelay = time.Second
 )
 
 // Config holds the settings of a Store. All are required.
@@ -42,6 +45,7 @@ type Config struct {
 	URL          string // for display
 	BudgetBytes  int64
 	Epoch        uint32 // to start, if it is above the bucket's
+	ClaimFile    string // where the node remembers its cluster's epoch; empty for nowhere
 	Bandwidth    int64  // of this node's uploads, in bytes per second
 	Requests     int    // concurrent reads
 	MaxPacks     int
@@ -80,7 +84,8 @@ type Store struct {
 	isDeleting atomic.Bool
 
 	// epoch is 0 until the purges in the bucket have been applied, and after another cluster has taken over.
-	epoch atomic.Uint32
+	epoch  atomic.Uint32
+	writer atomic.Pointer[string] // the owner of epoch
 
 	usedBytes, readBytes, readRequests, uploadedBytes, deletedBytes, badPacks, failures atomic.Int64
 
@@ -140,8 +145,10 @@ func (s *Store) pollLoop(ctx context.Context) {
 	for ctx.Err() == nil {
 		delay := min(joinPollInterval, s.cfg.PollInterval)
 		if s.owner() != "" {
-			_ = s.poll(ctx, false /* mustList */) // Status reports the error
 			delay = s.cfg.PollInterval
+			if err := s.poll(ctx, false /* mustList */); errors.Is(err, errNotReady) { // Status reports all errors
+				delay = min(delay, retryDelay)
+			}
 		}
 
 		select {
@@ -192,6 +199,14 @@ func (s *Store) poll(ctx context.Context, mustList bool) error {
 	if err == nil {
 		err = s.syncPacks(ctx, purges, mustList)
 	}
+
+	// Whatever was done so far may have been done in the wrong store.
+	if errors.Is(err, errNotWriter) || errors.Is(err, paging.ErrCorrupt) {
+		s.epoch.Store(0)
+		s.mu.Lock()
+		s.recorded, s.erased = 0, 0
+		s.mu.Unlock()
+	}
 	if ctx.Err() == nil {
 		s.report(&s.pollErr, err)
 	}
@@ -224,20 +239,23 @@ func (s *Store) syncControl(ctx context.Context) (paging.PurgeList, error) {
 		return nil, errNotReady
 	}
 
-	var purges paging.PurgeList
+	claimed, err := s.learnClaim(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	epoch, err := s.claimEpoch(ctx, owner, claimed)
+	if err != nil {
+		return nil, err
+	}
 	local := s.localPurges()
-	epoch, err := claimEpoch(ctx, s.cfg.Bucket, owner, s.cfg.Epoch)
-	if err == nil {
-		purges, err = s.purges.sync(ctx, epoch, local)
-	}
-	if errors.Is(err, errNotWriter) || errors.Is(err, paging.ErrCorrupt) {
-		s.epoch.Store(0)
-	}
+	purges, err := s.purges.sync(ctx, epoch, local)
 	if err != nil {
 		return nil, err
 	}
 
 	s.node.AdoptPurges(purges)
+	s.writer.Store(&owner)
 	s.epoch.Store(epoch)
 
 	s.mu.Lock()
@@ -271,13 +289,18 @@ func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList
 	if err != nil {
 		return fmt.Errorf("list the packs: %w", err)
 	}
+	if err := s.confirmEpoch(ctx); err != nil {
+		return err
+	}
 
 	s.nextList = start.Add(restFactor * time.Since(start))
 	s.usedBytes.Store(found.bytes)
 
 	s.mu.Lock()
 	s.listed = true
-	if !found.hasPurged && uploadsAreNewer {
+	if found.hasPurged {
+		s.erased = 0
+	} else if uploadsAreNewer {
 		s.erased = recorded
 	}
 	s.mu.Unlock()

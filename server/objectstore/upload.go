@@ -35,7 +35,6 @@ const (
 
 	reserveTimeout = 5 * time.Second
 	roomTimeout    = 3 * reservationTTL
-	maxRoomDelay   = time.Second // between requests for room
 )
 
 // These errors concern one pack, and do not stop the others.
@@ -193,6 +192,15 @@ func (s *Store) upload(ctx context.Context, blocks []paging.BlockID) error {
 		}
 	}
 
+	if len(drafts) == 0 {
+		return nil
+	}
+
+	// Packs in an unmounted mount point would be lost, and hidden from purges.
+	if err := s.confirmEpoch(ctx); err != nil {
+		return err
+	}
+
 	errs := make([]error, len(drafts))
 	uploads, uploadCtx := errgroup.WithContext(ctx)
 	uploads.SetLimit(concurrentUploads)
@@ -207,7 +215,7 @@ func (s *Store) upload(ctx context.Context, blocks []paging.BlockID) error {
 	if err := uploads.Wait(); err != nil {
 		return err
 	}
-	return cmp.Or(errs...)
+	return cmp.Or(s.confirmEpoch(ctx), cmp.Or(errs...))
 }
 
 // draft is a pack that has not been uploaded.
@@ -394,7 +402,7 @@ func (s *Store) awaitRoom(ctx context.Context, name string, bytes int, latestPur
 			return errOutdated
 		case !resp.GetFull():
 			return nil
-		case !sleep(ctx, min(maxRoomDelay, s.cfg.PollInterval)):
+		case !sleep(ctx, min(retryDelay, s.cfg.PollInterval)):
 			return ctx.Err()
 		}
 	}

@@ -2917,7 +2917,9 @@ type ReservePackResponse struct {
 	// Another pack starts with the same block.
 	Duplicate bool `protobuf:"varint,1,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	// There is no room yet.
-	Full          bool `protobuf:"varint,2,opt,name=full,proto3" json:"full,omitempty"`
+	Full bool `protobuf:"varint,2,opt,name=full,proto3" json:"full,omitempty"`
+	// The latest epoch that the cluster has used. Only for a request without a name.
+	Epoch         uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2964,6 +2966,13 @@ func (x *ReservePackResponse) GetFull() bool {
 		return x.Full
 	}
 	return false
+}
+
+func (x *ReservePackResponse) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
 }
 
 var File_kvtier_v1_peers_proto protoreflect.FileDescriptor
@@ -3158,10 +3167,11 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x12\n" +
-	"\x04used\x18\x04 \x01(\fR\x04used\"G\n" +
+	"\x04used\x18\x04 \x01(\fR\x04used\"]\n" +
 	"\x13ReservePackResponse\x12\x1c\n" +
 	"\tduplicate\x18\x01 \x01(\bR\tduplicate\x12\x12\n" +
-	"\x04full\x18\x02 \x01(\bR\x04full2\xf1\x14\n" +
+	"\x04full\x18\x02 \x01(\bR\x04full\x12\x14\n" +
+	"\x05epoch\x18\x03 \x01(\rR\x05epoch2\xf1\x14\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +

@@ -175,11 +175,17 @@ func (c *Config) MaxStagingBytes() units.Size { return c.RAMBytes / stagingDivis
 func (c *Config) IsOpen() bool { return len(c.Tenants) == 0 && !c.Closed }
 
 // TenantsMarker returns the path of the file which records that the node has had tenants.
-func (c *Config) TenantsMarker() string {
+func (c *Config) TenantsMarker() string { return c.statePath(datadir.TenantsMarker) }
+
+// StoreEpochFile returns the path of the file which records that the node has used an object store.
+func (c *Config) StoreEpochFile() string { return c.statePath(datadir.StoreEpochFile) }
+
+// statePath returns the path of a file in the data directory or, if there is none, beside the socket.
+func (c *Config) statePath(name string) string {
 	if c.Dir == "" || c.isRAMOnly() {
-		return cmp.Or(c.Socket, defaultSocket) + datadir.TenantsMarkerSuffix
+		return cmp.Or(c.Socket, defaultSocket) + "." + name
 	}
-	return filepath.Join(c.Dir, datadir.TenantsMarker)
+	return filepath.Join(c.Dir, name)
 }
 
 // DetectClosed sets Closed if the node has had tenants, has none now, and NoTenants does not open it.

@@ -23,6 +23,7 @@ const (
 	PurgeFile       = "purges.json"       // the purges that the node has applied
 	WriteBudgetFile = "write-budget.json" // recent writes to each disk
 	TenantsMarker   = "had-tenants"       // exists once the node has had tenants
+	StoreEpochFile  = "store-epoch"       // the cluster's latest epoch in the object store
 	AliasFile       = "aliases.json"      // other names of models
 	EvictionFile    = "eviction.json"     // statistics of the eviction policies
 	NVMeDir         = "nvme"              // the default cache disk
@@ -34,10 +35,6 @@ const (
 
 // SocketLockSuffix is appended to a socket's path to name its lock file.
 const SocketLockSuffix = ".lock"
-
-// TenantsMarkerSuffix is appended to the socket's path to name the TenantsMarker of a node that has
-// no data directory.
-const TenantsMarkerSuffix = "." + TenantsMarker
 
 const identityFormat = 1
 
@@ -139,7 +136,7 @@ func isOwnEntry(name string) bool {
 	dirs := []string{NVMeDir, RaftDir, SessionsDir, QuarantineDir, BackupDir, "lost+found"}
 	files := []string{
 		IdentityFile, IdentityFile + copySuffix, ClusterFile, ClusterFile + copySuffix,
-		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile, TenantsMarker, AliasFile, EvictionFile,
+		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile, TenantsMarker, StoreEpochFile, AliasFile, EvictionFile,
 	}
 	return slices.Contains(dirs, name) ||
 		slices.ContainsFunc(files, func(file string) bool { return name == file || atomicfile.IsTemp(name, file) })
@@ -151,12 +148,12 @@ func isEmptyFile(e fs.DirEntry) bool {
 	return err == nil && info.Mode().IsRegular() && info.Size() == 0
 }
 
-// isSocketEntry reports whether e is a socket, its lock or marker file, or a directory of only those.
+// isSocketEntry reports whether e is a socket, one of the files beside it, or a directory of only those.
 func isSocketEntry(path string, e fs.DirEntry) bool {
 	if !e.IsDir() {
 		suffix := filepath.Ext(e.Name())
-		isCompanion := suffix == SocketLockSuffix || suffix == TenantsMarkerSuffix
-		return e.Type() == fs.ModeSocket || (isCompanion && isEmptyFile(e))
+		isCompanion := suffix == SocketLockSuffix || suffix == "."+TenantsMarker
+		return e.Type() == fs.ModeSocket || suffix == "."+StoreEpochFile || (isCompanion && isEmptyFile(e))
 	}
 	inside, err := os.ReadDir(path)
 	isForeign := func(x fs.DirEntry) bool { return !isSocketEntry(filepath.Join(path, x.Name()), x) }

@@ -11,7 +11,8 @@ import (
 
 const objectStoreTimeout = 15 * time.Second
 
-// checkObjectStore checks that the prefix can be read, and is either empty or kvtier's. It writes nothing.
+// checkObjectStore checks that the prefix can be read, is either empty or kvtier's, and has not gone
+// missing. It writes nothing.
 func checkObjectStore(ctx context.Context, _ *Host, c *config.Config) finding {
 	if c.ObjectStore == "" {
 		return ok("off")
@@ -23,7 +24,7 @@ func checkObjectStore(ctx context.Context, _ *Host, c *config.Config) finding {
 
 	ctx, cancel := context.WithTimeout(ctx, objectStoreTimeout)
 	defer cancel()
-	switch isEmpty, err := objectstore.Check(ctx, b); {
+	switch isEmpty, err := objectstore.Check(ctx, b, c.ObjectStoreEpoch, c.StoreEpochFile()); {
 	case err != nil:
 		return fail("", "%s: %v", c.ObjectStore, err)
 	case isEmpty:
