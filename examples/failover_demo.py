@@ -9,7 +9,6 @@ if the mirrored reply recomputes more than its tail, or if the other one finds a
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
 import os
@@ -23,8 +22,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from demo import WAIT_SECONDS, Node, wait_until
-from migration_demo import Engine, complete
-from model import NAME, checkpoint, long_prompt
+from migration_demo import Engine, complete, parse_arguments
+from model import checkpoint, long_prompt
 
 PROMPT_TOKENS = 2048
 REPLY_TOKENS = 96
@@ -107,10 +106,7 @@ def report(replies: list[Reply], survivor: Node, model: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("model", nargs="?", default="", help=f"model name or directory (default: {NAME})")
-    parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary")
-    args = parser.parse_args()
+    args = parse_arguments(__doc__)
     weights = checkpoint(args.model)
 
     print("starting three nodes and two vLLM servers", flush=True)

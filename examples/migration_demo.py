@@ -186,11 +186,15 @@ def report(turns: list[Turn], url: str) -> None:
         sys.exit("\n".join(problems))
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def parse_arguments(description: str | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model", nargs="?", default="", help=f"model name or directory (default: {NAME})")
     parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary")
-    args = parser.parse_args()
+    return parser.parse_args()
+
+
+def main() -> None:
+    args = parse_arguments(__doc__)
     weights = checkpoint(args.model)
 
     print("starting two nodes, two vLLM servers and nginx", flush=True)
