@@ -27,8 +27,8 @@ type Location struct {
 // KiB and in grains of 16 units.
 //
 // Page sizes are rounded up to whole units, and each rounded size is a size class. A class owns
-// slabs (runs of whole grains) and packs them with slots. Slabs are sized to waste at most 1/32 of
-// their space. An empty slab is released and coalesced with its free neighbours so that another
+// slabs (runs of whole grains) and packs them with slots. Slabs are sized to waste at most 1/256 of
+// their space, or 1/32 in small extents. An empty slab is released and coalesced with its free neighbours so that another
 // class can use it, except that each class caches one empty slab, its spare, until space runs out.
 //
 // Each slot records an owner, a number by which the caller identifies the page's holder. Reclaim

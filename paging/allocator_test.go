@@ -131,11 +131,12 @@ func (m *model) removeExtent(id ExtentID) {
 	delete(m.usedUnits, id)
 }
 
-// A single size class wastes at most about 6% of an extent, not counting rounding to 4 KiB.
+// A single size class wastes at most about 6% of a small extent and 1% of a large one, not counting rounding
+// to 4 KiB.
 func TestAllocatorWaste(t *testing.T) {
 	sizes := []uint64{
 		4096, 8192, 12288, 61440, 65536, 69632, 73728, 131072, 196608, 200704, 262144, 266240,
-		524288, 528384, mib, mib + 4096, 2 * mib, 5 * mib, 16*mib + 4096, 100 * mib, 128 * mib,
+		524288, 528384, mib, mib + 4096, 1124352, 2 * mib, 5 * mib, 16*mib + 4096, 100 * mib, 128 * mib,
 	}
 
 	for _, bytes := range []uint64{8 * mib, 64 * mib, 1024 * mib} {
@@ -155,8 +156,13 @@ func TestAllocatorWaste(t *testing.T) {
 				}
 			}
 
-			best := (bytes - start) / size * size
-			if got := a.Usage().UsedBytes; float64(got) < .94*float64(best) {
+			want := .94
+			if bytes == 1024*mib || size == 4096 {
+				want = .99
+			}
+			slot := (size + 4095) &^ 4095
+			best := (bytes - start) / slot * slot
+			if got := a.Usage().UsedBytes; float64(got) < want*float64(best) {
 				t.Errorf("pages of %d bytes use %d of an extent of %d, %d would fit", size, got, bytes-start, best)
 			}
 		}

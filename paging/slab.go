@@ -118,19 +118,22 @@ func (a *Allocator) removePartial(s int32) {
 }
 
 // slabSlots returns the preferred number of slots per slab. It aims for about 1 MiB (less in small
-// extents, so that more classes fit) and adds slots until at most 1/32 is wasted. The loop ends
-// because 16 slots always fill whole grains.
+// extents, so that more classes fit) and adds slots until at most 1/256 is wasted, or 1/32 once the slab
+// takes 1/32 of an extent. The loop ends because 16 slots always fill whole grains.
 func slabSlots(units, extentUnits uint32) uint32 {
 	const maxTargetUnits = 1 << 20 / UnitBytes
 	targetUnits := min(max(extentUnits/64, grainUnits), maxTargetUnits)
-	n := max(1, targetUnits/units)
-	for {
+	for n := max(1, targetUnits/units); ; n++ {
 		length := uint64(n) * uint64(units)
+		wasteDivisor := uint64(256)
+		if length >= uint64(extentUnits/32) {
+			wasteDivisor = 32
+		}
+
 		// In unsigned arithmetic, -length % grainUnits is the padding up to the next grain.
-		if waste := -length % grainUnits; waste*32 <= length+waste {
+		if waste := -length % grainUnits; waste*wasteDivisor <= length+waste {
 			return n
 		}
-		n++
 	}
 }
 

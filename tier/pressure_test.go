@@ -261,7 +261,7 @@ func TestHitRateMatchesTheSimulator(t *testing.T) {
 			}
 
 			synctest.Test(t, func(t *testing.T) {
-				ramBytes := (c.capacity + 16) * 4 * kib
+				ramBytes := c.capacity * 4 * kib
 				var disks []tier.Durable
 				for range c.disks {
 					disks = append(disks, limitWrites(newFakeDisk(c.capacity*4*kib/int64(c.disks)), 256*mib))
