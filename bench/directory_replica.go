@@ -510,7 +510,7 @@ func (r *replica) measureLookups(claimsByNode []int64) (replicaResponse, error) 
 		found := make([]bool, len(keys))
 		start := time.Now()
 		r.dir.Read(func(s *dirstate.State) {
-			s.Find(keys, 0, len(keys), func(i int, _ runs.Place, _ dirstate.Holder, _ bool) { found[i] = true })
+			s.Find(keys, func(i int, _ dirstate.Holder, _ bool) { found[i] = true })
 		})
 		elapsed.Add(time.Since(start))
 		for _, isFound := range found {

@@ -17,8 +17,8 @@ import (
 // the Hierarchy's lock held.
 type Peers interface {
 	// Locate sets peerParts[i] to the parts of hashes[i] that reachable peers claim to have. It
-	// does no I/O. Peers list their blocks by run, so it may find a block only among its neighbors. It
-	// remembers for a while where it found them, for its later calls and for FetchRemote.
+	// does no I/O. In an object store, it may find a block only among its neighbors, and remembers
+	// for a while where it found them, for its later calls and for FetchRemote.
 	Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet)
 	// HasUnreachableHolder reports whether an unreachable peer claims part of a block that was just
 	// passed to Locate. It does no I/O.

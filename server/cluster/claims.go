@@ -371,13 +371,6 @@ func (p *claimPublisher) claimUnder(k ids.BlockKey) (claim runs.Claim, isClaimed
 	return claim, p.claimed.Has(k)
 }
 
-// placesOf appends where peers may list a local block to out.
-func (p *claimPublisher) placesOf(k ids.BlockKey, out []runs.Place) []runs.Place {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.stored.Places(k, out)
-}
-
 // wouldClaim reports whether a block's run is claimed, or is about to be.
 func (p *claimPublisher) wouldClaim(b *tier.BlockState) bool {
 	p.mu.Lock()

@@ -19,7 +19,6 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
-	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/changefeed"
@@ -154,7 +153,6 @@ type Node struct {
 	hints              *hints
 	links              *linkMonitor
 	pullSources        pullSources
-	places             runs.PlaceCache
 	pool               *pool
 	limiter            *RateLimiter
 	migrationBandwidth atomic.Int64 // bytes per second

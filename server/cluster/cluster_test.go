@@ -339,7 +339,7 @@ func TestGracePeriod(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		victim.Start()
 		checkNever("claims were dropped despite a timely restart", 20*time.Second,
-			func() bool { n, _ := victimClaims(); return n != 3 })
+			func() bool { n, _ := victimClaims(); return n != 2 })
 		if metrics := victim.Cluster.Claimer().Metrics(); metrics.DigestComparisons == 0 ||
 			metrics.RepairedBuckets > 0 {
 			t.Errorf("after a restart: got claimer metrics %+v, want a comparison and no repairs", metrics)
@@ -359,7 +359,7 @@ func TestGracePeriod(t *testing.T) {
 		})
 
 		checkNever("claims were dropped before the grace period ended", 55*time.Second,
-			func() bool { n, _ := victimClaims(); return n != 3 })
+			func() bool { n, _ := victimClaims(); return n != 2 })
 		tc.Eventually(
 			15*time.Second,
 			"the node's claims to be dropped",

@@ -111,7 +111,6 @@ func (node *testNode) claimDiff(holder *testNode) string {
 		claimed += c.Run.Len()
 	}
 
-	// Only the holder knows its blocks' neighbors, so it looks them up in its own replica.
 	own, _ := holder.claimsOf(holder)
 	stored, listed := holder.countListed()
 	if claimed != stored || listed != stored || incarnation != holder.Incarnation || !maps.Equal(claims, own) {

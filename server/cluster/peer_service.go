@@ -130,9 +130,6 @@ func (s peerService) GetMissingParts(
 	for i := range missing {
 		missing[i] = missing[i].Minus(held[i])
 	}
-
-	// The pulls that follow name only some of these blocks, and may need them from a third node.
-	s.node.findToFetch(ClaimKeys(ns.ID(), hashes))
 	return &kvtierv1.GetMissingPartsResponse{Parts: paging.EncodePartSets(missing)}, nil
 }
 

@@ -95,15 +95,8 @@ func (n *Node) TransferProblems() (problems []string) {
 
 // Locate implements tier.Peers: it reads the local replica of the directory.
 func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet) {
-	if len(hashes) == 0 {
-		return
-	}
-
-	keys := ClaimKeys(ns, hashes)
-	n.Directory().Read(func(s *dirstate.State) { n.places.Continue(keys, s.CountAfter) })
-
 	reachability := reachabilityCache{n: n}
-	n.visitHolders(keys, func(i int, k ids.BlockKey, holders []dirstate.Holder) {
+	n.visitHolders(ClaimKeys(ns, hashes), func(i int, k ids.BlockKey, holders []dirstate.Holder) {
 		for _, h := range holders {
 			// A degraded peer's pages are misses, unless a migration or a drain is moving them off it.
 			tooSlow := reachability.stateOf(h.Node).degraded && !n.pullSources.has(k, h.Node)
@@ -112,10 +105,6 @@ func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerPart
 			}
 		}
 	})
-
-	if last := len(keys) - 1; !peerParts[last].IsEmpty() {
-		n.places.PutEnd(keys[last])
-	}
 }
 
 // HasUnreachableHolder implements tier.Peers.
@@ -125,9 +114,9 @@ func (n *Node) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash
 		func(h dirstate.Holder) bool { return h.Node != n.cfg.ID && !n.ServesPages(h.Node) })
 }
 
-// visitHolders calls f with the holders of each block that is about to be fetched.
+// visitHolders calls f with the holders of each block.
 func (n *Node) visitHolders(keys []ids.BlockKey, f func(i int, k ids.BlockKey, holders []dirstate.Holder)) {
-	for i, c := range n.findToFetch(keys) {
+	for i, c := range n.FindClaimants(keys) {
 		f(i, keys[i], n.pullSources.prepend(keys[i], c.Up))
 	}
 }

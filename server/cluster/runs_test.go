@@ -31,25 +31,24 @@ func TestPeersFindBlocksInRuns(t *testing.T) {
 	writeLong := func(a, _ *testNode) { write(a, long, 0, 100) }
 
 	for _, row := range []struct {
-		name      string
-		store     func(a, b *testNode)
-		claims    int64
-		chain     []paging.BlockHash
-		first     int
-		preceding bool
-		want      int
+		name   string
+		store  func(a, b *testNode)
+		claims int64
+		chain  []paging.BlockHash
+		first  int
+		want   int
 	}{
-		{name: "whole chain", store: writeLong, claims: 5, chain: long, want: 100},
-		{name: "short prompt", store: writeLong, claims: 5, chain: long[:3], want: 3},
-		{name: "branch that no node has", store: writeLong, claims: 5, chain: branch, want: 40},
-		{name: "start inside a run", store: writeLong, claims: 5, chain: long[:70], first: 35, want: 35},
-		{name: "start inside the last run", store: writeLong, claims: 5, chain: long, first: 97, want: 3},
-		{name: "inside one run", store: writeLong, claims: 5, chain: branch, first: 35, preceding: true, want: 5},
-		{name: "stored branch", claims: 9, chain: branch, want: 50, store: func(a, _ *testNode) {
+		{name: "whole chain", store: writeLong, claims: 4, chain: long, want: 100},
+		{name: "short prompt", store: writeLong, claims: 4, chain: long[:3], want: 3},
+		{name: "branch that no node has", store: writeLong, claims: 4, chain: branch, want: 40},
+		{name: "start inside a run", store: writeLong, claims: 4, chain: long[:70], first: 35, want: 35},
+		{name: "start inside the last run", store: writeLong, claims: 4, chain: long, first: 97, want: 3},
+		{name: "inside one run", store: writeLong, claims: 4, chain: branch, first: 35, want: 5},
+		{name: "stored branch", claims: 6, chain: branch, want: 50, store: func(a, _ *testNode) {
 			write(a, long, 0, 100)
 			write(a, branch, 0, 50)
 		}},
-		{name: "head on another node", claims: 7, chain: long, want: 100, store: func(a, b *testNode) {
+		{name: "head on another node", claims: 5, chain: long, want: 100, store: func(a, b *testNode) {
 			write(a, long, 0, 10)
 			write(b, long, 10, 100)
 		}},
@@ -58,7 +57,7 @@ func TestPeersFindBlocksInRuns(t *testing.T) {
 				write(a, long, i, i+1)
 			}
 		}},
-		{name: "linked by a read", claims: 2, chain: long[:20], want: 20, store: func(a, _ *testNode) {
+		{name: "linked by a read", claims: 1, chain: long[:20], want: 20, store: func(a, _ *testNode) {
 			for i := range 20 {
 				write(a, long, i, i+1)
 			}
@@ -78,9 +77,6 @@ func TestPeersFindBlocksInRuns(t *testing.T) {
 					Hashes:     row.chain[row.first:],
 					FirstBlock: row.first,
 				}
-				if row.preceding {
-					req.Preceding = row.chain[paging.RunBlocks:row.first]
-				}
 				if got, err := reader.Tiers.Lookup(req); err != nil || got.UsableBlocks != row.want {
 					t.Fatalf("the lookup found %d blocks, %v; want %d", got.UsableBlocks, err, row.want)
 				}
@@ -96,23 +92,57 @@ func TestPeersFindBlocksInRuns(t *testing.T) {
 	}
 }
 
-// Two readers take turns to fetch their prompts in pieces, without a lookup.
-func TestRunsCanBeFetchedInPieces(t *testing.T) {
+// A peer's blocks are found by their hashes alone, whatever else a request names or has named before.
+func TestPeersFindAnySubsetOfBlocks(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
-		const blocks = 70
-		for _, size := range []int{1, 2, 7, 10} {
-			prompts := [][]paging.BlockHash{chain(2*size, 0, blocks), chain(2*size+1, 0, blocks)}
-			for _, hashes := range prompts {
-				tc.Nodes[0].Write(hashes, 0, clustertest.Page)
-			}
-			tc.waitForClaims()
+		holder, reader := tc.Nodes[0], tc.Nodes[1]
+		operations := map[string]func(tier.FetchRequest) int{
+			"lookup": func(req tier.FetchRequest) int {
+				got, err := reader.Tiers.Lookup(req)
+				if err != nil || slices.Contains(got.Tiers, paging.TierNone) {
+					return 0
+				}
+				return len(got.Tiers)
+			},
+			"fetch": func(req tier.FetchRequest) int { return reader.Read(req.Hashes) },
+			"holders": func(req tier.FetchRequest) (found int) {
+				reader.Cluster.Holders(req.Namespace, req.Hashes, func(_ int, h []dirstate.Holder) { found += len(h) })
+				return found
+			},
+		}
 
-			for from := 0; from < blocks; from += size {
-				for _, hashes := range prompts {
-					if got := tc.Nodes[1].Read(hashes[from : from+size]); got != size {
-						t.Fatalf("fetched %d of the %d blocks from %d on", got, size, from)
-					}
+		// Blocks 0 to 69 are a chain, and blocks 70 to 79 branch off after block 39.
+		seed := 0
+		for shape, blocks := range map[string][]int{
+			"short prompt":    {0, 1, 2},
+			"inside one run":  {5, 6, 7, 8},
+			"short tail":      {66, 67, 68},
+			"reversed":        {36, 35, 34, 33, 32, 31, 30},
+			"sparse":          {3, 17, 45, 67},
+			"single block":    {50},
+			"inside a branch": {73, 74},
+			"both branches":   {75, 44, 38, 72},
+		} {
+			for name, operation := range operations {
+				seed += 2
+				trunk, branch := chain(seed, 0, 70), chain(seed+1, 40, 10)
+				holder.Write(trunk, 0, clustertest.Page)
+				holder.Write(slices.Concat(trunk[:40], branch), 0, clustertest.Page)
+				tc.waitForClaims()
+
+				req, all := tier.FetchRequest{
+					Namespace: tc.NamespaceID,
+					Mode:      tier.ModeSet,
+				}, slices.Concat(
+					trunk,
+					branch,
+				)
+				for _, i := range blocks {
+					req.Hashes = append(req.Hashes, all[i])
+				}
+				if got := operation(req); got != len(blocks) {
+					t.Errorf("%s, %s: found %d of %d blocks", shape, name, got, len(blocks))
 				}
 			}
 		}
@@ -136,8 +166,8 @@ func TestSparsePartsShareRuns(t *testing.T) {
 		hashes := chain(1, 0, 64)
 		tc.Nodes[0].put(ns.ID(), hashes, 0, paging.PartsOf(0, 1))
 		tc.waitForClaims()
-		if got := tc.Nodes[1].claimCount(); got != 3 {
-			t.Errorf("got %d claims, want 3", got)
+		if got := tc.Nodes[1].claimCount(); got != 2 {
+			t.Errorf("got %d claims, want 2", got)
 		}
 		if got := tc.Nodes[1].fetchablePrefix(ns.ID(), hashes[:43]); got != 40 {
 			t.Errorf("fetched %d blocks, want the 40 that end with a sparse page", got)

@@ -50,7 +50,6 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 	}
 
 	now := time.Now()
-	var claimants []Claimants
 
 	// Look at each missing block once, although it may have several pages in the request.
 	for i, lastBlock := 0, -1; i < r.Len(); i++ {
@@ -67,14 +66,7 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 
 		// The requests may stem from a peer's lagging replica, so reconcile only if the local
 		// replica still reflects the claim.
-		if claimants == nil {
-			keys := make([]ids.BlockKey, len(r.Blocks))
-			for j := range keys {
-				keys[j] = ClaimKey(r.Namespace, r.Blocks[j].Hash)
-			}
-			claimants = n.FindClaimants(keys)
-		}
-		for _, h := range claimants[block].Up {
+		for _, h := range n.FindClaimants([]ids.BlockKey{k})[0].Up {
 			if h.Node == n.cfg.ID {
 				claimer.RequestReconcile()
 				return

@@ -39,7 +39,7 @@ type Discrepancy struct {
 // Stale reports whether the claim names a page that is not stored. Otherwise a claim is missing.
 func (d *Discrepancy) Stale() bool {
 	listed := d.Claimed.Run.Len() - 1
-	listsOthers := !slices.Equal(d.Claimed.Run.Next[:listed], d.Stored.Run.Next[:listed])
+	listsOthers := !slices.Equal(d.Claimed.Run[:listed], d.Stored.Run[:listed])
 	return listsOthers || !d.Stored.Parts.Contains(d.Claimed.Parts)
 }
 

@@ -28,7 +28,7 @@ import (
 
 const (
 	budgetDivisor   = 4       // all tables together may take this fraction of the index memory
-	maxInitialBytes = 1 << 20 // holds about 90,000 entries
+	maxInitialBytes = 1 << 20 // holds about 70,000 entries
 	initialDivisor  = 16      // a new table takes at most this fraction of what its tenant could have
 
 	pollInterval  = 100 * time.Millisecond // between checks of the disks and the cluster
@@ -226,9 +226,9 @@ func (x *Index) claimChanged(s *dirstate.State, k ids.BlockKey) {
 		return
 	}
 
-	var onPeers runs.Reach
+	var onPeers []*runs.Members
 	if s != nil {
-		onPeers = s.ReachOfOthers(x.cfg.Cluster.Node().Self(), k)
+		onPeers = s.RunsOfOthers(x.cfg.Cluster.Node().Self(), k)
 	}
 	t.setRemote(k, onPeers, x.cfg.ObjectStore)
 }
@@ -248,7 +248,7 @@ func (x *Index) rebuild(ctx context.Context, t *tenant) error {
 	}
 
 	// Nothing writes to a stale table, so clearing it needs no lock.
-	clear(t.table.buckets)
+	t.table.clear()
 	t.update(func() { t.state = filling })
 
 	x.cfg.Hierarchy.WatchPresence(t.name, t)
@@ -262,7 +262,7 @@ func (x *Index) rebuild(ctx context.Context, t *tenant) error {
 
 	t.update(func() {
 		if t.state == filling {
-			t.state = complete
+			t.state, t.rebuiltLoad = complete, t.table.filterLoad()
 		}
 	})
 	x.cfg.Rebuilt(t.name)

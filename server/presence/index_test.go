@@ -95,9 +95,9 @@ func TestTableHasOnlyItsTenantsClaimsAndIsUnusableDuringAPull(t *testing.T) {
 		x = open(t, target.Tiers, &ref, 1<<20, "t", "other")
 		expect(t, "before joining", x, "t", unusable)
 		ref.Set(target.Cluster)
-		expect(t, "after joining", x, "t", 2) // one run, and its last block
+		expect(t, "after joining", x, "t", 1) // one run
 		source.Write(hashes, 0, clustertest.Page)
-		expect(t, "after more claims", x, "t", 5)
+		expect(t, "after more claims", x, "t", 4)
 
 		if _, err := target.Cluster.PullFrom(t.Context(), source.ID, tc.Namespace, 0, hashes[:5]); err != nil {
 			t.Fatal(err)
@@ -105,7 +105,7 @@ func TestTableHasOnlyItsTenantsClaimsAndIsUnusableDuringAPull(t *testing.T) {
 		if duringPull != unusable {
 			t.Errorf("the table was usable during a pull, with %d entries", duringPull)
 		}
-		expect(t, "after the pull", x, "t", 10)
+		expect(t, "after the pull", x, "t", 9)
 		expect(t, "at the end", x, "other", 0)
 	})
 }
@@ -114,7 +114,7 @@ func TestTableBeyondTheBudgetIsUnusableUntilItsBlocksFit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tc := startCluster(t, 1, func(*cluster.Config) {})
 		node, hashes := tc.Nodes[0], clustertest.Chain(1, 0, 600)
-		x := open(t, node.Tiers, nil, budgetDivisor*paging.UnitBytes, "t") // 504 slots
+		x := open(t, node.Tiers, nil, budgetDivisor*paging.UnitBytes, "t") // 376 slots
 		expect(t, "at first", x, "t", 0)
 
 		node.Write(hashes, 0, clustertest.Page)
@@ -125,6 +125,37 @@ func TestTableBeyondTheBudgetIsUnusableUntilItsBlocksFit(t *testing.T) {
 		}
 		time.Sleep(retryInterval)
 		expect(t, "after dropping blocks", x, "t", 100)
+	})
+}
+
+func TestFullFilterIsRebuiltOnlyIfThatMakesRoom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tc := startCluster(t, 2, func(*cluster.Config) {})
+		var ref cluster.Ref
+		ref.Set(tc.Nodes[1].Cluster)
+		x := open(t, tc.Nodes[1].Tiers, &ref, budgetDivisor*paging.UnitBytes, "t") // filters about 400 blocks
+		header := func(word int) uint64 { return x.tenantNamed("t").table.header[word].Load() }
+
+		for seed := range 20 {
+			hashes := clustertest.Chain(seed, 0, 64)
+			tc.Nodes[0].Write(hashes, 0, clustertest.Page)
+			expect(t, "with one chain", x, "t", 2)
+			if header(headerFilterFull) != 0 {
+				t.Fatalf("the filter is full of dropped blocks after %d chains", seed)
+			}
+			if _, err := tc.Nodes[0].Tiers.Drop(tc.NamespaceID, hashes); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		tc.Nodes[0].Write(clustertest.Chain(20, 0, 640), 0, clustertest.Page)
+		expect(t, "with too many blocks", x, "t", 20)
+		version := header(headerVersion)
+		tc.Nodes[0].Write(clustertest.Chain(21, 0, 64), 0, clustertest.Page)
+		expect(t, "with even more", x, "t", 22)
+		if full, now := header(headerFilterFull), header(headerVersion); full != 1 || now != version {
+			t.Errorf("got full = %d in version %d, want 1 in version %d", full, now, version)
+		}
 	})
 }
 

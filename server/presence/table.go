@@ -2,6 +2,7 @@ package presence
 
 import (
 	"context"
+	"math/bits"
 	"sync/atomic"
 	"unsafe"
 
@@ -26,6 +27,11 @@ const (
 	remoteGroup = 32
 	reachesBack = 1 << 6
 
+	// The last 1/filterDivisor of a table is a Bloom filter of the blocks inside peers' runs. Each sets
+	// filterProbes bits of one word.
+	filterDivisor = 4
+	filterProbes  = 6
+
 	groupStep     = 0x9e3779b97f4a7c15
 	mixMultiplier = 0xbf58476d1ce4e5b9
 )
@@ -35,6 +41,7 @@ const (
 	headerVersion    = iota // 0 while the table may be wrong; changes whenever it may have been
 	headerPeers             // 1 if the table may have entries for remote runs
 	headerNamespaces        // changes when one of the tenant's namespaces may have a new sibling
+	headerFilterFull        // 1 if the filter lacks blocks
 )
 
 // table is a hash table in sealed shared memory. A key may be in either of two buckets. Entries never
@@ -43,6 +50,9 @@ type table struct {
 	mem     *shm.Memory
 	header  *bucket
 	buckets []bucket
+
+	filter     []atomic.Uint64
+	filterBits int // that are set
 }
 
 type bucket [bucketSlots]atomic.Uint64
@@ -59,7 +69,39 @@ func newTable(ctx context.Context, bytes int64) (*table, error) {
 	}
 
 	all := unsafe.Slice((*bucket)(unsafe.Pointer(&mem.Bytes()[0])), bytes/int64(unsafe.Sizeof(bucket{})))
-	return &table{mem: mem, header: &all[0], buckets: all[1:]}, nil
+	split := len(all) - len(all)/filterDivisor
+	filter := unsafe.Slice(&all[split][0], (len(all)-split)*bucketSlots)
+	return &table{mem: mem, header: &all[0], buckets: all[1:split], filter: filter}, nil
+}
+
+// clear removes all entries and empties the filter.
+func (t *table) clear() {
+	clear(t.buckets)
+	clear(t.filter)
+	t.filterBits = 0
+	t.header[headerFilterFull].Store(0)
+}
+
+// filterLoad returns the fraction of the filter's capacity that is used. The capacity is a quarter of its
+// bits, at which few lookups would pass it anyway.
+func (t *table) filterLoad() float64 { return float64(t.filterBits) / float64(len(t.filter)*64/4) }
+
+// addToFilter adds a block, given the low half of its digest. It returns false if the filter is full.
+func (t *table) addToFilter(digest uint32) bool {
+	if t.filterLoad() >= 1 {
+		t.header[headerFilterFull].Store(1)
+		return false
+	}
+
+	first := uint64(digest) * mixMultiplier
+	second := (first ^ first>>32) * mixMultiplier
+	var mask uint64
+	for i := range filterProbes {
+		mask |= 1 << (second >> (58 - 6*i) & 63)
+	}
+	old := t.filter[first>>32*uint64(len(t.filter))>>32].Or(mask)
+	t.filterBits += bits.OnesCount64(mask &^ old)
+	return true
 }
 
 // set stores the value of one group of a block's parts. Value 0 removes the entry. It returns false

@@ -41,6 +41,8 @@ type tenant struct {
 	pulls   int    // running transfers from peers, whose blocks may be in no claim
 	version uint64 // the last headerVersion
 
+	rebuiltLoad float64 // of the filter, after the last rebuild
+
 	namespaces    uint64 // headerNamespaces
 	familyChanges uint64 // in the directory, when last checked
 }
@@ -95,18 +97,41 @@ func (t *tenant) SetBlock(p tier.Presence) {
 	}
 }
 
-// setRemote records how far the remote runs under an anchor reach.
-func (t *tenant) setRemote(anchor ids.BlockKey, onPeers runs.Reach, store *objectstore.Store) {
+// setRemote records how far the remote runs under an anchor reach, and which blocks peers list there.
+func (t *tenant) setRemote(anchor ids.BlockKey, onPeers []*runs.Members, store *objectstore.Store) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
+	var reach runs.Reach
+	for _, run := range onPeers {
+		reach.Blocks = max(reach.Blocks, run.Len())
+		t.addToFilterLocked(run)
+	}
+
 	// The store is read under the lock, so that the last call writes its latest state.
-	reach := store.Reach(anchor, onPeers)
+	reach = store.Reach(anchor, reach)
 	value := uint64(reach.Blocks)
 	if reach.Backward {
 		value |= reachesBack
 	}
 	t.setLocked(anchor.Digest(), remoteGroup, value)
+}
+
+// addToFilterLocked adds the blocks after a run's anchor to the filter.
+func (t *tenant) addToFilterLocked(run *runs.Members) {
+	for _, f := range run[:run.Len()-1] {
+		if t.state < filling || t.table.addToFilter(f.Digest()) {
+			continue
+		}
+
+		// The filter keeps blocks that peers have dropped. Rebuild it, unless that made little room last time.
+		if t.state == complete && t.rebuiltLoad < 0.5 {
+			t.state = stale
+			t.publishLocked()
+			t.wake()
+		}
+		return
+	}
 }
 
 func (t *tenant) setLocked(digest uint64, group int, value uint64) {

@@ -7,6 +7,7 @@ import dataclasses
 import mmap
 import random
 import sys
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -109,8 +110,13 @@ def test_sends_only_possible_remote_hits_to_the_node(nodes: Nodes) -> None:
                 assert reader.peek(ns, prompt, first_block=start) is None
                 found = reader.lookup(ns, prompt, first_block=start)
                 assert found.tiers == (Tier.REMOTE,) * (end - start) + (Tier.NONE,) * 2
-                assert reader.lookup(ns, prompt[start:], preceding=prompt[:start]).tiers == found.tiers
-            assert reader.lookup(ns, hashes[70:]).usable_blocks == 30  # without the earlier hashes
+                assert reader.lookup(ns, prompt[start:]).tiers == found.tiers
+
+            # Any blocks are found in any order, and others miss without an RPC.
+            for subset in (hashes[45:40:-1], hashes[3::17], *([one] for one in hashes)):
+                assert reader.lookup(ns, subset, mode=kvtier.Mode.SET).tiers == (Tier.REMOTE,) * len(subset)
+            with mock.patch.object(reader, "_connection", side_effect=AssertionError("an RPC")):
+                assert reader.lookup(ns, chain(2, 500), mode=kvtier.Mode.SET).tiers == (Tier.NONE,) * 500
 
             # Local hits and the misses beyond every remote run are final.
             write(reader, ns, hashes)

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -110,7 +109,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 	}
 
 	if len(id) == 0 && len(req.GetBlockHashes()) >= len(paging.BlockHash{}) {
-		found, err := s.namespaceOfBlock(ctx, paging.BlockHash(req.GetBlockHashes()))
+		found, err := s.namespaceOfBlock(paging.BlockHash(req.GetBlockHashes()))
 		if err != nil {
 			return nil, err
 		}
@@ -169,7 +168,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 
 // namespaceOfBlock finds a namespace that contains the block, looking locally, in the directory and
 // then on the peers.
-func (s *Service) namespaceOfBlock(ctx context.Context, hash paging.BlockHash) (id paging.NamespaceID, err error) {
+func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID, err error) {
 	all := s.Locator.Namespaces()
 	for id := range all {
 		held, _, err := s.Hierarchy.StoredParts(id, []paging.BlockHash{hash}, paging.PartSet{})
@@ -182,23 +181,6 @@ func (s *Service) namespaceOfBlock(ctx context.Context, hash paging.BlockHash) (
 		if s.isClaimed(id, hash) {
 			return id, nil
 		}
-	}
-
-	// The directory cannot find a block inside a run by its hash alone.
-	var onPeer atomic.Pointer[paging.NamespaceID]
-	s.Locator.QueryPeers(ctx, func(ctx context.Context, peer ids.NodeID, _ kvtierv1.PeerServiceClient) {
-		for id := range all {
-			held, _, err := s.Cluster.Node().QueryStoredParts(ctx, peer, id, []paging.BlockHash{hash})
-			if err == nil && !held[0].IsEmpty() {
-				onPeer.Store(&id)
-			}
-			if onPeer.Load() != nil || ctx.Err() != nil {
-				return
-			}
-		}
-	})
-	if found := onPeer.Load(); found != nil {
-		return *found, nil
 	}
 
 	return id, fmt.Errorf("block %s is not in any namespace; specify its expected namespace for details: %w",

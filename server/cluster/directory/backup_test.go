@@ -112,7 +112,7 @@ func TestRestoreRefused(t *testing.T) {
 
 		// Besides the valid snapshot, prepare one that exceeds the claim budget and one of a newer
 		// version.
-		if err := stateWithClaims(t, 1000).Snapshot().Write(&oversized); err != nil {
+		if err := stateWithClaims(t, 500).Snapshot().Write(&oversized); err != nil {
 			t.Fatal(err)
 		}
 
@@ -125,7 +125,7 @@ func TestRestoreRefused(t *testing.T) {
 		flipped := slices.Clone(intact)
 		flipped[len(flipped)/2] ^= 4
 		leaderDir := tc.node(leader)
-		leaderDir.cfg.MaxClaims = 999 // one less than the oversized snapshot needs
+		leaderDir.cfg.MaxClaims = 499 // one less than the oversized snapshot needs
 		cancelled, cancel := context.WithCancel(t.Context())
 		cancel()
 		for what, restore := range map[string]struct {

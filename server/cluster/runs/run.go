@@ -1,13 +1,3 @@
-// Package runs lists blocks by run, and finds single blocks in such a list.
-//
-// A run is listed under the key of its first block, its anchor, with a 16-bit fingerprint of each
-// further block. A reader looks up every block that it wants as an anchor, and compares the
-// fingerprints with the blocks that come next. It therefore finds any prefix of a run, and stops where
-// its chain branches off. A reader that starts inside a run has no anchor for it, so each run also
-// names the anchor of the run before it.
-//
-// A Table cuts a holder's blocks into runs, and Find reads them. The package has no clock and does no
-// I/O, so simulations run the same code as the daemon.
 package runs
 
 import (
@@ -18,7 +8,11 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Run describes the blocks around an anchor. The zero value lists only the anchor.
+// Run describes the blocks around an anchor with 16-bit fingerprints. The zero value lists only the anchor.
+//
+// A reader looks up every block that it wants as an anchor, and compares the fingerprints with the blocks
+// that come next. A reader that starts inside a run has no anchor for it, so each run also names the anchor
+// of the run before it.
 type Run struct {
 	Next     [paging.RunBlocks - 1]uint16 // fingerprints of the blocks after the anchor, then zeros
 	Previous ids.BlockKey                 // anchor of the run that ends with the anchor's parent, or zero
@@ -26,12 +20,6 @@ type Run struct {
 
 // EncodedBytes is the size of an encoded Run.
 const EncodedBytes = 2*(paging.RunBlocks-1) + len(ids.BlockKey{})
-
-// Claim states that a holder has the same parts of every block of a run. It is empty without parts.
-type Claim struct {
-	Parts paging.PartSet
-	Run   Run
-}
 
 // Place is the position of a block in a run.
 type Place struct {

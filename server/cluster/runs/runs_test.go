@@ -29,29 +29,26 @@ func (h holder) put(b Block) {
 	})
 }
 
-// find returns the parts that the claims list for each key.
-func (h holder) find(keys []ids.BlockKey) []paging.PartSet {
-	index := func(anchor *ids.BlockKey, out []Listing[paging.PartSet]) []Listing[paging.PartSet] {
-		if c, ok := h.claims[*anchor]; ok {
-			out = append(out, Listing[paging.PartSet]{c.Parts, &c.Run})
+// listed returns the parts that the claims list, by fingerprint.
+func (h holder) listed() map[Fingerprint]paging.PartSet {
+	listed := map[Fingerprint]paging.PartSet{}
+	for anchor, c := range h.claims {
+		for _, f := range append(c.Run[:c.Run.Len()-1], FingerprintOf(&anchor)) {
+			listed[f] = c.Parts
 		}
-		return out
 	}
-
-	found := make([]paging.PartSet, len(keys))
-	Find(index, keys, 0, len(keys), func(i int, _ Place, parts paging.PartSet) { found[i] = parts })
-	return found
+	return listed
 }
 
-// growTree returns chains that branch off one another, and their blocks. No two fingerprints are equal.
-func growTree(random *rand.Rand) (chains [][]ids.BlockKey, blocks []Block) {
-	chains = [][]ids.BlockKey{nil}
+// growTree returns the blocks of chains that branch off one another. No two fingerprints are equal.
+func growTree(random *rand.Rand) (blocks []Block) {
+	chains := [][]ids.BlockKey{nil}
 	for range 6 {
 		chain := chains[random.IntN(len(chains))]
 		chain = slices.Clone(chain[:random.IntN(len(chain)+1)])
 		for range 1 + random.IntN(80) {
 			b := Block{Parts: paging.PartsOf(0), Rank: claimset.Rank{Position: uint32(len(chain))}}
-			binary.LittleEndian.PutUint16(b.Key[:], uint16(len(blocks)+1))
+			binary.LittleEndian.PutUint16(b.Key[2:], uint16(len(blocks)+1))
 			if len(chain) > 0 {
 				b.Parent = chain[len(chain)-1]
 			}
@@ -59,15 +56,14 @@ func growTree(random *rand.Rand) (chains [][]ids.BlockKey, blocks []Block) {
 		}
 		chains = append(chains, chain)
 	}
-	return chains[1:], blocks
+	return blocks
 }
 
-// Blocks come, change and go in any order. The claims depend only on what is stored, a reader finds
-// exactly that in any prefix of a chain, and no list of blocks finds more.
+// Blocks come, change and go in any order. The claims depend only on what is stored, and list exactly that.
 func TestClaimsListExactlyTheStoredBlocks(t *testing.T) {
 	for seed := range uint64(40) {
 		random := rand.New(rand.NewPCG(seed, 0))
-		chains, blocks := growTree(random)
+		blocks := growTree(random)
 		h, stored := newHolder(), map[ids.BlockKey]Block{}
 		for range 60 {
 			start, parts := random.IntN(len(blocks)), paging.PartMask([]uint64{0, 1, 1, 1, 3}[random.IntN(5)])
@@ -88,42 +84,39 @@ func TestClaimsListExactlyTheStoredBlocks(t *testing.T) {
 				t.Fatalf("seed %d: got %d claims, want the %d of a new table", seed, len(h.claims), len(inOrder.claims))
 			}
 
-			chain, other := chains[random.IntN(len(chains))], chains[random.IntN(len(chains))]
-			cut := random.IntN(len(chain))
-			for name, list := range map[string]struct {
-				keys       []ids.BlockKey
-				isComplete bool
-			}{
-				"prefix":  {chain[:cut+1], true},
-				"suffix":  {chain[cut:], false},
-				"spliced": {slices.Concat(other[:random.IntN(len(other))], chain[cut:], other), false},
-			} {
-				for i, got := range h.find(list.keys) {
-					if want := stored[list.keys[i]].Parts; got != want && (list.isComplete || !got.IsEmpty()) {
-						t.Fatalf("seed %d: block %d of a %s has parts %v, want %v", seed, i, name, got, want)
-					}
+			listed := h.listed()
+			for i, b := range blocks {
+				if got, want := listed[FingerprintOf(&b.Key)], stored[b.Key].Parts; got != want {
+					t.Fatalf("seed %d: block %d has parts %v, want %v", seed, i, got, want)
 				}
 			}
 		}
 	}
 }
 
-func TestReadersThatStartInsideARunFindIt(t *testing.T) {
-	chains, blocks := growTree(rand.New(rand.NewPCG(1, 0)))
-	h := newHolder()
-	for _, b := range blocks {
-		h.put(b)
+// A reader finds the packs of a chain from any block on, unless it starts inside the last one. It stops where
+// it branches off.
+func TestFindFollowsRunsInBothDirections(t *testing.T) {
+	chain := make([]ids.BlockKey, 3*paging.RunBlocks)
+	for i := range chain {
+		chain[i][0] = byte(i + 1)
+	}
+	packs, previous := map[ids.BlockKey]Run{}, ids.BlockKey{}
+	for keys := range slices.Chunk(chain, paging.RunBlocks) {
+		packs[keys[0]], previous = Of(keys, previous), keys[0]
+	}
+	index := func(anchor *ids.BlockKey, out []Listing[bool]) []Listing[bool] {
+		if run, ok := packs[*anchor]; ok {
+			out = append(out, Listing[bool]{Run: &run})
+		}
+		return out
 	}
 
-	for _, chain := range chains {
-		for first := range chain {
-			// A chain that another one extends ends inside a run.
-			if last := chain[len(chain)-1]; h.claims[last].Parts.IsEmpty() {
-				break
-			}
-			if i := slices.Index(h.find(chain[first:]), paging.PartSet{}); i >= 0 {
-				t.Fatalf("a reader that starts at block %d misses block %d", first, first+i)
-			}
+	for first := range 2*paging.RunBlocks + 1 {
+		keys, found := slices.Concat(chain[first:70], []ids.BlockKey{{1: 1}}), map[int]bool{}
+		Find(index, keys, 0, len(keys), func(i int, _ Place, _ bool) { found[i] = true })
+		if len(found) != 70-first || found[70-first] {
+			t.Fatalf("a reader that starts at block %d finds %d blocks, want %d", first, len(found), 70-first)
 		}
 	}
 }

@@ -20,10 +20,7 @@ type Block struct {
 
 // Table cuts a holder's blocks into runs, whatever the order in which they come and go. A block
 // shares a run with its parent unless paging.StartsRun, their parts differ, or the parent has other
-// children.
-//
-// Each run has a claim under its first block. If no single run follows it, its last block has a claim
-// of its own, through which readers that start inside the run find it.
+// children. Each run has a claim under its first block.
 //
 // A Table is not safe for concurrent use.
 type Table struct {
@@ -131,6 +128,7 @@ func (t *Table) cutAfter(k ids.BlockKey) {
 	rest := &run{keys: slices.Clone(r.keys[i+1:]), parent: k, parts: r.parts, rank: r.rank}
 	rest.rank.Position += uint32(i + 1)
 	r.keys = r.keys[:i+1]
+	t.markChanged(r)
 	t.assign(rest.keys, t.newRun(rest))
 }
 
@@ -149,6 +147,7 @@ func (t *Table) joinAfter(k ids.BlockKey) {
 	r.keys = append(r.keys, next.keys...)
 	r.rank = r.rank.UsedAt(next.rank)
 	t.assign(next.keys, r)
+	t.markChanged(r)
 }
 
 // assign records that keys are in run r.
@@ -187,9 +186,6 @@ func (t *Table) countFollower(r *run, delta int) {
 		return
 	}
 
-	// The claims on both sides of the parent depend on whether it has exactly one follower.
-	before, _ := t.find(r.parent)
-	t.markChanged(before)
 	f := t.followers[r.parent]
 	f = followers{count: uint32(int(f.count) + delta), ids: f.ids ^ r.id}
 	if f.count == 0 {
@@ -197,20 +193,10 @@ func (t *Table) countFollower(r *run, delta int) {
 	} else {
 		t.followers[r.parent] = f
 	}
-	t.markChanged(before)
 }
 
-// markChanged notes the anchors whose claims depend on r, which may be nil.
-func (t *Table) markChanged(r *run) {
-	if r == nil {
-		return
-	}
-	t.changed[r.keys[0]] = struct{}{}
-	t.changed[r.last()] = struct{}{}
-	if next := t.onlyFollower(r.last()); next != nil {
-		t.changed[next.keys[0]] = struct{}{}
-	}
-}
+// markChanged notes that r's claim has changed.
+func (t *Table) markChanged(r *run) { t.changed[r.keys[0]] = struct{}{} }
 
 // TakeChanged calls f with each block whose Claim may have changed since the previous call. f must
 // not call Put.
@@ -221,67 +207,26 @@ func (t *Table) TakeChanged(f func(ids.BlockKey)) {
 	clear(t.changed)
 }
 
-// claimedWithFirst returns how many of r's blocks the claim under its first block lists.
-func (t *Table) claimedWithFirst(r *run) int {
-	if t.onlyFollower(r.last()) != nil {
-		return len(r.keys)
-	}
-	return max(len(r.keys)-1, 1)
-}
-
 // Claim returns the claim under block k and its rank. The claim is empty if k is no anchor.
 func (t *Table) Claim(k ids.BlockKey) (c Claim, rank claimset.Rank) {
 	r, i := t.find(k)
-	if r == nil {
+	if r == nil || i > 0 {
 		return c, rank
 	}
 
-	switch n := t.claimedWithFirst(r); i {
-	case 0:
-		for j := 1; j < n; j++ {
-			c.Run.Next[j-1] = fingerprint(&r.keys[j])
-		}
-		if before, _ := t.find(r.parent); before != nil && t.onlyFollower(r.parent) != nil {
-			c.Run.Previous = before.keys[0]
-		}
-	case n:
-		c.Run.Previous = r.keys[0]
-	default:
-		return c, rank
+	c.Parts = r.parts
+	for j := range r.keys[1:] {
+		c.Run[j] = FingerprintOf(&r.keys[j+1])
 	}
-
-	c.Parts, rank = r.parts, r.rank
-	rank.Position += uint32(i)
-	return c, rank
+	return c, r.rank
 }
 
 // Anchor returns the block under which k is claimed, or false if k is not in the table.
 func (t *Table) Anchor(k ids.BlockKey) (ids.BlockKey, bool) {
-	r, i := t.find(k)
-	if r == nil || i == t.claimedWithFirst(r) {
-		return k, r != nil
+	if r, _ := t.find(k); r != nil {
+		return r.keys[0], true
 	}
-	return r.keys[0], true
-}
-
-// Places appends to out where other holders may list block k: after any of its ancestors that can
-// share a run with it.
-func (t *Table) Places(k ids.BlockKey, out []Place) []Place {
-	r, i := t.find(k)
-	for offset := uint8(1); r != nil && offset < paging.RunBlocks; offset++ {
-		switch {
-		case i > 0:
-			i--
-		case paging.StartsRun(int(r.rank.Position)):
-			return out
-		default:
-			if r, i = t.find(r.parent); r == nil {
-				return out
-			}
-		}
-		out = append(out, Place{r.keys[i], offset})
-	}
-	return out
+	return k, false
 }
 
 // Len returns the number of blocks.
@@ -303,12 +248,7 @@ func (t *Table) Blocks() iter.Seq2[ids.BlockKey, uint32] {
 func (t *Table) Anchors() iter.Seq[ids.BlockKey] {
 	return func(yield func(ids.BlockKey) bool) {
 		for id := 0; id < len(t.runs); id++ {
-			r := t.runs[id]
-			if r == nil {
-				continue
-			}
-			first, last, hasTwo := r.keys[0], r.last(), t.claimedWithFirst(r) < len(r.keys)
-			if !yield(first) || hasTwo && !yield(last) {
+			if r := t.runs[id]; r != nil && !yield(r.keys[0]) {
 				return
 			}
 		}

@@ -124,7 +124,7 @@ func (c *Config) Settings() (all []Setting) {
 	f.StringVar(&c.GossipKey, "gossip-key", c.GossipKey,
 		"`file` with the cluster's gossip encryption key (default: unencrypted)")
 	f.IntVar(&c.MaxClaims, "max-claims", c.MaxClaims,
-		"maximum directory records, each for a run of up to 32 blocks and using about 175 bytes on every node")
+		"maximum directory records, each for a run of up to 32 blocks and using about 630 bytes on every node")
 	f.DurationVar(&c.ClaimsGrace, "claims-grace", c.ClaimsGrace,
 		"how long the directory keeps the block locations of a node that is down")
 	f.DurationVar(&c.ElectionTimeout, "election-timeout", c.ElectionTimeout,

@@ -2,6 +2,7 @@ package plans
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
@@ -17,6 +18,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -717,13 +719,15 @@ func TestDrainCopiesABlockThatAClaimListsByMistake(t *testing.T) {
 		theirs := chain(1, 3)
 		peer.Write(theirs, 0, clustertest.Page)
 
-		// A fingerprint is the first two bytes of a claim key.
-		listed, ours := cluster.ClaimKey(tc.NamespaceID, theirs[1]), chain(1, 2)
-		for i := 0; ; i++ {
-			ours[1] = clustertest.Chain(2, i, 1)[0]
-			if k := cluster.ClaimKey(tc.NamespaceID, ours[1]); [2]byte(k[:]) == [2]byte(listed[:]) {
-				break
-			}
+		// These steps keep the low half of the digest, so only 16 bits of the fingerprint must match by chance.
+		fingerprint := func(hash paging.BlockHash) runs.Fingerprint {
+			return runs.FingerprintOf(&cluster.ClaimKeys(tc.NamespaceID, []paging.BlockHash{hash})[0])
+		}
+		listed, ours := fingerprint(theirs[1]), chain(1, 2)
+		for ours[1] == theirs[1] || fingerprint(ours[1]) != listed {
+			words := ours[1][:]
+			binary.LittleEndian.PutUint32(words, binary.LittleEndian.Uint32(words)+0x1ce4e5b9)
+			binary.LittleEndian.PutUint32(words[4:], binary.LittleEndian.Uint32(words[4:])-1)
 		}
 		drained.Write(ours, 0, clustertest.Page)
 		tc.Eventually(10*time.Second, "both nodes to be listed for the block", func() bool {

@@ -444,7 +444,9 @@ class Client:
 
         request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
         preceding = _pack_preceding(hashes, first_block)
-        return self._lookup_in_index(ns, request, preceding, 0, report=counted, prefix_only=not all_tiers)
+        return self._lookup_in_index(
+            ns, request, preceding, 0, report=counted, prefix_only=not all_tiers, is_chain=True
+        )
 
     def touch(self, ns: Namespace, hashes: Hashes) -> None:
         """Tell the eviction policy that the engine has found a prefix in its own cache. Never blocks.
@@ -465,7 +467,14 @@ class Client:
             conn.reports.add({"request": request, "engine_hit": True}, blocks)
 
     def _lookup_in_index(
-        self, ns: Namespace, request: Fields, preceding: bytes, parts: int, report: bool, prefix_only: bool
+        self,
+        ns: Namespace,
+        request: Fields,
+        preceding: bytes,
+        parts: int,
+        report: bool,
+        prefix_only: bool,
+        is_chain: bool,
     ) -> Prefix | None:
         """Answer a LookupRequest from the presence table if possible, and then report it if asked to."""
         conn = self._reconnector.conn
@@ -479,7 +488,7 @@ class Client:
                 return None  # the node decides whether that is an error
             query = self._queries[ns.id, parts] = Query(ns, parts or ns.layout.all_parts)
 
-        found = table.lookup(query, request["block_hashes"], request["first_block"], preceding, prefix_only)
+        found = table.lookup(query, request["block_hashes"], request["first_block"], preceding, prefix_only, is_chain)
         if found is None:
             return None
 
@@ -508,7 +517,7 @@ class Client:
 
         Args:
             ns: A registered namespace.
-            hashes: Block hashes from the start of the chain.
+            hashes: Block hashes from the start of the chain or, with Mode.SET, in any order.
             parts: Required parts, or 0 for all.
             call_timeout: Overrides the client's RPC timeout.
             first_block: The caller has the blocks before this one, so they need not be stored.
@@ -517,7 +526,7 @@ class Client:
                 inference request, or if another rank makes the same lookup.
             ask_node: Make an RPC even if the presence index has an answer.
             preceding: The hashes just before `hashes`, for a caller that cannot pass the whole chain.
-                Peers list their blocks by run, so the first blocks may miss there without the last 31.
+                An object store lists blocks by run, so the first ones may miss there without the last 31.
                 It is ignored if first_block is set.
 
         Returns:
@@ -544,7 +553,8 @@ class Client:
             earlier = pack_hashes(preceding)[(1 - RUN_BLOCKS) * BLOCK_HASH_BYTES :]
         if not ask_node:
             report = counted or mode is not Mode.SET  # the node records nothing for a mere existence check
-            if (found := self._lookup_in_index(ns, request, earlier, parts, report, prefix_only=False)) is not None:
+            found = self._lookup_in_index(ns, request, earlier, parts, report, prefix_only=False, is_chain=False)
+            if found is not None:
                 return found
 
         request["preceding_hashes"] = earlier
@@ -578,7 +588,7 @@ class Client:
             ns: A registered namespace.
             hashes: Block hashes.
             first_block: Chain position of hashes[0]. If it is not 0, call `lookup` with the whole chain
-                first. Otherwise a few blocks from the middle of a peer's chain may miss.
+                first. Otherwise a few blocks from the middle of a chain may miss in an object store.
             parts: Required parts, or 0 for all.
             mode: Fetch the longest usable prefix, or each block independently.
             target_tier: RAM (the default), or HBM for a client created with device_pool.
@@ -1028,8 +1038,8 @@ class Client:
 
 
 def _pack_preceding(hashes: Hashes, first_block: int) -> bytes:
-    """Pack the hashes from the start of first_block's run up to that block. Peers list blocks by run."""
-    start = first_block - first_block % RUN_BLOCKS
+    """Pack the hashes before first_block that can share a run with it. Remote blocks are listed by run."""
+    start = max(first_block - RUN_BLOCKS + 1, 0)
     if isinstance(hashes, bytes):
         return hashes[start * BLOCK_HASH_BYTES : first_block * BLOCK_HASH_BYTES]
     return pack_hashes(hashes[start:first_block]) if start < first_block else b""

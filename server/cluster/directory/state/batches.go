@@ -16,7 +16,7 @@ import (
 
 // ChangeBytes is the encoded size of a claim change: an anchor's key, one 64-bit word of the set of
 // parts that the node holds, and the run. Each further word repeats the key and the run.
-const ChangeBytes = runOffset + runs.EncodedBytes
+const ChangeBytes = runOffset + runs.MembersBytes
 
 // runOffset is the position of the run in an encoded change.
 const runOffset = 24
@@ -24,7 +24,7 @@ const runOffset = 24
 // Batch limits keep log entries small and quick to apply.
 const (
 	MaxBatchBytes   = 256 << 10
-	MaxBatchChanges = 1024
+	MaxBatchChanges = 512
 )
 
 // AppendChange encodes a change for a ClaimBatch. An empty part set releases the claim.
@@ -38,8 +38,8 @@ func AppendChange(b []byte, k ids.BlockKey, c runs.Claim) []byte {
 }
 
 // nextChange decodes the first change of b and returns the remaining ones.
-func nextChange(b []byte) (k ids.BlockKey, parts paging.PartSet, run runs.Run, rest []byte) {
-	k, run = ids.BlockKey(b), runs.Decode(b[runOffset:])
+func nextChange(b []byte) (k ids.BlockKey, parts paging.PartSet, run runs.Members, rest []byte) {
+	k, run = ids.BlockKey(b), runs.DecodeMembers(b[runOffset:])
 	for word := 0; word < paging.MaxPartWords && len(b) > 0 && ids.BlockKey(b) == k; word++ {
 		parts = parts.WithWord(word, binary.LittleEndian.Uint64(b[len(k):]))
 		b = b[ChangeBytes:]

@@ -1,7 +1,9 @@
 package state
 
 import (
+	"bytes"
 	"encoding/binary"
+	"math"
 	"math/bits"
 	"slices"
 
@@ -34,7 +36,7 @@ type claim struct {
 	key   ids.BlockKey // the run's anchor
 	parts uint64
 	tag   uint16 // the holder's number and the word's index (see wordTag); 0 marks an empty slot
-	run   runs.Run
+	run   runs.Members
 }
 
 // wordShift is the position of the word index in claim.tag. Node numbers stay below it.
@@ -51,6 +53,7 @@ func splitTag(tag uint16) (number uint16, word int) {
 // claimTable is a sharded hash table of claims. The claims of one anchor are adjacent.
 type claimTable struct {
 	shards   [Shards]claimShard
+	members  memberIndex
 	count    int64
 	captures []*capture // active captures
 }
@@ -126,7 +129,7 @@ func (t *claimTable) put(c claim) (before claim) {
 	}
 
 	// Grow before the load would exceed 0.8, because probes get long beyond that. Growing by a
-	// third keeps the load above 0.6, so a claim takes 130 to 173 bytes.
+	// third keeps the load above 0.6, so a claim takes 270 to 360 bytes.
 	if (s.used+1)*5 > s.homeSlots*4 {
 		s.resize(max(minHomeSlots, s.homeSlots+s.homeSlots/3))
 	}
@@ -140,6 +143,7 @@ func (t *claimTable) put(c claim) (before claim) {
 	// A running snapshot must receive the old value before the slot changes.
 	if before != c {
 		t.notifyCaptures(before)
+		t.members.update(&c.key, &before.run, &c.run)
 	}
 	if ok {
 		s.slots[i] = c
@@ -220,6 +224,9 @@ func (t *claimTable) load(shard int, claims []claim) bool {
 	s.slots, s.used = all, s.used+len(claims)
 	s.resize(max(minHomeSlots, s.used+s.used/2))
 	t.count += int64(len(claims))
+	for i := range claims {
+		t.members.update(&claims[i].key, &runs.Members{}, &claims[i].run)
+	}
 	return true
 }
 
@@ -235,7 +242,8 @@ func (t *claimTable) remove(s *claimShard, k ids.BlockKey, tag uint16) claim {
 	}
 
 	before := s.slots[i]
-	t.notifyCaptures(s.slots[i])
+	t.notifyCaptures(before)
+	t.members.update(&k, &before.run, &runs.Members{})
 	s.used--
 	t.count--
 
@@ -255,6 +263,29 @@ func (t *claimTable) each(k *ids.BlockKey, f func(*claim)) {
 	}
 	for i, _ := s.find(k, 0); s.slots[i].key == *k && s.slots[i].tag != 0; i++ {
 		f(&s.slots[i])
+	}
+}
+
+// eachListing calls f with every claim that lists block k after its anchor.
+func (t *claimTable) eachListing(k *ids.BlockKey, f func(*claim)) {
+	var buffer [4]anchorHint
+	fingerprint := runs.FingerprintOf(k)
+	for _, hint := range t.members.hints(k, buffer[:0]) {
+		s, first := &t.shards[hint.shard], ids.BlockKey{hint.prefix[0], hint.prefix[1]}
+
+		// Claims with one prefix may have different home slots, and gaps between them.
+		last := first
+		binary.BigEndian.PutUint64(last[2:], math.MaxUint64)
+		for i, end := s.homeSlot(&first), s.homeSlot(&last); i <= end || s.slots[i].tag != 0; i++ {
+			c := &s.slots[i]
+			if bytes.Compare(c.key[:2], hint.prefix[:]) > 0 {
+				break
+			}
+			isCandidate := c.tag != 0 && [2]byte(c.key[:]) == hint.prefix && c.key.Tenant() == k.Tenant()
+			if isCandidate && slices.Contains(c.run[:], fingerprint) {
+				f(c)
+			}
+		}
 	}
 }
 
@@ -289,8 +320,8 @@ func compareResult(less bool) int {
 
 // claimHash returns a claim's contribution to its bucket's digest. Contributions are combined with
 // XOR, so order does not matter.
-func claimHash(k ids.BlockKey, word int, parts uint64, run *runs.Run) uint64 {
-	var encoded [runs.EncodedBytes]byte
+func claimHash(k ids.BlockKey, word int, parts uint64, run *runs.Members) uint64 {
+	var encoded [runs.MembersBytes]byte
 	h := binary.LittleEndian.Uint64(k[:]) ^ bits.RotateLeft64(binary.LittleEndian.Uint64(k[8:]), 31)
 	h ^= xxh3.Hash(run.Append(encoded[:0]))
 	h = ((h + uint64(word)) ^ parts*0x9e3779b97f4a7c15) * 0xbf58476d1ce4e5b9

@@ -2,6 +2,7 @@ package state
 
 import (
 	"bytes"
+	"encoding/binary"
 	"maps"
 	"math/rand/v2"
 	"runtime"
@@ -174,8 +175,7 @@ func TestRunsAreDigestedAndRestored(t *testing.T) {
 	id := s.Nodes()[0].ID
 	before, _ := s.Digests(id)
 
-	want := runs.Claim{Parts: paging.PartsOf(0), Run: runs.Run{Previous: statetest.SpreadKey(1)}}
-	want.Run.Next[0] = 7
+	want := runs.Claim{Parts: paging.PartsOf(0), Run: runs.Members{{7}}}
 	s.applyChanges(s.nodes[id], AppendChange(nil, k, want))
 
 	var snapshot bytes.Buffer
@@ -192,6 +192,109 @@ func TestRunsAreDigestedAndRestored(t *testing.T) {
 	if got := restored.ClaimOf(id, k); got != want || after[bucket] != digest || digest == before[bucket] {
 		t.Errorf("got %+v with digest %x; want %+v with %x, not %x", got, after[bucket], want, digest, before[bucket])
 	}
+}
+
+// memberKey returns the key of block i of a tenant. Few keys' first bytes differ, so that anchors share hints.
+func memberKey(tenant byte, i int) ids.BlockKey {
+	k := ids.BlockKey{0: byte(1 + i%3), 10: tenant, 15: byte(i % 2)}
+	binary.BigEndian.PutUint32(k[2:], uint32(i)*0x9e3779b1)
+	return k
+}
+
+// Runs come, change and go. Each block is found in exactly the claims of its tenant that list it, also in a
+// restored state.
+func TestBlocksInsideRunsAreFound(t *testing.T) {
+	const anchors, blocks = 1000, 30_000
+	r, s := rand.New(rand.NewPCG(testutil.Seed(t), 3)), stateWithClaims(0)
+	node, model := s.nodes[s.Nodes()[0].ID], map[ids.BlockKey][]ids.BlockKey{}
+	for range 10 * anchors {
+		tenant := byte(r.IntN(2))
+		anchor, c := memberKey(tenant, blocks+r.IntN(anchors)), runs.Claim{Parts: paging.PartMask(r.Uint64N(4))}
+		members := model[anchor][:r.IntN(len(model[anchor])+1)]
+		for range r.IntN(paging.RunBlocks - len(members)) {
+			if k := memberKey(tenant, r.IntN(blocks)); !slices.Contains(members, k) {
+				members = append(members, k)
+			}
+		}
+		for i := range members {
+			c.Run[i] = runs.FingerprintOf(&members[i])
+		}
+
+		s.applyChanges(node, AppendChange(nil, anchor, c))
+		if model[anchor] = members; c.Parts.IsEmpty() {
+			delete(model, anchor)
+		}
+	}
+
+	var snapshot bytes.Buffer
+	if err := s.Snapshot().Write(&snapshot); err != nil {
+		t.Fatal(err)
+	}
+	restored, err := Restore(&snapshot, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	want, listed := map[ids.BlockKey]int{}, slices.Concat(slices.Collect(maps.Values(model))...)
+	for _, k := range listed {
+		want[k]++
+	}
+	for _, s := range []*State{s, restored} {
+		for i := range 2 * blocks {
+			k, got := memberKey(byte(i%2), i/2), 0
+			if s.Find([]ids.BlockKey{k}, func(int, Holder, bool) { got++ }); got != want[k] {
+				t.Fatalf("block %v is in %d claims, want %d", k, got, want[k])
+			}
+		}
+
+		entries := 0
+		for _, shard := range s.claims.members.shards[:] {
+			entries += shard.used
+		}
+		if entries != len(listed) {
+			t.Errorf("the index has %d entries, want %d", entries, len(listed))
+		}
+	}
+}
+
+// BenchmarkFindInRuns looks up 512 blocks, of which half are absent, among the runs of four full servers.
+func BenchmarkFindInRuns(b *testing.B) {
+	const claims = 720_000
+	keyOf := func(i int) ids.BlockKey {
+		k := statetest.SpreadKey(i)
+		clear(k[10:14]) // one tenant
+		return k
+	}
+
+	var before, after runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&before)
+	s, start := stateWithClaims(0), time.Now()
+	node := s.nodes[s.Nodes()[0].ID]
+	for i := range claims {
+		c := claim{key: keyOf(i * paging.RunBlocks), parts: 1, tag: node.number}
+		for j := range c.run {
+			k := keyOf(i*paging.RunBlocks + j + 1)
+			c.run[j] = runs.FingerprintOf(&k)
+		}
+		s.setClaim(node, c)
+	}
+	fillTime := time.Since(start)
+	runtime.GC()
+	runtime.ReadMemStats(&after)
+
+	keys := make([]ids.BlockKey, 512)
+	for b.Loop() {
+		first, found := rand.IntN(claims*paging.RunBlocks-len(keys)), 0
+		for i := range keys {
+			keys[i] = keyOf(first + i + i/256*claims*paging.RunBlocks)
+		}
+		if s.Find(keys, func(int, Holder, bool) { found++ }); found < 256 {
+			b.Fatal("a present block was not found")
+		}
+	}
+	b.ReportMetric(float64(after.HeapAlloc-before.HeapAlloc)/claims, "bytes/claim")
+	b.ReportMetric(float64(fillTime)/claims, "ns/claim")
 }
 
 // stateWithClaims returns a state in which one node has n claims.
@@ -236,7 +339,7 @@ func benchmarkLocate(b *testing.B, claims int) {
 	offset := 0
 	for b.Loop() {
 		found := 0
-		s.Find(keys, offset, offset+512, func(int, runs.Place, Holder, bool) { found++ })
+		s.Find(keys[offset:offset+512], func(int, Holder, bool) { found++ })
 		if found != 512 {
 			b.Fatal("a present block was not found")
 		}

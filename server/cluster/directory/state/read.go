@@ -10,10 +10,10 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
-// Locate appends the up or draining nodes that claim a run under an anchor to out, sorted by ID.
-func (s *State) Locate(anchor ids.BlockKey, out []Holder) []Holder {
+// Locate appends the up or draining nodes that claim a block to out, sorted by ID.
+func (s *State) Locate(k ids.BlockKey, out []Holder) []Holder {
 	var holders []Holder
-	s.FindAt(runs.Place{Anchor: anchor}, &anchor, func(h Holder, isDown bool) {
+	s.Find([]ids.BlockKey{k}, func(_ int, h Holder, isDown bool) {
 		if !isDown {
 			holders = AddHolder(holders, h)
 		}
@@ -35,50 +35,23 @@ func AddHolder(holders []Holder, h Holder) []Holder {
 	return holders
 }
 
-// Find applies runs.Find to the claims of the nodes that have not left. It may report a holder's parts
+// Find calls found with the nodes that claim each block and have not left. It may report a holder's parts
 // in several calls. The claims of a down node stay until the leader drops them.
-func (s *State) Find(keys []ids.BlockKey, from, to int, found func(i int, at runs.Place, h Holder, isDown bool)) {
-	index := func(anchor *ids.BlockKey, out []runs.Listing[*claim]) []runs.Listing[*claim] {
-		s.claims.each(anchor, func(c *claim) { out = append(out, runs.Listing[*claim]{Holder: c, Run: &c.run}) })
-		return out
-	}
-
-	for ; from < to; from += prefetchBatchKeys {
-		end := min(from+prefetchBatchKeys, to)
-		s.claims.prefetch(keys[from:end])
-		runs.Find(index, keys, from, end, func(i int, at runs.Place, c *claim) {
-			s.reportHolder(c, func(h Holder, isDown bool) { found(i, at, h, isDown) })
-		})
-	}
-}
-
-// FindAt is like Find for one block whose place is known.
-func (s *State) FindAt(at runs.Place, k *ids.BlockKey, found func(h Holder, isDown bool)) {
-	s.claims.each(&at.Anchor, func(c *claim) {
-		if at.Offset == 0 || c.run.Lists(int(at.Offset), k) {
-			s.reportHolder(c, found)
+func (s *State) Find(keys []ids.BlockKey, found func(i int, h Holder, isDown bool)) {
+	for i := range keys {
+		if i%prefetchBatchKeys == 0 {
+			s.claims.prefetch(keys[i:min(i+prefetchBatchKeys, len(keys))])
 		}
-	})
-}
 
-// CountAfter returns how many of the first keys follow a place in one of its runs.
-func (s *State) CountAfter(at runs.Place, keys []ids.BlockKey) (count int) {
-	s.claims.each(&at.Anchor, func(c *claim) {
-		listed := 0
-		for listed < len(keys) && c.run.Lists(int(at.Offset)+1+listed, &keys[listed]) {
-			listed++
+		report := func(c *claim) {
+			number, word := splitTag(c.tag)
+			if n := s.nodesByNumber[number]; n.State != kvtierv1.NodeState_NODE_STATE_LEFT {
+				h := Holder{Node: n.ID, Parts: paging.PartSet{}.WithWord(word, c.parts)}
+				found(i, h, n.State == kvtierv1.NodeState_NODE_STATE_DOWN)
+			}
 		}
-		count = max(count, listed)
-	})
-	return count
-}
-
-// reportHolder calls found with the holder of c, unless that node has left.
-func (s *State) reportHolder(c *claim, found func(h Holder, isDown bool)) {
-	number, word := splitTag(c.tag)
-	if n := s.nodesByNumber[number]; n.State != kvtierv1.NodeState_NODE_STATE_LEFT {
-		h := Holder{Node: n.ID, Parts: paging.PartSet{}.WithWord(word, c.parts)}
-		found(h, n.State == kvtierv1.NodeState_NODE_STATE_DOWN)
+		s.claims.each(&keys[i], report)
+		s.claims.eachListing(&keys[i], report)
 	}
 }
 

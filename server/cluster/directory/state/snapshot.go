@@ -28,7 +28,7 @@ const snapshotVersion = 1
 // Snapshot record sizes.
 const (
 	claimRecordBytes       = ChangeBytes + 2 // one claim: a change and the tag
-	claimsPerRecord        = 2048            // 208 KiB
+	claimsPerRecord        = 1024            // 212 KiB
 	maxSnapshotRecordBytes = 4 << 20         // anything longer is corrupt
 	requestsPerRecord      = 16384
 	maxSnapshotRecords     = 1 << 24
@@ -453,7 +453,7 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 		if !knownNode || parts == 0 || shardOf(&k) != int(r.GetShard()) {
 			return fmt.Errorf("claim of %v by node number %d: %w", k, number, paging.ErrCorrupt)
 		}
-		claims = append(claims, claim{key: k, parts: parts, tag: tag, run: runs.Decode(b[runOffset:])})
+		claims = append(claims, claim{key: k, parts: parts, tag: tag, run: runs.DecodeMembers(b[runOffset:])})
 	}
 
 	if !s.claims.load(int(r.GetShard()), claims) {

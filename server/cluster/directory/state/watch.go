@@ -27,13 +27,13 @@ func (s *State) ReplayClaims(shard int, tenant paging.TenantTag, w ClaimWatcher)
 	}
 }
 
-// ReachOfOthers returns how far the runs reach that nodes other than self, in whatever state, claim
-// under an anchor.
-func (s *State) ReachOfOthers(self ids.NodeID, anchor ids.BlockKey) (reach runs.Reach) {
+// RunsOfOthers returns the runs that nodes other than self, in whatever state, claim under an anchor.
+// They are valid until s changes.
+func (s *State) RunsOfOthers(self ids.NodeID, anchor ids.BlockKey) (out []*runs.Members) {
 	s.claims.each(&anchor, func(c *claim) {
 		if number, _ := splitTag(c.tag); s.nodesByNumber[number].ID != self {
-			reach = reach.With(&c.run)
+			out = append(out, &c.run)
 		}
 	})
-	return reach
+	return out
 }

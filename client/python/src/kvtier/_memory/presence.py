@@ -3,8 +3,8 @@
 docs/reference/formats.md specifies the table. An entry describes a group of up to 12 parts of one
 block, so a set of parts is an array of one mask per group here, and a chain has one row per block.
 
-Of remote blocks, the table lists only the runs. If one of them could change an answer, the node must
-give it.
+Of remote blocks, the table lists only the runs, and has a Bloom filter of the blocks inside peers' runs. If one
+of those could change an answer, the node must give it.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ _ON_DEVICES = 1 << 2 * _GROUP_PARTS
 _VALUE_MASK = 2 * _ON_DEVICES - 1
 _REMOTE_GROUP = 32
 _REACHES_BACK = 1 << 6
+_FILTER_DIVISOR = 4
 _GROUP_STEP = 0x9E3779B97F4A7C15
 _MIX = 0xBF58476D1CE4E5B9
 _WORD_MASK = (1 << 64) - 1
@@ -43,9 +44,10 @@ _HALF_BITS = np.array(32, np.uint64)
 _MIX_WORD = np.array(_MIX, np.uint64)
 _MAX_VALUE = np.array(_VALUE_MASK, np.uint64)
 _FINGERPRINT_MASK = np.array(_WORD_MASK - _VALUE_MASK, np.uint64)
+_PROBE_SHIFTS = np.arange(58, 22, -6, dtype=np.uint64)
 
 # Words of the header.
-_VERSION, _PEERS, _NAMESPACES = 0, 1, 2
+_VERSION, _PEERS, _NAMESPACES, _FILTER_FULL = 0, 1, 2, 3
 
 
 class Query:
@@ -55,6 +57,7 @@ class Query:
         self.max_blocks = ns.layout.max_call_blocks
         groups = range(-(-len(ns.layout.parts) // _GROUP_PARTS))
         seed = int.from_bytes(ns.id[:8], "little")
+        self.seed = np.array(seed, np.uint64)
         self.local_offsets = np.array([seed + group * _GROUP_STEP & _WORD_MASK for group in groups], np.uint64)
         self.remote_offset = np.array([seed + _REMOTE_GROUP * _GROUP_STEP & _WORD_MASK], np.uint64)
 
@@ -100,7 +103,9 @@ class PresenceTable:
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
         words = memory.view("<u8")
         self._header = memory[: _BUCKET.size].data.cast("Q")
-        self._buckets = words[_BUCKET_SLOTS:].reshape(-1, _BUCKET_SLOTS)
+        split = len(words) - len(words) // _FILTER_DIVISOR
+        self._filter = words[split:]
+        self._buckets = words[_BUCKET_SLOTS:split].reshape(-1, _BUCKET_SLOTS)
         self._bucket_count = np.array([len(self._buckets)], np.uint64)
         self._bucket_bytes = memory[_BUCKET.size :].data
 
@@ -110,12 +115,13 @@ class PresenceTable:
         return self._header[_NAMESPACES]
 
     def lookup(
-        self, query: Query, hashes: bytes, first: int, preceding: bytes, prefix_only: bool
+        self, query: Query, hashes: bytes, first: int, preceding: bytes, prefix_only: bool, is_chain: bool
     ) -> tuple[int, bytes] | None:
         """Return the usable prefix and each block's tier, or None if only the node can tell.
 
         hashes start at chain position first, and preceding holds the earlier hashes of that block's
-        run. With prefix_only, tiers beyond the prefix may be NONE.
+        run. Without is_chain, they may be any blocks in any order. With prefix_only, which needs
+        is_chain, tiers beyond the prefix may be NONE.
         """
         version, peers = self._header[_VERSION], self._header[_PEERS]
         if not version or len(hashes) > query.max_blocks * BLOCK_HASH_BYTES:
@@ -125,7 +131,7 @@ class PresenceTable:
         if prefix_only and not (peers and preceding) and self._lacks_first_block(query, hashes, peers):
             result = 0, bytes(len(hashes) // BLOCK_HASH_BYTES)
         else:
-            result = self._lookup_all(query, hashes, first, preceding if peers else b"", peers, prefix_only)
+            result = self._lookup_all(query, hashes, first, preceding if peers else b"", peers, prefix_only, is_chain)
         return result if self._header[_VERSION] == version else None
 
     def _lacks_first_block(self, query: Query, hashes: bytes, peers: int) -> bool:
@@ -145,7 +151,7 @@ class PresenceTable:
         return True
 
     def _lookup_all(
-        self, query: Query, hashes: bytes, first: int, preceding: bytes, peers: int, prefix_only: bool
+        self, query: Query, hashes: bytes, first: int, preceding: bytes, peers: int, prefix_only: bool, is_chain: bool
     ) -> tuple[int, bytes] | None:
         chain = np.frombuffer(preceding + hashes, "<u4").reshape(-1, len(_MULTIPLIERS)) @ _MULTIPLIER_COLUMN
         digests = chain[len(preceding) // BLOCK_HASH_BYTES :]
@@ -158,14 +164,14 @@ class PresenceTable:
             hits = int(np.count_nonzero(local)) // local.shape[1]
             is_local_prefix = found == (row * hits).ljust(len(found), b"\0")
             if is_local_prefix:
-                if peers and hits < blocks and self._may_be_remote(query, chain, blocks - hits).any():
+                if peers and hits < blocks and self._may_be_remote(query, chain, blocks - hits, is_chain).any():
                     return None
                 return hits, (_IN_RAM * hits).ljust(blocks, b"\0")
 
         missing = query.pages(first, blocks) & ~local
         usable = query.usable_prefix(first, missing)
         needed = query.pages(first, blocks, usable)
-        if peers and missing.any() and (remote := self._may_be_remote(query, chain, blocks)).any():
+        if peers and missing.any() and (remote := self._may_be_remote(query, chain, blocks, is_chain)).any():
             extends_prefix = query.usable_prefix(first, missing * ~remote[:, None]) > usable
             changes_tiers = not prefix_only and missing[usable:][remote[usable:]].any()
             if extends_prefix or changes_tiers:
@@ -179,7 +185,7 @@ class PresenceTable:
             tiers[(parts & _GROUP_MASK).any(axis=1) & ~(needed & ~parts).any(axis=1)] = tier
         return usable, tiers.tobytes()
 
-    def _may_be_remote(self, query: Query, digests: Words, last: int) -> npt.NDArray[np.bool_]:
+    def _may_be_remote(self, query: Query, digests: Words, last: int, is_chain: bool) -> npt.NDArray[np.bool_]:
         """Return for each of a chain's last blocks whether a remote run may list it."""
         reaches = self._values(digests[-last - RUN_BLOCKS :] + query.remote_offset).ravel()
         covered = np.zeros(len(reaches), np.bool_)
@@ -187,7 +193,20 @@ class PresenceTable:
             reach = int(reaches[anchor])
             start = max(anchor - RUN_BLOCKS + 1, 0) if reach & _REACHES_BACK else anchor
             covered[start : anchor + reach % _REACHES_BACK] = True
-        return covered[-last:]
+
+        # Other lists may lack the anchor of a block's run.
+        return covered[-last:] if is_chain else covered[-last:] | self._in_filter(digests[-last:, 0] + query.seed)
+
+    def _in_filter(self, digests: Words) -> npt.NDArray[np.bool_]:
+        """Return for each block whether it may be inside a peer's run."""
+        if self._header[_FILTER_FULL]:
+            return np.ones(len(digests), np.bool_)
+
+        first = (digests & 0xFFFFFFFF) * _MIX_WORD
+        second = (first ^ first >> _HALF_BITS) * _MIX_WORD
+        words = self._filter.take(((first >> _HALF_BITS) * len(self._filter) >> _HALF_BITS).view(np.int64))
+        probes = words[:, None] >> (second[:, None] >> _PROBE_SHIFTS & 63)
+        return np.asarray((probes & 1).all(axis=1))
 
     def _values(self, keys: Words) -> Words:
         """Return the value of each key, or 0 if it has no entry."""

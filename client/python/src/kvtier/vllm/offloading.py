@@ -72,8 +72,8 @@ class _Lookup:
 def _in_chain_order(keys: list[Any], requests: list[list[Any]]) -> Iterator[tuple[list[Any], list[Any]]]:
     """Split keys into pieces of the requests' chains, and yield each after the keys that precede it.
 
-    A peer's chunks are found only in that order. vLLM skips the chunks that it has, and scans sliding
-    windows backwards.
+    An object store's chunks are found only in that order. vLLM skips the chunks that it has, and scans
+    sliding windows backwards.
     """
     remaining, group_of = dict.fromkeys(keys), offload.get_offload_group_idx
     for request in requests:
