@@ -76,17 +76,34 @@ func (k *keeper) settle(storedBytes int64, listStart time.Time) {
 	defer k.mu.Unlock()
 
 	k.storedBytes, k.isReady = storedBytes, !listStart.Before(k.trustedAfter)
-	for anchor, all := range k.reserved {
-		k.reserved[anchor] = slices.DeleteFunc(all, func(r reservation) bool {
-			isSettled := k.index.wasListed(&r.id) || listStart.After(r.expires)
-			if isSettled {
-				k.reservedBytes -= r.bytes
-				k.reservedPacks--
-			}
-			return isSettled
-		})
+	for anchor := range k.reserved {
+		k.releaseLocked(
+			anchor,
+			func(r reservation) bool { return k.index.wasListed(&r.id) || listStart.After(r.expires) },
+		)
 	}
-	maps.DeleteFunc(k.reserved, func(_ ids.BlockKey, all []reservation) bool { return len(all) == 0 })
+}
+
+// deleted ends the reservation of a pack that was deleted, which no listing would settle any more.
+func (k *keeper) deleted(id *packID) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.releaseLocked(id.anchor, func(r reservation) bool { return r.id == *id })
+}
+
+// releaseLocked ends some of the reservations under an anchor.
+func (k *keeper) releaseLocked(anchor ids.BlockKey, hasEnded func(reservation) bool) {
+	k.reserved[anchor] = slices.DeleteFunc(k.reserved[anchor], func(r reservation) bool {
+		if !hasEnded(r) {
+			return false
+		}
+		k.reservedBytes -= r.bytes
+		k.reservedPacks--
+		return true
+	})
+	if len(k.reserved[anchor]) == 0 {
+		delete(k.reserved, anchor)
+	}
 }
 
 // reserve decides whether a node may upload a pack.
@@ -260,6 +277,7 @@ func (s *Store) deleteAll(ctx context.Context, objects []bucket.Object) error {
 			s.deletedBytes.Add(o.Bytes)
 			if id, ok := parsePackName(o.Name); ok {
 				s.index.remove(&id)
+				s.keeper.deleted(&id)
 			}
 			return nil
 		})

@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/objectstore/bucket"
 )
 
 func newTestKeeper(budgetBytes int64, maxPacks int) *keeper {
@@ -50,6 +51,33 @@ func TestLostUploadCountsUntilItCannotArrive(t *testing.T) {
 	k.settle(0, now.Add(2*reservationTTL))
 	if !k.admits(2, 60, now) {
 		t.Error("the lost upload still counts")
+	}
+}
+
+// The leader may evict a pack that it has just uploaded, before any listing has shown it.
+func TestDeletedPackStopsCounting(t *testing.T) {
+	b, err := bucket.Open("file://" + t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := New(Config{Bucket: b, BudgetBytes: 100, MaxPacks: 10})
+	s.Connect(Node{Changed: func(ids.BlockKey) {}})
+	s.epoch.Store(1)
+
+	k, now := &s.keeper, time.Now()
+	k.observeLeader(true /* isLeader */, true /* known */, now)
+	k.settle(0, now)
+	if !k.admits(1, 95, now) {
+		t.Fatal("refused the first pack")
+	}
+	s.index.add(&packID{anchor: ids.BlockKey{1}, parts: paging.PartsOf(0)}, 95, now, false /* listed */)
+	if err := s.deleteAll(t.Context(), k.victims()); err != nil {
+		t.Fatal(err)
+	}
+
+	k.settle(0, now)
+	if !k.admits(2, 95, now) {
+		t.Error("the deleted pack still counts")
 	}
 }
 
