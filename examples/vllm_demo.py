@@ -102,8 +102,8 @@ def main() -> None:
             table = measure_one_node(args, engine, first, prompt)
             nodes.append(Node(args.kvtier, Path(directory), "second", join=first.peer_address))
             nodes[1].start()
-            runs = args.tokens // BLOCK_TOKENS // 32  # a claim lists up to 32 blocks
-            wait_until("the directory to replicate", lambda: nodes[1].claims_of(first) > runs)
+            runs = (args.tokens // BLOCK_TOKENS + 31) // 32  # a claim lists up to 32 blocks
+            wait_until("the directory to replicate", lambda: nodes[1].claims_of(first) >= runs)
             script = [sys.executable, __file__, weights, f"--tokens={args.tokens}", f"--second={nodes[1].socket}"]
             done = subprocess.run(script, stdout=subprocess.PIPE, text=True, timeout=600, check=True)
             remote = Result(*json.loads(done.stdout.splitlines()[-1]))

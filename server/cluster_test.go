@@ -694,7 +694,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 			return serving && x.Incarnation == incarnation && x.Claims == claims
 		})
 	}
-	testutil.Eventually(t, "the original is back", func() bool { return isListed(original, 2, 2) })
+	testutil.Eventually(t, "the original is back", func() bool { return isListed(original, 2, 1) })
 
 	// The copy is refused with no join address, with that of the original and with that of a third
 	// node.
@@ -721,7 +721,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	}
 
 	// Retry, because a busy node can briefly drop out of gossip.
-	testutil.Eventually(t, "the original's record is unchanged", func() bool { return isListed(original, 2, 2) })
+	testutil.Eventually(t, "the original's record is unchanged", func() bool { return isListed(original, 2, 1) })
 
 	// Nodes do not fetch from a restarted peer until a health probe has reached it. The list of
 	// nodes does not show that state, so retry.

@@ -61,7 +61,7 @@ func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 	}
 	testutil.Eventually(t, "the blocks are claimed", func() bool {
 		cluster := n.Metrics().Cluster
-		return cluster != nil && cluster.DirectoryClaims == 2 // one run, and its last block
+		return cluster != nil && cluster.DirectoryClaims == 1 // one run
 	})
 	if result := must(adminClient.InitCluster(t.Context(), admin.InitOptions{})); result.Created {
 		t.Errorf("repeated InitCluster = %+v, want the existing cluster", result)

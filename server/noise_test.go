@@ -169,11 +169,11 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		return out.String()
 	}
 
-	// Wait until the summary shows both nodes up, each with the two claims of its 20 blocks.
+	// Wait until the summary shows both nodes up, each with the claim of its 20 blocks.
 	var before string
 	testutil.Eventually(t, "both nodes have claimed their blocks", func() bool {
 		before = describeCluster()
-		return strings.Count(before, " up 1 true ") == 2 && strings.Count(before, " 2 claims\n") == 2
+		return strings.Count(before, " up 1 true ") == 2 && strings.Count(before, " 1 claims\n") == 2
 	})
 
 	bytesBefore := runtimeMappedBytes()
