@@ -47,10 +47,16 @@ func (s *Server) startObjectStore() {
 		return
 	}
 
+	var stableName string
+	if s.cfg.Dir == "" && s.member.ref == nil {
+		stableName = s.cfg.NodeName() + "\x00" + s.cfg.Socket
+	}
+
 	s.tiers.store.Connect(objectstore.Node{
 		ID:          s.identity.Node,
 		Hierarchy:   s.tiers.hier,
 		Cluster:     s.member.ref,
+		StableName:  stableName,
 		Purges:      s.purges.List,
 		AdoptPurges: s.purges.Adopt,
 		Changed:     s.tiers.presence.PacksChanged,

@@ -41,6 +41,7 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"LeavesForeignObjects":      testStoreLeavesForeignObjects,
 	"RefusesAForeignPrefix":     testStoreRefusesAForeignPrefix,
 	"PurgeWaitsForTheStore":     testStorePurgeWaitsForTheStore,
+	"ServesARAMOnlyNode":        testStoreServesARAMOnlyNode,
 	"PurgeSkipsWaitingUploads":  testStorePurgeSkipsWaitingUploads,
 	"NeedsEveryPurge":           testStoreNeedsEveryPurge,
 	"StopsAnOldWriter":          testStoreStopsAnOldWriter,
@@ -128,6 +129,7 @@ type testStore struct {
 	packReads, packWrites, listings       atomic.Int64
 	isDown, readsHang, deletesHang, hangs atomic.Bool
 	isUnmounted, unmountsAtListing        atomic.Bool
+	listsOfPurgesHang                     atomic.Bool
 }
 
 func newDirectoryStore(t *testing.T) *testStore {
@@ -194,7 +196,11 @@ func (s *testStore) Delete(ctx context.Context, name string) error {
 }
 
 func (s *testStore) List(ctx context.Context, dir string, f func(bucket.Object) bool) error {
-	if err := s.admit(ctx, &s.hangs); err != nil {
+	hang := &s.hangs
+	if dir == "purges/" {
+		hang = &s.listsOfPurgesHang
+	}
+	if err := s.admit(ctx, hang); err != nil {
 		return err
 	}
 	if dir == "packs/" {
@@ -721,6 +727,47 @@ func testStorePurgeWaitsForTheStore(t *testing.T, s *testStore) {
 	}
 	s.deletesHang.Store(false)
 	testutil.Eventually(t, "the pack is deleted", func() bool { return len(s.packs(t)) == 0 })
+}
+
+func testStoreServesARAMOnlyNode(t *testing.T, s *testStore) {
+	ramOnly := func(cfg *config.Config) { cfg.Dir, cfg.NVMeBytes = "", 0 }
+	n, hashes := s.start(t, ramOnly), blockHashes(0, 4)
+	kept, purged := n.register(t, "kept", 4096), n.register(t, "purged", 4096)
+	n.store(t, kept, hashes)
+	n.store(t, purged, hashes)
+
+	// A purge that the bucket does not record fails, but takes effect on the node.
+	selector := paging.Selector{Model: "purged"}
+	expectUnrecorded := func() {
+		t.Helper()
+		if _, err := n.a.Purge(t.Context(), selector); err == nil || !strings.Contains(err.Error(), "not recorded") {
+			t.Fatalf("Purge = %v, want it to be unrecorded", err)
+		}
+		n.expectHits(t, purged, hashes, 0)
+	}
+	s.isDown.Store(true)
+	awaitProblem(t, n.testNode, "injected outage")
+	expectUnrecorded()
+	s.isUnmounted.Store(true)
+	s.isDown.Store(false)
+	expectUnrecorded()
+
+	// The node keeps its epoch. Only the purge itself writes the record now, because the polls are stuck.
+	n = s.restart(t, n, 1)
+	s.listsOfPurgesHang.Store(true)
+	s.isUnmounted.Store(false)
+	testutil.Eventually(t, "the repeated purge succeeds", func() bool {
+		_, err := n.a.Purge(t.Context(), selector)
+		return err == nil
+	})
+	n = s.restart(t, n, 1)
+	s.listsOfPurgesHang.Store(false)
+	n.awaitStored(t, n.register(t, "kept", 4096), hashes)
+	n.expectHits(t, kept, hashes, len(hashes))
+	n.expectHits(t, n.register(t, "purged", 4096), hashes, 0)
+
+	// A node with another socket is another owner.
+	awaitProblem(t, s.open(t, ramOnly).testNode, "set object-store-epoch to 2")
 }
 
 func testStorePurgeSkipsWaitingUploads(t *testing.T, s *testStore) {

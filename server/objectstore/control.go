@@ -221,6 +221,38 @@ func (s *Store) confirmEpoch(ctx context.Context) error {
 	return err
 }
 
+// PersistPurges records the node's purges from a generation on in the bucket, if the node would forget them
+// at a restart. It does not wait for a poll, whose listing may take long. s may be nil.
+func (s *Store) PersistPurges(ctx context.Context, from uint64) error {
+	if s == nil || s.node.StableName == "" {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, recordTimeout)
+	defer cancel()
+
+	claimed, err := readClaim(s.cfg.ClaimFile)
+	if err != nil {
+		return err
+	}
+	epoch, err := s.claimEpoch(ctx, s.owner(), claimed)
+	if err != nil {
+		return err
+	}
+
+	for _, p := range s.localPurges() {
+		if p.Generation < from {
+			continue
+		}
+		if err := s.purges.write(ctx, epoch, p); err != nil {
+			return err
+		}
+	}
+
+	// The store may have gone missing meanwhile.
+	_, err = s.claimEpoch(ctx, s.owner(), epoch)
+	return err
+}
+
 // purgeRecord is the content of an object in purgesDir.
 type purgeRecord struct {
 	Tenant     string `json:"tenant,omitempty"`
@@ -234,7 +266,7 @@ func purgeName(generation uint64, epoch uint32, content []byte) string {
 	return fmt.Sprintf(purgeFormat, generation, epoch, sum[:16])
 }
 
-// purgeLog mirrors the purges that the bucket records. It is not safe for concurrent use.
+// purgeLog mirrors the purges that the bucket records. Only write is safe for concurrent use.
 type purgeLog struct {
 	bucket  bucket.Bucket
 	records map[string]paging.Purge // by object name

@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/zeebo/blake3"
+
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -24,6 +26,9 @@ import (
 const (
 	// requestTimeout limits an upload, a delete, a pause in a listing, and the exchange of epochs and purges.
 	requestTimeout = time.Minute
+
+	// recordTimeout limits PersistPurges, for which an operator waits.
+	recordTimeout = 5 * time.Second
 
 	// A node that is not the leader adds one poll interval between listings for this many packs, because
 	// stores charge for each page of a listing.
@@ -59,6 +64,9 @@ type Node struct {
 	ID        ids.NodeID
 	Hierarchy *tier.Hierarchy
 	Cluster   *cluster.Ref // nil on a standalone node, which is its own leader
+
+	// StableName is set if the node has no data directory. Unlike ID, it is the same after a restart.
+	StableName string
 
 	// Purges returns the purges that Hierarchy has applied, and AdoptPurges applies those that it lacks.
 	Purges      func() paging.PurgeList
@@ -162,6 +170,9 @@ func (s *Store) pollLoop(ctx context.Context) {
 // owner names the cluster or the standalone node. It is empty until a member knows its cluster's purges.
 func (s *Store) owner() string {
 	switch node := s.node.Cluster.Node(); {
+	case s.node.StableName != "":
+		sum := blake3.Sum256([]byte(s.node.StableName))
+		return "node-" + ids.NodeID(sum[:]).String()
 	case s.node.Cluster == nil:
 		return "node-" + s.node.ID.String()
 	case node != nil && node.CaughtUp():

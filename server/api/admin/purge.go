@@ -52,10 +52,21 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 
 	// Generations ascend, so a node that has reached the last one has applied them all.
 	resp := &kvtierv1.PurgeResponse{}
+	var first uint64
 	for _, selector := range selectors {
 		if resp.Generation, err = s.Purges.Purge(ctx, selector, auth.CallerFrom(ctx).String()); err != nil {
 			return nil, err
 		}
+		first = cmp.Or(first, resp.GetGeneration())
+	}
+
+	if err := s.Monitor.ObjectStore.PersistPurges(ctx, first); err != nil {
+		return nil, fmt.Errorf(
+			"this node has purged its own pages, but the purge is not recorded in the object store; "+
+				"repeat it, because a node without a data directory forgets it at a restart (%s): %w",
+			err.Error(),
+			paging.ErrUnavailable,
+		)
 	}
 	return resp, nil
 }
