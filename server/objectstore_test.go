@@ -38,6 +38,7 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"ChecksTheFullHash":         testStoreChecksTheFullHash,
 	"ForgetsBadPacks":           testStoreForgetsBadPacks,
 	"KeepsBudgetAndShares":      testStoreKeepsBudgetAndShares,
+	"SurvivesALeaderChange":     testStoreSurvivesALeaderChange,
 	"LeavesForeignObjects":      testStoreLeavesForeignObjects,
 	"RefusesAForeignPrefix":     testStoreRefusesAForeignPrefix,
 	"PurgeWaitsForTheStore":     testStorePurgeWaitsForTheStore,
@@ -129,7 +130,8 @@ type testStore struct {
 	packReads, packWrites, listings       atomic.Int64
 	isDown, readsHang, deletesHang, hangs atomic.Bool
 	isUnmounted, unmountsAtListing        atomic.Bool
-	listsOfPurgesHang                     atomic.Bool
+	heldBytes                             atomic.Int64 // of the packs that writesHang holds
+	writesHang, listsOfPurgesHang         atomic.Bool
 }
 
 func newDirectoryStore(t *testing.T) *testStore {
@@ -184,6 +186,12 @@ func (s *testStore) Put(ctx context.Context, name string, data []byte) error {
 	}
 	if strings.HasPrefix(name, "packs/") {
 		s.packWrites.Add(1)
+		s.heldBytes.Add(int64(len(data)))
+		err := s.admit(ctx, &s.writesHang)
+		s.heldBytes.Add(-int64(len(data)))
+		if err != nil {
+			return err
+		}
 	}
 	return s.visible().Put(ctx, name, data)
 }
@@ -233,6 +241,14 @@ func objectSizes(t *testing.T, b bucket.Bucket, dir string) map[string]int64 {
 func (s *testStore) packs(t *testing.T) []string {
 	t.Helper()
 	return slices.Sorted(maps.Keys(objectSizes(t, s.raw, "packs/")))
+}
+
+func (s *testStore) packBytes(t *testing.T) (total int64) {
+	t.Helper()
+	for _, size := range objectSizes(t, s.raw, "packs/") {
+		total += size
+	}
+	return total
 }
 
 func readObject(t *testing.T, b bucket.Bucket, name string) []byte {
@@ -451,10 +467,7 @@ func testStoreUploadsReusedAndRetained(t *testing.T, s *testStore) {
 	n.store(t, ns, branch)
 	n.stop(t)
 
-	var total int64
-	for _, size := range objectSizes(t, s.raw, "packs/") {
-		total += size
-	}
+	total := s.packBytes(t)
 	if want := int64(8+40+4+4) * twoParts * (4096 + 24); total != want {
 		t.Errorf("the packs have %d bytes, want %d", total, want)
 	}
@@ -635,12 +648,7 @@ func testStoreKeepsBudgetAndShares(t *testing.T, s *testStore) {
 	small.store(t, smallNS, few)
 	large.expectHits(t, largeNS, few, 0)
 
-	usage := func() (total int64) {
-		for _, size := range objectSizes(t, s.raw, "packs/") {
-			total += size
-		}
-		return total
-	}
+	usage := func() int64 { return s.packBytes(t) }
 	s.deletesHang.Store(true)
 	large.reuse(t, largeNS, many)
 	testutil.Eventually(t, "the store is full", func() bool { return usage() > budget*9/10 })
@@ -660,6 +668,58 @@ func testStoreKeepsBudgetAndShares(t *testing.T, s *testStore) {
 	}
 	if got := n.storedBlocks(largeNS, many[:12]); got != 12 {
 		t.Errorf("the large tenant keeps %d of the first 12 blocks of its chain", got)
+	}
+}
+
+func testStoreSurvivesALeaderChange(t *testing.T, s *testStore) {
+	const budget = 1 << 20
+	var nodes []storeNode
+	for i := range 3 {
+		nodes = append(nodes, s.start(t, func(cfg *config.Config) {
+			cfg.ObjectStoreBytes, cfg.Bootstrap = budget, i == 0
+			if i > 0 {
+				cfg.Join = nodes[0].PeerAddr()
+			}
+		}))
+	}
+	leader, second, third := nodes[0], nodes[1], nodes[2]
+	for _, n := range nodes {
+		testutil.Eventually(t, "the cluster tolerates a failure", func() bool {
+			status, err := n.a.Status(t.Context())
+			return err == nil && status.Cluster != nil && status.Cluster.Voters == 3
+		})
+	}
+	first, later := blockHashes(0, 12), blockHashes(100, 12)
+	old := second.register(t, "old", 8192)
+	second.store(t, old, first)
+
+	// The leader stops while uploads that it has admitted are in flight.
+	s.writesHang.Store(true)
+	slow := third.register(t, "slow", 8192)
+	third.reuse(t, slow, first)
+	testutil.Eventually(t, "uploads are in flight", func() bool { return s.heldBytes.Load() > 0 })
+	leader.stop(t)
+	testutil.Eventually(t, "the new leader accepts a purge", func() bool {
+		_, err := second.a.Purge(t.Context(), paging.Selector{Model: "old"})
+		return err == nil || errors.Is(err, paging.ErrNotFound) // an earlier attempt took effect
+	})
+	testutil.Eventually(t, "the new leader has deleted the packs", func() bool { return len(s.packs(t)) == 0 })
+	if got := s.heldBytes.Load(); got > budget/10 {
+		t.Errorf("one node has %d bytes in flight", got)
+	}
+
+	s.writesHang.Store(false)
+	third.awaitStored(t, slow, first)
+	second.store(t, second.register(t, "new", 8192), later)
+	third.expectHits(t, third.register(t, "old", 8192), first, 0)
+
+	// The new leader admits uploads only while there is room.
+	s.deletesHang.Store(true)
+	second.reuse(t, old, blockHashes(200, 150))
+	testutil.Eventually(t, "the store fills up", func() bool { return s.packBytes(t) > budget*6/10 })
+	s.awaitListings(t)
+	if got := s.packBytes(t); got > budget {
+		t.Errorf("%d bytes are stored under the new leader", got)
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 )
 
@@ -37,15 +38,15 @@ type keeper struct {
 	cfg   *Config
 	index *index
 
-	mu            sync.Mutex
-	isLeader      bool
-	hasFollowed   bool      // another node has been the leader
-	trustedAfter  time.Time // a listing that starts earlier may lack packs that another leader admitted
-	isReady       bool      // storedBytes is from a later listing
-	storedBytes   int64
-	reserved      map[ids.BlockKey][]reservation // by anchor; packs that storedBytes may lack
-	reservedBytes int64
-	reservedPacks int
+	mu sync.Mutex
+	leadership
+	since          time.Time // when the term was first observed
+	isReady        bool      // storedBytes is from a listing that started since then
+	inheritedBytes int64     // the most that uploads from earlier terms may add to storedBytes
+	storedBytes    int64
+	reserved       map[ids.BlockKey][]reservation // by anchor; packs that storedBytes may lack
+	reservedBytes  int64
+	reservedPacks  int
 }
 
 // reservation is an admitted upload.
@@ -56,18 +57,25 @@ type reservation struct {
 	expires time.Time
 }
 
-// observeLeader records who leads.
-func (k *keeper) observeLeader(isLeader, known bool, now time.Time) {
+// leadership is this node's role in one Raft term.
+type leadership struct {
+	term     uint64 // 0 on a standalone node
+	isLeader bool
+}
+
+// observe records this node's role in a cluster of the given size.
+func (k *keeper) observe(l leadership, nodes int, now time.Time) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if !known {
+	if l == k.leadership {
 		return
 	}
 
-	if isLeader && !k.isLeader && k.hasFollowed {
-		k.trustedAfter, k.isReady = now.Add(reservationTTL), false
+	// Any node may be running uploads that another leader admitted, or this one before a restart.
+	k.leadership, k.since, k.isReady, k.inheritedBytes = l, now, false, 0
+	if nodes > 1 {
+		k.inheritedBytes = int64(nodes) * k.cfg.inFlightBytes()
 	}
-	k.isLeader, k.hasFollowed = isLeader, k.hasFollowed || !isLeader
 }
 
 // settle takes the result of a listing, and ends the reservations that this accounts for.
@@ -75,7 +83,10 @@ func (k *keeper) settle(storedBytes int64, listStart time.Time) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 
-	k.storedBytes, k.isReady = storedBytes, !listStart.Before(k.trustedAfter)
+	k.storedBytes, k.isReady = storedBytes, !listStart.Before(k.since)
+	if listStart.Sub(k.since) > reservationTTL {
+		k.inheritedBytes = 0
+	}
 	for anchor := range k.reserved {
 		k.releaseLocked(
 			anchor,
@@ -119,7 +130,7 @@ func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
 		isDuplicate = isDuplicate || l.Holder.parts.Contains(r.id.parts)
 	}
 
-	hasRoom := k.storedBytes+k.reservedBytes+r.bytes <= k.cfg.BudgetBytes &&
+	hasRoom := k.storedBytes+k.inheritedBytes+k.reservedBytes+r.bytes <= k.cfg.BudgetBytes &&
 		k.index.len()+k.reservedPacks < k.cfg.MaxPacks
 	if isDuplicate || !hasRoom || !k.isReady || !k.isLeader {
 		return &kvtierv1.ReservePackResponse{Duplicate: isDuplicate, Full: !isDuplicate}
@@ -204,6 +215,18 @@ func (k *keeper) evictionOrder() (packs []*pack) {
 	return packs
 }
 
+// observeLeader tells the keeper this node's role, and reports whether it is the leader.
+func (s *Store) observeLeader(now time.Time) bool {
+	leader, known := s.leader()
+	l, nodes := leadership{isLeader: known && leader == s.node.ID}, 1
+	if node := s.node.Cluster.Node(); node != nil {
+		l.term = node.Directory().Term()
+		node.Directory().Read(func(state *dirstate.State) { nodes = len(state.Nodes()) })
+	}
+	s.keeper.observe(l, nodes, now)
+	return l.isLeader
+}
+
 // ReservePack implements the PeerService method. s may be nil.
 func (s *Store) ReservePack(req *kvtierv1.ReservePackRequest) (*kvtierv1.ReservePackResponse, error) {
 	if s == nil {
@@ -229,8 +252,7 @@ func (s *Store) ReservePack(req *kvtierv1.ReservePackRequest) (*kvtierv1.Reserve
 	}
 
 	// The account is only valid while this node has been the leader without a break.
-	leader, known := s.leader()
-	s.keeper.observeLeader(leader == s.node.ID, known, now)
+	s.observeLeader(now)
 	r := reservation{id, ids.NodeID(req.GetNode()), int64(req.GetBytes()), now.Add(reservationTTL)}
 	resp := s.keeper.reserve(r)
 	if resp.GetFull() {

@@ -21,24 +21,32 @@ func (k *keeper) admits(anchor byte, bytes int64, now time.Time) bool {
 	return !resp.GetFull() && !resp.GetDuplicate()
 }
 
-func TestNewLeaderWaitsForItsPredecessorsUploads(t *testing.T) {
+// The first term is that of a restarted leader. Before the second, another node has led unnoticed.
+func TestNewLeaderLeavesRoomForEarlierUploads(t *testing.T) {
+	const nodes = 3 // each may have 10 bytes in flight
 	k, now := newTestKeeper(100, 10), time.Now()
-	k.observeLeader(false /* isLeader */, true /* known */, now)
-	k.observeLeader(true /* isLeader */, true /* known */, now)
+	for _, term := range []uint64{5, 7} {
+		now = now.Add(time.Hour)
+		k.observe(leadership{term, true}, nodes, now)
+		k.settle(0, now.Add(-time.Second))
+		if k.admits(1, 1, now) {
+			t.Errorf("term %d: trusted a listing from before the term", term)
+		}
 
-	k.settle(0, now.Add(requestTimeout))
-	if k.admits(1, 10, now) {
-		t.Error("admitted a pack while earlier uploads may still arrive")
-	}
-	k.settle(0, now.Add(reservationTTL))
-	if !k.admits(1, 10, now) {
-		t.Error("refused a pack after earlier uploads have ended")
+		k.settle(60, now.Add(requestTimeout))
+		if k.admits(1, 11, now) || !k.admits(1, 10, now) {
+			t.Errorf("term %d: want room for exactly 10 bytes while earlier uploads may arrive", term)
+		}
+		k.settle(60, now.Add(2*reservationTTL))
+		if !k.admits(2, 40, now) {
+			t.Errorf("term %d: refused a pack after earlier uploads have ended", term)
+		}
 	}
 }
 
 func TestLostUploadCountsUntilItCannotArrive(t *testing.T) {
 	k, now := newTestKeeper(100, 10), time.Now()
-	k.observeLeader(true /* isLeader */, true /* known */, now)
+	k.observe(leadership{isLeader: true}, 1, now)
 	k.settle(0, now)
 	if !k.admits(1, 60, now) {
 		t.Fatal("refused the first pack")
@@ -65,7 +73,7 @@ func TestDeletedPackStopsCounting(t *testing.T) {
 	s.epoch.Store(1)
 
 	k, now := &s.keeper, time.Now()
-	k.observeLeader(true /* isLeader */, true /* known */, now)
+	k.observe(leadership{isLeader: true}, 1, now)
 	k.settle(0, now)
 	if !k.admits(1, 95, now) {
 		t.Fatal("refused the first pack")
@@ -84,7 +92,7 @@ func TestDeletedPackStopsCounting(t *testing.T) {
 func TestNumberOfPacksIsLimited(t *testing.T) {
 	const limit = 10
 	k, now := newTestKeeper(1<<30, limit), time.Now()
-	k.observeLeader(true /* isLeader */, true /* known */, now)
+	k.observe(leadership{isLeader: true}, 1, now)
 	k.settle(0, now)
 	for i := range byte(2 * limit) {
 		k.index.add(&packID{anchor: ids.BlockKey{i + 1}}, 1, now, true /* listed */)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/zeebo/blake3"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
@@ -58,6 +59,9 @@ type Config struct {
 	StallTimeout time.Duration // how long a read may make no progress
 	Logger       *slog.Logger
 }
+
+// inFlightBytes limits the admitted uploads of one node, so that a new leader knows how much may still arrive.
+func (c *Config) inFlightBytes() int64 { return min(c.BudgetBytes/headroomDivisor, maxInFlightBytes) }
 
 // Node is what a Store needs from the rest of its node.
 type Node struct {
@@ -122,7 +126,11 @@ func New(cfg Config) *Store {
 	}
 	s.carrier = transport.NewStoreCarrier(s, cfg.Requests)
 	s.keeper = keeper{cfg: &s.cfg, index: &s.index, reserved: map[ids.BlockKey][]reservation{}}
-	s.uploader = uploader{running: make(chan struct{}, 1), limiter: cluster.NewRateLimiter(cfg.Bandwidth)}
+	s.uploader = uploader{
+		running:  make(chan struct{}, 1),
+		limiter:  cluster.NewRateLimiter(cfg.Bandwidth),
+		inFlight: semaphore.NewWeighted(cfg.inFlightBytes()),
+	}
 	return s
 }
 
@@ -277,10 +285,8 @@ func (s *Store) syncControl(ctx context.Context) (paging.PurgeList, error) {
 
 // syncPacks brings the index up to date. On the leader, it also chooses what to delete.
 func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList bool) error {
-	leader, known := s.leader()
-	isLeader := known && leader == s.node.ID
 	start := time.Now()
-	s.keeper.observeLeader(isLeader, known, start)
+	isLeader := s.observeLeader(start)
 
 	due := s.nextList
 	if !isLeader {

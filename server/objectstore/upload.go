@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
@@ -25,6 +26,7 @@ const (
 	// A pack is copied out of the tiers before it is sent, so that a slow store pins no page.
 	maxPackBytes      = 64 << 20
 	concurrentUploads = 4
+	maxInFlightBytes  = 1 << 30
 
 	// minPacks keeps a pack smaller than the room that eviction makes.
 	minPacks = 2 * headroomDivisor
@@ -40,7 +42,7 @@ const (
 // These errors concern one pack, and do not stop the others.
 var (
 	errOutdated = errors.New("the blocks have changed, or another node is uploading them")
-	errTooLarge = errors.New("a block exceeds a tenth of object-store-size; raise it")
+	errTooLarge = errors.New("a block exceeds 1 GiB, or a tenth of object-store-size; raise that")
 )
 
 func stopsUploads(err error) bool {
@@ -49,8 +51,9 @@ func stopsUploads(err error) bool {
 
 // uploader is the state of a node's uploads.
 type uploader struct {
-	running chan struct{} // holds a token during a round
-	limiter *cluster.RateLimiter
+	running  chan struct{} // holds a token during a round
+	limiter  *cluster.RateLimiter
+	inFlight *semaphore.Weighted // see Config.inFlightBytes
 
 	mu     sync.Mutex
 	purges []uint64 // the node's latest purge at the start of each running upload
@@ -291,9 +294,16 @@ func (s *Store) cutPacks(set blockSet) (drafts []*draft, used []byte) {
 
 // uploadPack stores one pack.
 func (s *Store) uploadPack(ctx context.Context, d *draft) error {
-	if d.bytes > s.cfg.BudgetBytes/headroomDivisor {
+	d.run = runs.Of(cluster.ClaimKeys(d.namespace, d.hashes), d.previous)
+	_, size := d.offsets(d.layout)
+	if size > s.cfg.inFlightBytes() {
 		return errTooLarge
 	}
+	if err := s.uploader.inFlight.Acquire(ctx, size); err != nil {
+		return err
+	}
+	defer s.uploader.inFlight.Release(size)
+
 	if err := s.uploader.limiter.Wait(ctx, d.bytes); err != nil {
 		return err
 	}
@@ -303,7 +313,6 @@ func (s *Store) uploadPack(ctx context.Context, d *draft) error {
 	latestPurge := s.node.Hierarchy.LatestPurge()
 	defer s.uploader.track(latestPurge)()
 
-	d.run = runs.Of(cluster.ClaimKeys(d.namespace, d.hashes), d.previous)
 	data, err := s.encode(ctx, d)
 	if errors.Is(err, paging.ErrNotFound) || errors.Is(err, paging.ErrUnknownNamespace) {
 		return errOutdated

@@ -216,6 +216,9 @@ func (d *Directory) Leader() (ids.NodeID, bool) {
 	return id.node, err == nil
 }
 
+// Term returns this replica's Raft term, which rises with each election.
+func (d *Directory) Term() uint64 { return d.current.Load().raft.CurrentTerm() }
+
 // LastContact returns when a node last responded to this replica as its leader, or the zero time.
 func (d *Directory) LastContact(node ids.NodeID) (last time.Time) {
 	r := d.current.Load()
