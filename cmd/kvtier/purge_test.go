@@ -1,10 +1,13 @@
 package main
 
 import (
+	"path/filepath"
 	"strings"
 	"testing"
 
+	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
 )
 
 // Invalid selections and dry runs leave the stored block in place, and a real purge removes it.
@@ -60,4 +63,42 @@ func TestPurgeWaitsForTheObjectStore(t *testing.T) {
 		}
 		return strings.Contains(stderr, "/missing/bucket") && !strings.Contains(stderr, "nodes remove")
 	})
+}
+
+// The bucket holds no aliases, so a purge by another name cannot reach a model that no node knows.
+func TestPurgeWarnsOfUnknownStoredModels(t *testing.T) {
+	dir := t.TempDir()
+	store := []string{"--object-store", "file://" + dir, "--object-store-size", "1GiB", "--object-store-poll", "50ms"}
+	warns := func(socket string, args ...string) bool {
+		_, _, stderr := kvtier(t, append([]string{"purge", "--dry-run", "--socket", socket}, args...)...)
+		return strings.Contains(stderr, "1 other model(s) that no node knows")
+	}
+
+	first := startServe(t, store...)
+	ns, hash := writeBlock(t, first)
+	if _, err := openClient(
+		t,
+		first,
+	).Retain(
+		t.Context(),
+		ns,
+		[]paging.BlockHash{hash},
+		client.Retention{Priority: 1},
+	); err != nil {
+		t.Fatal(err)
+	}
+	testutil.Eventually(t, "the block is stored", func() bool {
+		packs, _ := filepath.Glob(filepath.Join(dir, "packs/*/*/*"))
+		return len(packs) > 0 && !strings.HasSuffix(packs[0], ".tmp")
+	})
+
+	second := startServe(t, append(store, "--object-store-epoch", "2")...)
+	testutil.Eventually(t, "the purge warns", func() bool { return warns(second, "--model", "served") })
+	if warns(second, "--model", "kvtier-test") || warns(second, "--tenant", "default") {
+		t.Error("warned although the purge reaches the model")
+	}
+	storeBlock(t, second)
+	if warns(second, "--model", "served") {
+		t.Error("warned of a model that the node knows")
+	}
 }

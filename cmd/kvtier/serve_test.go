@@ -160,6 +160,13 @@ func openClient(t *testing.T, socket string) *client.Client {
 // storeBlock stores one block and returns its hash.
 func storeBlock(t *testing.T, socket string) string {
 	t.Helper()
+	_, hash := writeBlock(t, socket)
+	return hash.String()
+}
+
+// writeBlock is like storeBlock, but also returns the namespace.
+func writeBlock(t *testing.T, socket string) (paging.NamespaceID, paging.BlockHash) {
+	t.Helper()
 	c := openClient(t, socket)
 	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: paging.Layout{
 		Model:         "kvtier-test",
@@ -184,7 +191,7 @@ func storeBlock(t *testing.T, socket string) string {
 	if err != nil || out[0] != client.OutcomeCommitted {
 		t.Fatalf("WriteBlocks = %v, %v; want the block committed", out, err)
 	}
-	return hash.String()
+	return ns, hash
 }
 
 // The ready line reports the process ID and the port that was actually bound.

@@ -423,6 +423,27 @@ func (s *Store) MayHold(selector paging.Selector) (found bool) {
 	return found
 }
 
+// UnknownModels counts the stored models that are not in known, and that selector may have meant by an alias.
+// s may be nil.
+func (s *Store) UnknownModels(selector paging.Selector, known map[paging.NamespaceID]*paging.Namespace) int {
+	if s == nil || selector.Model == "" {
+		return 0
+	}
+
+	// Aliases belong to a tenant, so each tenant's model counts separately.
+	type model struct{ tenant, name label }
+	named, tenant, unknown := labelOf(selector.Model), labelOf(selector.Tenant), map[model]bool{}
+	s.index.each(func(p *pack) {
+		if p.model != named && (selector.Tenant == "" || p.tenant == tenant) {
+			unknown[model{p.tenant, p.model}] = true
+		}
+	})
+	for _, ns := range known {
+		delete(unknown, model{labelOf(ns.Tenant), labelOf(ns.Layout.Model)})
+	}
+	return len(unknown)
+}
+
 // AddPurgeProgress adds to a node's status what remains to be done in the bucket. s may be nil.
 func (s *Store) AddPurgeProgress(status *kvtierv1.NodePurgeStatus) {
 	if s == nil {

@@ -5682,8 +5682,11 @@ type ListNamespacesResponse struct {
 	UnreadDisks []string `protobuf:"bytes,4,rep,name=unread_disks,json=unreadDisks,proto3" json:"unread_disks,omitempty"`
 	// The object store may hold selected pages, even of namespaces that no node knows.
 	InObjectStore bool `protobuf:"varint,5,opt,name=in_object_store,json=inObjectStore,proto3" json:"in_object_store,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// With a model in the selector: how many other models the object store holds that no node knows. The
+	// selector may be an alias of one of them, but does not select it.
+	UnknownStoredModels uint32 `protobuf:"varint,6,opt,name=unknown_stored_models,json=unknownStoredModels,proto3" json:"unknown_stored_models,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ListNamespacesResponse) Reset() {
@@ -5749,6 +5752,13 @@ func (x *ListNamespacesResponse) GetInObjectStore() bool {
 		return x.InObjectStore
 	}
 	return false
+}
+
+func (x *ListNamespacesResponse) GetUnknownStoredModels() uint32 {
+	if x != nil {
+		return x.UnknownStoredModels
+	}
+	return 0
 }
 
 // StorageUsage is a total over all nodes. A block on two nodes counts twice.
@@ -6977,7 +6987,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\brepaired\x18\x05 \x01(\x04R\brepaired\x12\x18\n" +
 	"\adetails\x18\x06 \x03(\tR\adetails\"Q\n" +
 	"\x15ListNamespacesRequest\x128\n" +
-	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\"\xea\x01\n" +
+	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\"\x9e\x02\n" +
 	"\x16ListNamespacesResponse\x12:\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x1a.kvtier.v1.NamespaceStatusR\n" +
@@ -6985,7 +6995,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x11unreachable_nodes\x18\x02 \x03(\tR\x10unreachableNodes\x12\x1c\n" +
 	"\ttruncated\x18\x03 \x01(\bR\ttruncated\x12!\n" +
 	"\funread_disks\x18\x04 \x03(\tR\vunreadDisks\x12&\n" +
-	"\x0fin_object_store\x18\x05 \x01(\bR\rinObjectStore\"\x9b\x01\n" +
+	"\x0fin_object_store\x18\x05 \x01(\bR\rinObjectStore\x122\n" +
+	"\x15unknown_stored_models\x18\x06 \x01(\rR\x13unknownStoredModels\"\x9b\x01\n" +
 	"\fStorageUsage\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12\x1b\n" +
 	"\thbm_bytes\x18\x02 \x01(\x04R\bhbmBytes\x12\x1b\n" +

@@ -189,7 +189,8 @@ func (s *Service) ListNamespaces(
 	// Start from all known namespaces, because the directory also lists those of nodes that are
 	// down.
 	byID := map[string]*kvtierv1.NamespaceStatus{}
-	for id, ns := range s.Locator.Namespaces() {
+	known := s.Locator.Namespaces()
+	for id, ns := range known {
 		if selection.Matches(id, ns) {
 			byID[string(id[:])] = s.describeNamespace(id, ns)
 		}
@@ -207,6 +208,7 @@ func (s *Service) ListNamespaces(
 	// Add the usage of this node and of each peer.
 	out := &kvtierv1.ListNamespacesResponse{UnreadDisks: s.unreadDisks()}
 	out.InObjectStore = slices.ContainsFunc(selection, s.Monitor.ObjectStore.MayHold)
+	out.UnknownStoredModels = uint32(s.Monitor.ObjectStore.UnknownModels(selection[0], known))
 	merge(s.localNamespaces(selection))
 	list := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.ListNamespacesResponse, error) {
 		return peer.ListLocalNamespaces(ctx, req)

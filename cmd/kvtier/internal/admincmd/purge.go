@@ -108,6 +108,15 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 	if err != nil {
 		return err
 	}
+	if matched.UnknownStoredModels > 0 {
+		fmt.Fprintf(
+			p.stderr,
+			"warning: the object store holds %d other model(s) that no node knows. If %q is a served "+
+				"name of one, its pages stay there: purge it by its real name, or with --tenant and no --model\n",
+			matched.UnknownStoredModels,
+			selector.Model,
+		)
+	}
 	complete := len(matched.UnreachableNodes) == 0 && len(matched.UnreadDisks) == 0 && !matched.InObjectStore
 	if len(matched.Namespaces) == 0 && complete && !p.all {
 		return fmt.Errorf("nothing matches %v; see kvtier namespaces", selector)
