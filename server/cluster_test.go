@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"go.uber.org/goleak"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
@@ -22,6 +24,9 @@ import (
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
+
+// memberlist does not cancel its probe of a stopped node at shutdown. The probe times out within seconds.
+var ignoreGossipProbe = goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode")
 
 // clusterConfig returns the configuration of a loopback cluster member. An empty join bootstraps.
 func clusterConfig(t testing.TB, join string) config.Config {

@@ -9,4 +9,4 @@ import (
 )
 
 // With the e2e tag, process_test.go provides a TestMain that can also run helper processes.
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m, ignoreGossipProbe) }

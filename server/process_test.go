@@ -49,7 +49,7 @@ func TestMain(m *testing.M) {
 	if os.Getenv(subprocessEnv) != "" {
 		os.Exit(m.Run())
 	}
-	goleak.VerifyTestMain(m)
+	goleak.VerifyTestMain(m, ignoreGossipProbe)
 }
 
 // subprocessEnv marks a process that inSubprocess started for a single test.
