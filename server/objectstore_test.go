@@ -19,6 +19,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -50,6 +51,7 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"ReplacesADeadPeer":         testStoreReplacesADeadPeer,
 	"HangsWithoutHarm":          testStoreHangsWithoutHarm,
 	"TakesWhatADrainCannotCopy": testStoreTakesWhatADrainCannotCopy,
+	"TakesTheLastNode":          testStoreTakesTheLastNode,
 	"GoesMissing":               testStoreGoesMissing,
 	"GoesMissingDuringAPurge":   testStoreGoesMissingDuringAPurge,
 	"IsMissingOnANewMember":     testStoreIsMissingOnANewMember,
@@ -983,6 +985,54 @@ func testStoreTakesWhatADrainCannotCopy(t *testing.T, s *testStore) {
 			return !slices.ContainsFunc(local, paging.PartSet.IsEmpty)
 		})
 	}
+}
+
+// startOnly starts a cluster of one node, which can be drained.
+func (s *testStore) startOnly(t *testing.T, budget units.Size) storeNode {
+	t.Helper()
+	n := s.start(t, func(cfg *config.Config) { cfg.Bootstrap, cfg.Name, cfg.ObjectStoreBytes = true, "only", budget })
+	testutil.Eventually(t, "a drain can be planned", func() bool {
+		_, err := n.a.Drain(t.Context(), "only", admin.PlanOptions{}, true, /* dryRun */
+			func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {})
+		return err == nil
+	})
+	return n
+}
+
+// drain drains the node of startOnly, and checks the outcome.
+func (n storeNode) drain(t *testing.T, state kvtierv1.PlanState, reason string) *kvtierv1.PlanRecord {
+	t.Helper()
+	last, err := n.a.Drain(t.Context(), "only", admin.PlanOptions{}, false, /* dryRun */
+		func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {})
+	if err != nil || last.Record.State != state || !strings.Contains(last.Record.Reason, reason) {
+		t.Errorf("Drain = %v, %v; want %v with %q", last, err, state, reason)
+	}
+	return last.GetRecord()
+}
+
+func testStoreTakesTheLastNode(t *testing.T, s *testStore) {
+	n := s.startOnly(t, 1<<30)
+	ns, inSession, other := n.register(t, "m", 4096), blockHashes(0, 40), blockHashes(100, 8)
+	write(t, n.c, ns, inSession)
+	write(t, n.c, ns, other)
+
+	var session *client.Session
+	testutil.Eventually(t, "the session opens", func() bool {
+		var err error
+		session, err = n.c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
+		return err == nil
+	})
+	if err := errors.Join(session.Append(0, inSession), session.Wait(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	session.Close()
+
+	n.drain(t, kvtierv1.PlanState_PLAN_STATE_DONE, "1 session stayed on the node; 48 blocks went to the object store")
+	n.stop(t)
+
+	n, _ = s.startCluster(t, 2)
+	n.expectHits(t, n.register(t, "m", 4096), inSession, len(inSession))
+	n.expectHits(t, ns, other, len(other))
 }
 
 func testStoreGoesMissing(t *testing.T, s *testStore) {

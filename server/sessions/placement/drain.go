@@ -10,7 +10,8 @@ import (
 )
 
 // PlanDrain plans emptying nodes. Sessions migrate in order of importance; then unreplicated blocks
-// are copied, hot ones first. It returns ErrUnknownNode, or ErrNoTarget if no other node is up.
+// are copied, hot ones first. It returns ErrUnknownNode, or ErrNoTarget if no other node is up and
+// there is no object store.
 func PlanDrain(u *Usage, nodes []ids.NodeID, o Options) (*Plan, error) {
 	l, err := newLedger(u, o)
 	if err != nil {
@@ -28,7 +29,7 @@ func PlanDrain(u *Usage, nodes []ids.NodeID, o Options) (*Plan, error) {
 		l.nodes[i].isTarget = false
 	}
 
-	if !slices.ContainsFunc(l.nodes, func(e nodeEntry) bool { return e.isTarget }) {
+	if !o.HasObjectStore && !slices.ContainsFunc(l.nodes, func(e nodeEntry) bool { return e.isTarget }) {
 		return nil, fmt.Errorf("drain of %s: no live node would remain to take %d sessions: %w",
 			joinNodeNames(l, drained), countSessionsOn(l, drained), ErrNoTarget)
 	}
@@ -43,6 +44,12 @@ func PlanDrain(u *Usage, nodes []ids.NodeID, o Options) (*Plan, error) {
 			d.placeUnreplicated(int32(i))
 		case drained[i]:
 			d.plan.Truncated = d.plan.Truncated || n.UnreplicatedHotBytes+n.UnreplicatedColdBytes > 0
+		}
+	}
+
+	if o.HasObjectStore {
+		for i := range d.plan.Unplaced {
+			d.plan.Unplaced[i].Reason += "; the object store takes blocks, but no sessions"
 		}
 	}
 	d.plan.estimateDuration(l)

@@ -116,6 +116,8 @@ type Options struct {
 	BytesPerSecond int64
 	// DropCold makes a drain discard unreplicated cold blocks.
 	DropCold bool
+	// HasObjectStore lets a drain proceed without a target.
+	HasObjectStore bool
 }
 
 func (o Options) withDefaults() Options {

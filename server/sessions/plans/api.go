@@ -39,10 +39,11 @@ func checkOptions(opts *kvtierv1.PlanOptions) error {
 }
 
 // toPlannerOptions converts API options to the input of package placement.
-func toPlannerOptions(opts *kvtierv1.PlanOptions) placement.Options {
+func (r *Runner) toPlannerOptions(opts *kvtierv1.PlanOptions) placement.Options {
 	return placement.Options{
 		DropCold: opts.GetDropCold(), HotWindow: hotWindowOf(opts.GetHotWindowMs()),
-		MaxMigrations: dirstate.MaxPlanSteps / 2, // the other half is for copies
+		MaxMigrations:  dirstate.MaxPlanSteps / 2, // the other half is for copies
+		HasObjectStore: r.cfg.ObjectStore != nil,
 	}
 }
 
@@ -139,7 +140,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 
 // ProposeDrain plans a drain without starting it. The plan is empty if the node went down during a
 // running drain. It returns paging.ErrInvalid for bad options, and paging.ErrUnavailable if the
-// node is down or there is no target.
+// node is down, or there is neither a target nor an object store.
 func (r *Runner) ProposeDrain(
 	ctx context.Context,
 	node ids.NodeID,
@@ -154,7 +155,7 @@ func (r *Runner) ProposeDrain(
 		return nil, err
 	}
 
-	options := toPlannerOptions(opts)
+	options := r.toPlannerOptions(opts)
 	options.BytesPerSecond = r.estimateCopyRate(ctx, usage, node, opts)
 	p, err := placement.PlanDrain(usage, []ids.NodeID{node}, options)
 	switch {
@@ -355,7 +356,7 @@ func (r *Runner) ProposeRebalance(
 		return nil, err
 	}
 
-	options := toPlannerOptions(opts)
+	options := r.toPlannerOptions(opts)
 	options.BytesPerSecond = r.estimateCopyRate(ctx, usage, r.cfg.Self, opts)
 	options.Weights = placement.Weights{
 		Bytes:       req.GetWeightBytes(),

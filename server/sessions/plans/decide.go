@@ -70,6 +70,11 @@ type sessionCount struct {
 	// backups counts the sessions whose backup should move off the node. ownerDownBackups counts
 	// the subset whose owner is down and so cannot move it.
 	backups, ownerDownBackups int
+
+	// onlyStoreIsLeft means that there is an object store, and no node is up. The node's sessions then
+	// count as staying instead of owned, and their blocks are uploaded like any others.
+	onlyStoreIsLeft bool
+	staying         int
 }
 
 // decision is the output of decide.
@@ -381,6 +386,9 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		// way.
 		d.newState = planDone
 		var reason []string
+		if n := obs.sessions.staying; n > 0 {
+			reason = append(reason, units.Count(n, "session")+" stayed on the node")
+		}
 		if n := result.GetDroppedBlocks(); n > 0 {
 			reason = append(reason, fmt.Sprintf("%d cold blocks were dropped as requested", n))
 		}

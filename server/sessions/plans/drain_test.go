@@ -203,7 +203,7 @@ func TestDrainOfTwoNodes(t *testing.T) {
 	})
 }
 
-// The last node that is up cannot be drained.
+// Without an object store, the last node that is up cannot be drained.
 func TestDrainOfTheLastNode(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {

@@ -193,8 +193,9 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 			d.retireStart = time.Now()
 		}
 
+		hasTime := time.Since(d.retireStart) < retireVoterTimeout && d.stepTimeout(p) > finalCopyMargin
 		switch {
-		case !retired && time.Since(d.retireStart) < retireVoterTimeout && d.stepTimeout(p) > finalCopyMargin:
+		case !retired && hasTime && !d.blockingCount.onlyStoreIsLeft:
 			return // retry on the next iteration
 		case time.Since(d.lastReport) > quickPassDuration: // engines may have written more since the last copy
 			d.nextAttempt()
@@ -203,8 +204,8 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 			return
 		}
 
-		// There is no time left to wait for the vote. Finish the drain anyway, but warn the
-		// operator.
+		// There is no time left to wait for the vote, or no node to take it. Finish the drain anyway,
+		// but warn the operator.
 		if !retired {
 			change.Reason = strings.TrimSuffix(
 				"stopping the node now may lose the directory's quorum (see kvtier nodes); "+change.Reason, "; ")
@@ -264,7 +265,8 @@ func (r *Runner) remainingWork(ctx context.Context, p *dirstate.Plan) (sessions,
 			bytes += resp.GetUnreplicatedColdBytes()
 		}
 	}
-	return uint64(r.countSessions(node, false /* ignoreOwnerDown */).owned), bytes, known
+	n := r.countSessions(node, false /* ignoreOwnerDown */)
+	return uint64(n.owned + n.staying), bytes, known
 }
 
 // session returns a session's ownership from the local replica.
@@ -379,11 +381,15 @@ func (r *Runner) countSessions(node ids.NodeID, ignoreOwnerDown bool) (n session
 		}
 	})
 
+	n.onlyStoreIsLeft = upNodes == 0 && r.cfg.ObjectStore != nil
+
 	// Count the sessions that the node owns or is receiving, and those that it only backs up.
 	r.eachSession(func(rec *dirstate.Session, _ int64) {
 		owner := toNodeID(rec.GetOwner())
 		state := states[owner]
 		switch {
+		case owner == node && n.onlyStoreIsLeft && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE:
+			n.staying++
 		case owner == node || (len(rec.GetTarget()) > 0 && toNodeID(rec.GetTarget()) == node):
 			n.owned++
 			if rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
@@ -550,7 +556,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 		}
 	}
 
-	plan, err := placement.PlanDrain(usage, []ids.NodeID{toNodeID(p.GetNode())}, toPlannerOptions(p.GetOptions()))
+	plan, err := placement.PlanDrain(usage, []ids.NodeID{toNodeID(p.GetNode())}, d.r.toPlannerOptions(p.GetOptions()))
 	if err != nil {
 		d.r.log.Warn("cannot replan drain: planning failed", "error", err)
 		return
