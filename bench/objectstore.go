@@ -195,7 +195,7 @@ func (b *storeBench) fill(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	if err := b.store.Save(ctx, blocks); err != nil {
+	if _, err := b.store.Save(ctx, blocks); err != nil {
 		return err
 	}
 

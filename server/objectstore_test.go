@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"maps"
 	"os"
@@ -11,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -52,6 +54,9 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"HangsWithoutHarm":          testStoreHangsWithoutHarm,
 	"TakesWhatADrainCannotCopy": testStoreTakesWhatADrainCannotCopy,
 	"TakesTheLastNode":          testStoreTakesTheLastNode,
+	"IsTooSmallForADrain":       testStoreIsTooSmallForADrain,
+	"HangsDuringADrain":         testStoreHangsDuringADrain,
+	"StopsWithItsDrain":         testStoreStopsWithItsDrain,
 	"GoesMissing":               testStoreGoesMissing,
 	"GoesMissingDuringAPurge":   testStoreGoesMissingDuringAPurge,
 	"IsMissingOnANewMember":     testStoreIsMissingOnANewMember,
@@ -902,6 +907,7 @@ func testStoreHangsWithoutHarm(t *testing.T, s *testStore) {
 	ns := n.register(t, "m", 4096)
 	n.reuse(t, ns, local)
 	n.expectHits(t, ns, stored, 0)
+	awaitProblem(t, n.testNode, "unanswered")
 
 	// A read that hangs is a miss, and pauses further reads.
 	s.readsHang.Store(true)
@@ -1033,6 +1039,58 @@ func testStoreTakesTheLastNode(t *testing.T, s *testStore) {
 	n, _ = s.startCluster(t, 2)
 	n.expectHits(t, n.register(t, "m", 4096), inSession, len(inSession))
 	n.expectHits(t, ns, other, len(other))
+}
+
+func testStoreIsTooSmallForADrain(t *testing.T, s *testStore) {
+	// Without their tags, 144 of these blocks would just fit.
+	const blockBytes, budget = twoParts * 4096, 160 * twoParts * 4096
+	n := s.startOnly(t, budget)
+	ns, hashes := n.register(t, "m", 4096), blockHashes(0, 200)
+	write(t, n.c, ns, hashes)
+
+	record := n.drain(t, kvtierv1.PlanState_PLAN_STATE_FAILED, "raise object-store-size")
+	testutil.Eventually(t, "eviction has ended", func() bool { return n.status().UsedBytes <= budget*9/10 })
+	kept := n.storedBlocks(ns, hashes)
+	if want := fmt.Sprintf(": %d blocks went", kept); kept < 100 || !strings.Contains(record.GetReason(), want) {
+		t.Errorf("the store keeps %d blocks, but the drain reports %q", kept, record.GetReason())
+	}
+	if got := n.status().UploadedBytes; got > 200*blockBytes {
+		t.Errorf("the drain uploaded %d bytes to a store of %d", got, budget)
+	}
+}
+
+func testStoreHangsDuringADrain(t *testing.T, s *testStore) {
+	n := s.startOnly(t, 1<<30)
+	write(t, n.c, n.register(t, "m", 4096), blockHashes(0, 4))
+
+	s.hangs.Store(true)
+	n.drain(t, kvtierv1.PlanState_PLAN_STATE_FAILED, "unanswered")
+	s.hangs.Store(false)
+	n.drain(t, kvtierv1.PlanState_PLAN_STATE_DONE, "4 blocks went to the object store")
+}
+
+func testStoreStopsWithItsDrain(t *testing.T, s *testStore) {
+	n := s.startOnly(t, 1<<20)
+	ns := n.register(t, "m", 4096)
+
+	// Fill the store while deletes hang, so that the drain's upload waits for room, for minutes.
+	s.deletesHang.Store(true)
+	n.store(t, ns, blockHashes(0, 100))
+	write(t, n.c, ns, blockHashes(1000, 100))
+	var drain sync.WaitGroup
+	defer drain.Wait()
+	before := s.packWrites.Load()
+	drain.Go(func() { n.drain(t, kvtierv1.PlanState_PLAN_STATE_CANCELLED, "undrained") })
+	testutil.Eventually(t, "the upload starts", func() bool { return s.packWrites.Load() > before })
+	must(n.a.Undrain(t.Context(), "only"))
+
+	// Only one upload runs at a time.
+	testutil.Eventually(t, "another upload can run", func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		_, err := n.Monitor().ObjectStore.Save(ctx, []paging.BlockID{{Namespace: ns}})
+		return err == nil
+	})
 }
 
 func testStoreGoesMissing(t *testing.T, s *testStore) {

@@ -12,4 +12,6 @@
 // Each node uploads the blocks that it has seen reused (upload.go). The leader admits each upload, which
 // prevents duplicates and enforces the budget, and it deletes packs (keeper.go). It keeps no state that
 // a listing cannot replace.
+//
+// Requests have long timeouts. A watchdog reports a hung one early, and stops a drain's uploads (watchdog.go).
 package objectstore

@@ -90,6 +90,7 @@ type Store struct {
 	carrier  *transport.StoreCarrier
 	keeper   keeper
 	uploader uploader
+	watchdog *watchdog     // is cfg.Bucket
 	signal   chan struct{} // wakes pollLoop
 
 	toDelete   chan []bucket.Object // has room unless isDeleting
@@ -116,8 +117,12 @@ type Store struct {
 
 // New returns a Store that finds nothing until Run has polled the bucket.
 func New(cfg Config) *Store {
+	watched := &watchdog{Bucket: cfg.Bucket, running: map[*watchedRequest]bool{}}
+	cfg.Bucket = watched
+
 	s := &Store{
 		cfg:      cfg,
+		watchdog: watched,
 		index:    index{limit: cfg.MaxPacks, byAnchor: map[ids.BlockKey][]*pack{}},
 		signal:   make(chan struct{}, 1),
 		toDelete: make(chan []bucket.Object, 1),
@@ -489,7 +494,7 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 	if s.listed {
 		status.Epoch = s.epoch.Load()
 	}
-	if err := cmp.Or(s.pollErr, s.carrier.Problem(), s.deleteErr, s.uploadErr); err != nil {
+	if err := cmp.Or(s.pollErr, s.carrier.Problem(), s.deleteErr, s.uploadErr, s.watchdog.problem()); err != nil {
 		status.Problem = err.Error()
 	}
 	return status

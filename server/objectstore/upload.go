@@ -83,17 +83,21 @@ func (u *uploader) beganAfter(generation uint64) bool {
 // blockSet holds local blocks along with their local ancestors, without which they would be useless.
 type blockSet map[paging.BlockID]tier.BlockState
 
-func (set blockSet) add(h *tier.Hierarchy, id paging.BlockID) {
-	for id.Hash != (paging.BlockHash{}) {
-		if _, known := set[id]; known {
-			return
+func (s *Store) withAncestors(blocks []paging.BlockID) blockSet {
+	set := blockSet{}
+	for _, id := range blocks {
+		for id.Hash != (paging.BlockHash{}) {
+			if _, known := set[id]; known {
+				break
+			}
+			b := s.node.Hierarchy.BlockState(id)
+			if b.Parts.IsEmpty() {
+				break
+			}
+			set[id], id.Hash = b, b.Parent
 		}
-		b := h.BlockState(id)
-		if b.Parts.IsEmpty() {
-			return
-		}
-		set[id], id.Hash = b, b.Parent
 	}
+	return set
 }
 
 // uploadLoop uploads the blocks that were reused or retained since its last complete pass. It does not
@@ -156,23 +160,67 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	return ctx.Err() == nil
 }
 
-// Save uploads local blocks, whether or not they were reused.
-func (s *Store) Save(ctx context.Context, blocks []paging.BlockID) (err error) {
+// CapacityBytes returns how much the store holds before it evicts.
+func (s *Store) CapacityBytes() int64 { return s.cfg.BudgetBytes - s.cfg.BudgetBytes/headroomDivisor }
+
+// Save uploads local blocks, whether or not they were reused, and reports for each whether the store keeps
+// it. The result omits the blocks that have left the node. Save gives up as soon as the store hangs.
+func (s *Store) Save(ctx context.Context, blocks []paging.BlockID) (isKept map[paging.BlockID]bool, err error) {
+	ctx, cancel := s.watchdog.guard(ctx)
+	defer cancel()
+
 	for batch := range slices.Chunk(blocks, maxRoundBlocks) {
 		// A listing shows what other nodes have stored, which may be only some of these blocks.
-		for range saveAttempts {
+		for attempt := 1; ; attempt++ {
 			if err = s.poll(ctx, true /* mustList */); err == nil {
 				err = s.upload(ctx, batch)
 			}
-			if err == nil || !sleep(ctx, s.cfg.PollInterval) {
+			if err == nil || attempt == saveAttempts || !sleep(ctx, s.cfg.PollInterval) {
 				break
 			}
 		}
 		if err != nil {
-			return err
+			return nil, cmp.Or(context.Cause(ctx), err)
 		}
 	}
-	return nil
+
+	if err := s.poll(ctx, true /* mustList */); err != nil {
+		return nil, cmp.Or(context.Cause(ctx), err)
+	}
+	return s.findKept(ctx, blocks), nil
+}
+
+// findKept implements the result of Save. The room for the last uploads may come from the first ones, so it
+// counts neither evicted packs nor those that are next.
+func (s *Store) findKept(ctx context.Context, blocks []paging.BlockID) map[paging.BlockID]bool {
+	// Running deletes were chosen before the last uploads, and may differ from the victims below.
+	for deadline := time.Now().Add(hangTimeout); s.isDeleting.Load() && time.Now().Before(deadline); {
+		if !sleep(ctx, hangCheckInterval) {
+			break
+		}
+	}
+	victims := map[string]bool{}
+	for _, o := range s.keeper.victims() {
+		victims[o.Name] = true
+	}
+
+	isKept := make(map[paging.BlockID]bool, len(blocks))
+	for batch := range slices.Chunk(blocks, maxRoundBlocks) {
+		set := s.withAncestors(batch)
+		drafts, _ := s.cutPacks(set, victims)
+		isMissing := map[paging.BlockID]bool{}
+		for _, d := range drafts {
+			for _, hash := range d.hashes {
+				isMissing[paging.BlockID{Namespace: d.namespace, Hash: hash}] = true
+			}
+		}
+		for _, id := range batch {
+			if _, isLocal := set[id]; isLocal {
+				isKept[id] = !isMissing[id]
+			}
+		}
+	}
+	return isKept
 }
 
 // upload stores blocks and their ancestors, and tells the leader which stored packs they use.
@@ -184,11 +232,12 @@ func (s *Store) upload(ctx context.Context, blocks []paging.BlockID) error {
 		return ctx.Err()
 	}
 
-	set := blockSet{}
-	for _, id := range blocks {
-		set.add(s.node.Hierarchy, id)
+	// Record the uses here too, so that findKept expects the same victims as the leader.
+	drafts, used := s.cutPacks(s.withAncestors(blocks), nil /* victims */)
+	now := time.Now()
+	for anchor := range slices.Chunk(used, len(ids.BlockKey{})) {
+		s.index.touch(ids.BlockKey(anchor), now)
 	}
-	drafts, used := s.cutPacks(set)
 	for anchors := range slices.Chunk(used, maxUsedAnchors*len(ids.BlockKey{})) {
 		if _, err := s.askLeader(ctx, &kvtierv1.ReservePackRequest{Used: anchors}); err != nil {
 			return err
@@ -238,8 +287,8 @@ type chainEnd struct {
 }
 
 // cutPacks returns the packs that would store the missing blocks of set, parents first, and the packed
-// anchors of those that have the others.
-func (s *Store) cutPacks(set blockSet) (drafts []*draft, used []byte) {
+// anchors of those that have the others. It ignores the packs that are named in victims.
+func (s *Store) cutPacks(set blockSet, victims map[string]bool) (drafts []*draft, used []byte) {
 	blocks := slices.SortedFunc(maps.Values(set), func(a, b tier.BlockState) int {
 		return cmp.Or(slices.Compare(a.ID.Namespace[:], b.ID.Namespace[:]), cmp.Compare(a.Position, b.Position))
 	})
@@ -259,6 +308,7 @@ func (s *Store) cutPacks(set blockSet) (drafts []*draft, used []byte) {
 		// The block is stored if a pack starts with it, or one that has its parent continues with it.
 		key, parent := ids.KeyOfBlock(b.ID), ends[paging.BlockID{Namespace: b.ID.Namespace, Hash: b.Parent}]
 		end := chainEnd{stored: s.index.in(current.namespace, current.generation)(&key, nil)}
+		end.stored = slices.DeleteFunc(end.stored, func(l runs.Listing[*pack]) bool { return victims[l.Holder.name()] })
 		if len(end.stored) > 0 {
 			used = append(used, key[:]...)
 		}

@@ -216,12 +216,7 @@ func (e *evacuation) run(ctx context.Context) {
 		// The directory may list copies that the previous pass could not confirm, so add those
 		// blocks back to the backlog.
 		backlog = appendMissing(backlog, remaining)
-
-		// Copy the hottest blocks first, and each chain from its start.
-		slices.SortFunc(backlog, func(a, b unreplicatedBlock) int {
-			return cmp.Or(cmp.Compare(b.lastUsed, a.lastUsed), cmp.Compare(a.position, b.position),
-				bytes.Compare(a.id.Hash[:], b.id.Hash[:]))
-		})
+		sortHottestFirst(backlog)
 
 		// Ask the peers for their capacity only once per attempt. sendBatch then subtracts what it
 		// sends.
@@ -262,12 +257,10 @@ func (e *evacuation) run(ctx context.Context) {
 	}
 
 	if len(remaining) > 0 && e.r.cfg.ObjectStore != nil {
-		if err := e.upload(ctx, remaining); err != nil {
-			reason += "; object store: " + err.Error()
-		} else {
-			reason, remaining = units.Count(len(remaining), "block")+" went to the object store: "+reason, nil
-			e.reportRemaining(nil)
-		}
+		var outcome string
+		remaining, outcome = e.upload(ctx, remaining)
+		reason = outcome + "; " + reason
+		e.reportRemaining(remaining)
 	}
 
 	// An interrupted attempt reports no result, so that ensureEvacuation starts a new one if needed.
@@ -288,13 +281,59 @@ func (e *evacuation) run(ctx context.Context) {
 	})
 }
 
-// upload saves blocks in the object store.
-func (e *evacuation) upload(ctx context.Context, blocks []unreplicatedBlock) error {
-	toSave := make([]paging.BlockID, len(blocks))
+// sortHottestFirst orders blocks by their last use, and each chain from its start.
+func sortHottestFirst(blocks []unreplicatedBlock) {
+	slices.SortFunc(blocks, func(a, b unreplicatedBlock) int {
+		return cmp.Or(cmp.Compare(b.lastUsed, a.lastUsed), cmp.Compare(a.position, b.position),
+			bytes.Compare(a.id.Hash[:], b.id.Hash[:]))
+	})
+}
+
+// upload saves blocks in the object store. It returns those that the store does not keep, and describes the
+// outcome.
+func (e *evacuation) upload(
+	ctx context.Context,
+	blocks []unreplicatedBlock,
+) (remaining []unreplicatedBlock, outcome string) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go func() {
+		for sleep(ctx, driveInterval) {
+			if !e.isPlanActive() {
+				cancel()
+			}
+		}
+	}()
+
+	// Blocks beyond the store's capacity would only evict hotter ones.
+	sortHottestFirst(blocks)
+	var toSave []paging.BlockID
+	room := e.r.cfg.ObjectStore.CapacityBytes()
 	for i := range blocks {
-		toSave[i] = blocks[i].id
+		if room -= blocks[i].bytes; room >= 0 {
+			toSave = append(toSave, blocks[i].id)
+		}
 	}
-	return e.r.cfg.ObjectStore.Save(ctx, toSave)
+
+	isKept, err := e.r.cfg.ObjectStore.Save(ctx, toSave)
+	if err != nil {
+		return blocks, "object store: " + err.Error()
+	}
+
+	saved := 0
+	for i, b := range blocks {
+		if kept, isLocal := isKept[b.id]; kept {
+			saved++
+		} else if isLocal || i >= len(toSave) {
+			remaining = append(remaining, b)
+		}
+	}
+
+	outcome = units.Count(saved, "block") + " went to the object store"
+	if len(remaining) > 0 {
+		outcome += ", which is full; raise object-store-size, or use --drop-cold"
+	}
+	return remaining, outcome
 }
 
 // copySettings passes the priorities and pins of local blocks on to a node that has a copy. It asks
