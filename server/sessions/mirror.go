@@ -33,6 +33,9 @@ const (
 	// renews mirrorRetention.
 	mirrorRecheckInterval = 10 * time.Minute
 
+	// mirrorProbeInterval is the pause between the rounds that ask the backups what they have evicted.
+	mirrorProbeInterval = 30 * time.Second
+
 	engineListLifetime = 5 * time.Second
 )
 
@@ -64,6 +67,13 @@ type mirrorer struct {
 type mirror struct {
 	running, changed bool
 	progress         mirrorProgress
+	gap              mirrorGap
+}
+
+// mirrorGap is the first block that a backup had evicted at the latest probe. The zero value means none.
+type mirrorGap struct {
+	target mirrorTarget
+	block  uint64
 }
 
 // mirrorProgress describes what one backup process has of a session.
@@ -116,24 +126,70 @@ func (m *mirrorer) lag(rec *dirstate.Session, blocks uint64) uint64 {
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if state := m.sessions[rec.GetSession()]; state != nil && state.progress.target == target {
-		return blocks - min(blocks, state.progress.copied)
+	state := m.sessions[rec.GetSession()]
+	if state == nil || state.progress.target != target {
+		return blocks
 	}
-	return blocks
+
+	// All blocks from the first missing one count, because a failover would recompute them.
+	intact := state.progress.copied
+	if state.gap.target == target {
+		intact = min(intact, state.gap.block)
+	}
+	return blocks - min(blocks, intact)
 }
 
-// queryLag is like lag, but asks the backup, which may have evicted blocks since they were copied. All
-// blocks from the first missing one count, because a failover would recompute them.
-func (m *mirrorer) queryLag(ctx context.Context, rec *dirstate.Session, hashes []paging.BlockHash) uint64 {
+// probe asks a session's backup whether it still has the blocks that were copied, and updates the lag.
+func (m *mirrorer) probe(ctx context.Context, rec *dirstate.Session, hashes []paging.BlockHash) {
+	target := m.targetOf(rec)
+	var copied uint64
+	m.mu.Lock()
+	state := m.sessions[rec.GetSession()]
+	if state != nil && state.progress.target == target {
+		copied = min(state.progress.copied, uint64(len(hashes)))
+	}
+	m.mu.Unlock()
+	if copied == 0 {
+		return
+	}
+
 	ctx, cancel := context.WithTimeout(ctx, backupTimeout)
 	defer cancel()
-
-	lag := m.lag(rec, uint64(len(hashes)))
-	missing, err := m.migrator.findMissing(ctx, rec, 0, hashes, backupOf(rec), true /* skipUnreadable */)
-	if err != nil || len(missing.rows) == 0 {
-		return lag
+	missing, err := m.migrator.findMissing(ctx, rec, 0, hashes[:copied], target.node, true /* skipUnreadable */)
+	if err != nil {
+		return
 	}
-	return max(lag, uint64(len(hashes)-slices.Min(missing.rows)))
+
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	state.gap = mirrorGap{}
+	if len(missing.rows) > 0 {
+		state.gap = mirrorGap{target, uint64(slices.Min(missing.rows))}
+	}
+}
+
+// probeLoop probes the sessions in use, one at a time.
+func (m *mirrorer) probeLoop() {
+	for {
+		select {
+		case <-time.After(mirrorProbeInterval):
+		case <-m.ctx.Done():
+			return
+		}
+
+		for _, fullName := range m.trackedSessions() {
+			rec := m.records.get(fullName)
+			if ownerOf(rec) != m.cfg.Self || isIdle(rec) {
+				continue
+			}
+
+			ctx, cancel := context.WithTimeout(m.ctx, mirrorStepTimeout)
+			if hashes, err := m.hashes.readAll(ctx, rec); err == nil {
+				m.probe(ctx, rec, hashes)
+			}
+			cancel()
+		}
+	}
 }
 
 // targetOf returns the copy that a session should have, or the zero value if its backup is unreachable.

@@ -138,6 +138,23 @@ func TestMirrorFollowsEnginesAndFailures(t *testing.T) {
 	})
 }
 
+func TestMirrorLagCountsEvictedBlocks(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		owner := tc.Nodes[0]
+		owner.mustOpen("s", withMirror)
+		owner.writeAndAppend("s", chainA, 0, 10)
+		if _, err := owner.awaitMirror(10).Tiers.Drop(tc.NamespaceID, chain(chainA, 4, 1)); err != nil {
+			t.Fatal(err)
+		}
+
+		time.Sleep(2 * mirrorProbeInterval)
+		if lag := owner.svc.Metrics().MirrorLagBlocks; lag != 6 {
+			t.Errorf("the node lags by %d blocks, want the 6 from the evicted one on", lag)
+		}
+	})
+}
+
 // A backup that cannot take the pages delays no append, and the lag shows it.
 func TestMirrorReportsItsLag(t *testing.T) {
 	t.Parallel()

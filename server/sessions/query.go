@@ -82,8 +82,9 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 	if err != nil {
 		return nil, err
 	}
-	if lag := out.GetSession().MirrorLagBlocks; req.GetPlacement() && lag != nil && *lag < end.Blocks {
-		out.Session.MirrorLagBlocks = new(s.mirrorer.queryLag(ctx, rec, hashes))
+	if req.GetPlacement() && out.GetSession().MirrorLagBlocks != nil {
+		s.mirrorer.probe(ctx, rec, hashes)
+		out.Session.MirrorLagBlocks = new(s.mirrorer.lag(rec, end.Blocks))
 	}
 	if to := req.GetToBlock(); to > 0 {
 		from := req.GetFromBlock()

@@ -125,6 +125,7 @@ func (s *Service) Start(c *cluster.Node, h *tier.Hierarchy) {
 	s.loops.Go(s.reconciler.maintenanceLoop)
 	s.loops.Go(s.repairer.repairLoop)
 	s.loops.Go(s.eraser.eraseLoop)
+	s.loops.Go(s.mirrorer.probeLoop)
 }
 
 // Close stops all background work. Running migrations resume after the next start. Close the
