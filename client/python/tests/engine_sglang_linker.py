@@ -278,6 +278,15 @@ def test_one_session_covers_all_ranks_and_follows_its_requests(engines: Any, nod
         eventually("a hit on the other node", lambda: there.restore(tokens, session="talk") == 5 * PAGE)
         there.compute(tokens, session="talk")
         eventually("the session to move and grow", lambda: session_is("second", 7))
+
+        with local_client(second) as owner:
+
+            def is_mirrored() -> bool:
+                return getattr(find_session(owner, "talk"), "mirror_lag_blocks", None) is not None
+
+            assert not is_mirrored()
+            there.restore(prompt(9), session="talk", custom_params={"kvtier": {"mirror": True}})
+            eventually("the mirror", is_mirrored)
     assert "finding a page's prefix" not in failures()
 
 

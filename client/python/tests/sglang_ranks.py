@@ -164,7 +164,8 @@ class Rank:
 
     def request(self, tokens: list[int], session: str | None = None, salt: str | None = None, **fields: Any) -> Req:
         name = f"request-{zlib.crc32(repr(tokens).encode())}"
-        return Req(name, "", array("q", tokens), SamplingParams(), session_id=session, cache_salt=salt, **fields)
+        sampling = SamplingParams(custom_params=fields.pop("custom_params", None))
+        return Req(name, "", array("q", tokens), sampling, session_id=session, cache_salt=salt, **fields)
 
     def insert(self, req: Req, fill: bool = True) -> None:
         """Compute a request's full pages and insert them into the tree, which offloads the new ones."""

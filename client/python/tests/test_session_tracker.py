@@ -130,6 +130,31 @@ def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:
     engine.wait_for_blocks("talk", 20)
 
 
+def test_later_request_changes_a_session_in_use(nodes: Nodes, engines) -> None:
+    node = nodes(name="only", bootstrap="true", **CLUSTER)
+    engine = engines(node)
+    hashes = chain(1, 12)
+
+    def is_mirrored() -> bool:
+        return getattr(find_session(engine.client, "talk"), "mirror_lag_blocks", None) is not None
+
+    first = engine.request(SessionParams("talk"), hashes[:8])
+    engine.wait_for_blocks("talk", 8)
+    assert not is_mirrored()
+    engine.request(SessionParams("talk", RETENTION, mirror=True), hashes[:8]).end()
+    eventually("the mirror", is_mirrored)
+    engine.save(first, hashes[8:], 8)
+    engine.wait_for_blocks("talk", 12)
+    eventually("the retention", lambda: {block_priorities(node)[block.hex()] for block in hashes[8:]} == {70})
+    first.end()
+
+    # Another history recreates the session, which stays mirrored.
+    eventually("the tracker to drop the session", lambda: not engine.tracker._sessions_in_use)
+    engine.request(SessionParams("talk"), chain(2, 5)).end()
+    engine.wait_for_blocks("talk", 5)
+    assert is_mirrored()
+
+
 def test_regenerated_response(nodes: Nodes, engines) -> None:
     engine = engines(nodes(name="only", bootstrap="true", **CLUSTER))
     hashes = chain(2, 20)

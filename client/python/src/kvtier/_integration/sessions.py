@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kvtier._integration.logs import log_failure
@@ -102,6 +102,11 @@ def may_store(value: Any) -> bool:
     return not (isinstance(value, dict) and value.get("store") is False)
 
 
+def wants_mirror(value: Any) -> bool:
+    """Return whether a request's "kvtier" field asks to mirror its session."""
+    return isinstance(value, dict) and value.get("mirror") is True
+
+
 def low_value_retention(value: Any) -> Retention | None:
     """Return the retention for a request's new blocks if its "kvtier" field marks them as low-value."""
     return Retention(LOW_VALUE) if isinstance(value, dict) and value.get("priority") == LOW_VALUE else None
@@ -111,7 +116,7 @@ def low_value_retention(value: Any) -> Retention | None:
 class _TrackedSession:
     """A session in use by requests. Guarded by the tracker's lock, except where noted."""
 
-    params: SessionParams
+    params: SessionParams  # the first request's, with the retention and mirror of later ones
     prompt: list[bytes]  # the first request's hashes, used if the owner has failed and its chain is lost
     active_requests: int = 0
     hashes: list[bytes] = field(default_factory=list)  # the chain of saved blocks
@@ -120,6 +125,7 @@ class _TrackedSession:
     abandoned: bool = False  # appending has stopped after an unrecoverable error
     # Owned by the one worker thread that runs while busy is set.
     session: Session | None = None
+    opened_with: SessionParams | None = None
     client: Client | None = None  # connected to the session's owner
     moved: bool = False  # another node owns it: append there instead of migrating it back
     needs_restart: bool = False  # delete and recreate the session before the next append
@@ -216,6 +222,8 @@ class SessionTracker:
                     return None
                 tracked = self._sessions_in_use[key] = _TrackedSession(params, list(hashes[:MAX_CALL_BLOCKS]))
 
+            retention = params.retention or tracked.params.retention
+            tracked.params = replace(tracked.params, retention=retention, mirror=tracked.params.mirror or params.mirror)
             tracked.active_requests += 1
             if params.session and hashes:
                 self._prefetchers.submit(self._prefetch, params, list(hashes[:MAX_CALL_BLOCKS]))
@@ -244,6 +252,7 @@ class SessionTracker:
             while True:
                 with self.lock:
                     hashes = list(tracked.hashes)
+                    params = tracked.params
                     restart = tracked.diverged
                     tracked.diverged = False
                     idle = tracked.active_requests == 0
@@ -257,7 +266,7 @@ class SessionTracker:
                 with self.lock:
                     chain_changed = len(tracked.hashes) > len(hashes) or tracked.diverged
                     idleness_changed = (tracked.active_requests == 0) != idle
-                    if chain_changed or idleness_changed:
+                    if chain_changed or idleness_changed or tracked.params != params:
                         continue
                     tracked.busy = False
                     if idle:
@@ -302,6 +311,11 @@ class SessionTracker:
 
     def _append(self, tracked: _TrackedSession, hashes: list[bytes], may_migrate: bool) -> None:
         """Make one attempt to open the session and queue the hashes that it lacks."""
+        if tracked.session is not None and tracked.opened_with != tracked.params:  # only opening passes them on
+            moved = tracked.moved
+            self._close_handle(tracked)
+            tracked.moved = moved
+
         if tracked.session is None and tracked.moved:
             self._open_at_owner(tracked)
         elif tracked.session is None:
@@ -328,15 +342,16 @@ class SessionTracker:
             tracked.sent_blocks = max(tracked.sent_blocks, len(hashes))
 
     def _open(self, tracked: _TrackedSession, client: Client, ns: Namespace, migrate_here: bool) -> None:
+        params = tracked.opened_with = tracked.params
         tracked.session = Session(
             client,
-            tracked.params.session,
+            params.session,
             ns,
-            retention=tracked.params.retention,
+            retention=params.retention,
             hashes=tracked.prompt,
             migrate_here=migrate_here,
             pin=tracked.needs_pin,
-            mirror=tracked.params.mirror,
+            mirror=params.mirror,
             source=self._client.node,
             timeout=_MIGRATION_TIMEOUT if migrate_here else None,
         )
@@ -407,11 +422,14 @@ class SessionTracker:
             if tracked.client is not self._client:
                 raise InvalidError("the history has diverged and another node owns the session")
 
-            # Recreating the session must not undo an operator's placement.
+            # Recreating the session must not undo an operator's placement, or end its mirror.
             current = session_info(self._client, tracked.params.session)
             if current.owner != tracked.session.info.owner:
                 raise MovedError(f"the session has migrated to node {current.owner_name}")
             tracked.needs_pin = current.pinned
+            if current.mirror_lag_blocks is not None:
+                with self.lock:
+                    tracked.params = replace(tracked.params, mirror=True)
             self._close_handle(tracked)
             close_session(self._client, tracked.params.session)
         tracked.needs_restart = False

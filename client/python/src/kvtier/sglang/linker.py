@@ -28,7 +28,7 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCache
 from kvtier._integration.compat import SGLANG_LINKER
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
-from kvtier._integration.sessions import SessionParams, SessionTracker, low_value_retention, may_store
+from kvtier._integration.sessions import SessionParams, SessionTracker, low_value_retention, may_store, wants_mirror
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier.sglang import callers, keys, weights
 from kvtier.sglang.device_pools import DevicePools
@@ -79,7 +79,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         self.forward_stream = forward_stream
         self.pools: dict[Any, Any] = {}  # SGLang transfers only the pools named here
-        self._offloads: deque[tuple[Future[bool], str, bytes]] = deque()  # with their session and chain
+        self._offloads: deque[tuple[Future[bool], SessionParams, bytes]] = deque()  # with their session and chain
         self._transfers: Transfers | None = None  # None if the engine runs without the cache
         if not release.is_usable(type(self), SGLANG_LINKER):
             return
@@ -127,7 +127,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         chain = callers.lookup_chain(_keys_of(transfers))
         self._purges.begin(chain.request)
         hashes = keys.hash_keys(chain.keys)
-        self._record(chain.session, hashes[: chain.first * BLOCK_HASH_BYTES], prompt=hashes)
+        self._record(self._session_of(chain), hashes[: chain.first * BLOCK_HASH_BYTES], prompt=hashes)
         return hashes, chain.first
 
     def select_prefetch_path(
@@ -159,7 +159,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
         def record(_: Future[bool]) -> None:
             if not load.cancelled() and load.result():
-                self._record(chain.session, hashes)
+                self._record(self._session_of(chain), hashes)
 
         load.add_done_callback(record)
         return load
@@ -200,10 +200,10 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             save = self._transfers.save(
                 job_id, self._pages(chain, hashes, transfers), began_after, low_value_retention(chain.fields)
             )
-            self._offloads.append((save, chain.session, hashes if chain.session else b""))
+            self._offloads.append((save, self._session_of(chain), hashes if chain.session else b""))
         except Exception as e:
             log_failure("save", e)
-            self._offloads.append((finished(False), "", b""))
+            self._offloads.append((finished(False), SessionParams(), b""))
         return True
 
     def num_completed_offloads(self) -> int:
@@ -211,20 +211,23 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
     def pop_completed_offload(self) -> bool:
         """Return the oldest offload's result. SGLang asks once all ranks have completed it."""
-        save, session, hashes = self._offloads.popleft()
+        save, params, hashes = self._offloads.popleft()
         if save.result():
-            self._record(session, hashes)
+            self._record(params, hashes)
         return save.result()
 
-    def _record(self, session: str, stored: bytes, prompt: bytes = b"") -> None:
+    def _session_of(self, chain: callers.Chain) -> SessionParams:
+        return SessionParams(chain.session, self._session_retention, mirror=wants_mirror(chain.fields))
+
+    def _record(self, params: SessionParams, stored: bytes, prompt: bytes = b"") -> None:
         """Extend a session to the stored chain, and prefetch its prompt, in the background.
 
         SGLang does not report the end of a request, so each call stands for a request of its own.
         """
-        if not session or self._sessions is None:
+        if not params.session or self._sessions is None:
             return
         try:
-            request = self._sessions.begin(SessionParams(session, self._session_retention), unpack_hashes(prompt))
+            request = self._sessions.begin(params, unpack_hashes(prompt))
             if request is not None:
                 request.saved(0, unpack_hashes(stored))
                 request.end()
