@@ -44,7 +44,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 		switch {
 		case first && ownerOf(rec) == s.cfg.Self && s.records.isOutdated(ctx, rec):
 			// Another node has just closed the session or taken it over.
-			if !s.records.awaitChange(ctx, rec) {
+			if !s.records.awaitChange(ctx, rec, confirmTimeout) {
 				return nil, fmt.Errorf("session %q: the local directory replica is behind; try again: %w",
 					req.GetSession(), paging.ErrUnavailable)
 			}

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -34,7 +35,7 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 	}
 
 	// Only the owner knows the latest append: replicas learn of it after the engine does.
-	for range maxOwnerLookups {
+	for wait := firstOwnerWait; wait <= confirmTimeout; wait *= 2 {
 		owner := ownerOf(rec)
 		if owner == s.cfg.Self || !s.cluster.Reachable(owner) {
 			break
@@ -48,9 +49,9 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 			break // the owner did not respond, so return what is known locally
 		}
 
-		// The recorded owner no longer has the session. Wait for the replica to catch up, and try
-		// again.
-		s.records.awaitChange(ctx, rec)
+		// Either replica may be behind: the recorded owner has lost the session, or has not heard that
+		// it owns it. Only the first case changes the local record, so wait briefly and ask again.
+		s.records.awaitChange(ctx, rec, wait)
 		if rec = s.records.get(fullName); rec == nil {
 			return nil, s.unknownSessionError(fullName)
 		}
@@ -108,8 +109,8 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 	return out, nil
 }
 
-// maxOwnerLookups limits how many owners Get queries when a session keeps moving.
-const maxOwnerLookups = 2
+// firstOwnerWait is the first of Get's waits for two replicas to agree on a session's owner.
+const firstOwnerWait = 2 * time.Millisecond
 
 // getFromOwner forwards a request, in as many calls as its hashes need.
 func (s *Service) getFromOwner(

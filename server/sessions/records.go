@@ -117,8 +117,8 @@ func (v *recordView) awaitEpochAfter(ctx context.Context, fullName string, epoch
 
 // awaitChange waits for the replica to reflect that a session has moved or was closed since rec, and
 // reports whether it does.
-func (v *recordView) awaitChange(ctx context.Context, rec *dirstate.Session) bool {
-	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
+func (v *recordView) awaitChange(ctx context.Context, rec *dirstate.Session, timeout time.Duration) bool {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	_, err := v.await(ctx, rec.GetSession(),
 		func(latest *dirstate.Session) bool { return latest.GetEpoch() != rec.GetEpoch() })

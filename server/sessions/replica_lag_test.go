@@ -2,6 +2,7 @@ package sessions
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -66,14 +67,14 @@ func TestRepeatedAppendToAClosedSession(t *testing.T) {
 	})
 }
 
-// An engine can open a migrated session on the target even if the target's replica lags.
-func TestOpenOnLaggingTarget(t *testing.T) {
-	t.Parallel()
-	setLeaderTargetCut := func(tc *testCluster, isCut bool) {
-		tc.Net.SetCut(0, 2, isCut)
-		tc.Net.SetCut(2, 0, isCut)
-	}
+// setLeaderTargetCut cuts or restores the link between nodes 0 and 2.
+func setLeaderTargetCut(tc *testCluster, isCut bool) {
+	tc.Net.SetCut(0, 2, isCut)
+	tc.Net.SetCut(2, 0, isCut)
+}
 
+// withLaggingTarget migrates session "s" to a node that has not heard of the result when test runs.
+func withLaggingTarget(t *testing.T, test func(t *testing.T, tc *testCluster, source, target *testNode)) {
 	withCluster(t, 3, func(tc *testCluster) {
 		tc.configure = func(c *Config) {
 			c.Logger = slog.New(&migrationStateHook{hook: func(_, s string) {
@@ -98,7 +99,32 @@ func TestOpenOnLaggingTarget(t *testing.T) {
 		if target.svc.records.get("t/s").GetEpoch() != 1 {
 			t.Fatal("test setup: the replica already reflects the migration")
 		}
+		test(t, tc, source, target)
+	})
+}
 
+// The source of a migration asks the new owner again if that has not heard of the migration yet.
+func TestGetFromLaggingTarget(t *testing.T) {
+	t.Parallel()
+	withLaggingTarget(t, func(t *testing.T, tc *testCluster, source, target *testNode) {
+		defer setLeaderTargetCut(tc, false)
+		time.AfterFunc(10*time.Millisecond, func() { // a late NotifyOwner
+			target.svc.records.setProvisional(source.svc.records.get("t/s"))
+		})
+
+		ctx, cancel := context.WithTimeout(t.Context(), confirmTimeout/2)
+		defer cancel()
+		got, err := source.svc.Get(ctx, &kvtierv1.GetSessionRequest{Session: "s", Tenant: "t", Usage: true})
+		if err != nil || len(got.GetSession().GetOwnerUsage()) == 0 {
+			t.Errorf("Get = %v, %v; want the usage that only the owner knows", got, err)
+		}
+	})
+}
+
+// An engine can open a migrated session on the target even if the target's replica lags.
+func TestOpenOnLaggingTarget(t *testing.T) {
+	t.Parallel()
+	withLaggingTarget(t, func(t *testing.T, tc *testCluster, _, target *testNode) {
 		go func() {
 			time.Sleep(2 * replicaLagTimeout)
 			setLeaderTargetCut(tc, false)
