@@ -160,8 +160,12 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	return ctx.Err() == nil
 }
 
-// CapacityBytes returns how much the store holds before it evicts.
-func (s *Store) CapacityBytes() int64 { return s.cfg.BudgetBytes - s.cfg.BudgetBytes/headroomDivisor }
+// CapacityBytes returns the size of the pages that the store holds before it evicts. It leaves room for
+// their tags, because an upload that is slightly too large would evict parts of itself.
+func (s *Store) CapacityBytes() int64 {
+	const tagDivisor = 32 // enough for pages of 1 KiB and more
+	return s.cfg.BudgetBytes - s.cfg.BudgetBytes/headroomDivisor - s.cfg.BudgetBytes/tagDivisor
+}
 
 // Save uploads local blocks, whether or not they were reused, and reports for each whether the store keeps
 // it. The result omits the blocks that have left the node. Save gives up as soon as the store hangs.
