@@ -224,8 +224,42 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 		return false
 	}
 
+	if !d.confirmFollowers(r, replicas, change) {
+		return false
+	}
+
 	// After a leadership transfer, further changes are up to the new leader.
 	return d.makeChange(r, index, change) && change.Kind != placement.TransferLeadership
+}
+
+// confirmFollowers waits for a new response from each follower that a change relies on, and reports
+// whether all of them responded. A follower that has just died still counts as caught up for an
+// election timeout, and a quorum that needs it could not even undo the change.
+func (d *Directory) confirmFollowers(r *replica, replicas []placement.Replica, c placement.Change) bool {
+	if c.Kind == placement.AddReplica || c.Kind == placement.RemoveReplica {
+		return true // non-voters do not affect the quorum
+	}
+
+	decidedAt := time.Now()
+	unconfirmed := func(f placement.Replica) bool {
+		lastContact, _ := r.transport.lastContact(replicaID{f.ID, f.Instance}.raftID())
+		reliedOn := f.CaughtUp && (f.Voter || f.ID == c.Node)
+		return reliedOn && !lastContact.After(decidedAt)
+	}
+
+	for slices.ContainsFunc(replicas, unconfirmed) {
+		// By now the silent follower counts as behind, so the next review plans without it.
+		if time.Since(decidedAt) >= d.cfg.ElectionTimeout {
+			return false
+		}
+
+		select {
+		case <-time.After(contactPollInterval):
+		case <-d.ctx.Done():
+			return false
+		}
+	}
+	return true
 }
 
 // makeChange applies and logs a change, and reports whether it succeeded.

@@ -110,3 +110,36 @@ func TestTwoVotersShrinkToOne(t *testing.T) {
 		tc.propose(t, first, statetest.Join(statetest.NodeID(50), 1, "alone"), time.Second)
 	})
 }
+
+// A drained leader keeps its vote if its only follower has died too recently to count as behind.
+func TestFollowerThatJustDiedGetsNoVote(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc := newCluster(t, 2)
+		first, second := statetest.NodeID(1), statetest.NodeID(2)
+		d := tc.node(first)
+		testutil.EventuallyWithin(t, 10*time.Second, "a second replica",
+			func() bool { return d.Status().Replicas == 2 })
+		time.Sleep(3 * leaderInterval) // it catches up
+
+		tc.setRaftBlocked(second, true) // gossip has not noticed yet
+		for range 10 {
+			if d.RetireVoter(first) {
+				t.Fatal("the only voter is reported as safe to stop")
+			}
+			time.Sleep(leaderInterval / 2)
+			if voters := d.Status().Voters; voters != 1 {
+				t.Fatalf("%d voters, want 1", voters)
+			}
+		}
+		tc.propose(t, first, statetest.Join(statetest.NodeID(50), 1, "alone"), time.Second)
+
+		// The follower takes over once it responds again.
+		tc.setRaftBlocked(second, false)
+		testutil.EventuallyWithin(t, 20*time.Second, "the follower to lead", func() bool {
+			d.RetireVoter(first)
+			leader, _ := d.Leader()
+			return leader == second
+		})
+	})
+}
