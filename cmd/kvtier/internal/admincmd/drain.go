@@ -181,8 +181,9 @@ func drain(
 				return out.JSON(drainOutput(nil, nil))
 			}
 			_, err := fmt.Fprintf(out.W,
-				"node %s is already drained and can be stopped; kvtier undrain %s returns it to service\n", n.Name,
-				n.Name)
+				"node %s is already drained and can be stopped; kvtier undrain %s returns it to service\n"+
+					"blocks written to it since the drain are not saved; to save them, undrain it and drain it again\n",
+				n.Name, n.Name)
 			return err
 		}
 	}
