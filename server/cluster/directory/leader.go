@@ -154,6 +154,9 @@ func (d *Directory) followerStatus(r *replica, l *leaderState, id replicaID) pla
 	return placement.Replica{ID: id.node, Instance: id.instance, BehindFor: time.Since(last)}
 }
 
+// absentTimeouts is the number of election timeouts for which a leader that cannot commit stays isolated.
+const absentTimeouts = 8
+
 // commitTick proposes a tick, which advances the directory's clock and proves that this leader can
 // commit. It reports whether the tick was committed, and isolates the replica if it timed out.
 func (d *Directory) commitTick(r *replica, digest bool) bool {
@@ -168,6 +171,10 @@ func (d *Directory) commitTick(r *replica, digest bool) bool {
 	busy := len(r.restoring) > 0 || r.fsm.reachedIndex.Load() != reached
 	timedOut := err != nil && d.ctx.Err() == nil && ctx.Err() != nil
 	if timedOut && r.raft.State() == raft.Leader && !busy {
+		// It has the longest log and would often win again, so it stays away while the others elect.
+		if len(d.Status().VoterIDs) > 2 {
+			r.absentUntil.Store(new(time.Now().Add(absentTimeouts * d.cfg.ElectionTimeout)))
+		}
 		d.isolate(fmt.Sprintf("stalled disk or network: the leader could not commit within %v", d.cfg.StallTimeout))
 	}
 	return err == nil

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -38,6 +39,8 @@ type replica struct {
 		running int
 		ended   chan struct{} // closed when closing is set and running reaches zero
 	}
+
+	absentUntil atomic.Pointer[time.Time] // see commitTick
 }
 
 // beginCall registers a Raft call. It returns false if the replica is closing.
@@ -305,6 +308,7 @@ func (d *Directory) watchdogLoop() {
 				d.cfg.Dir, d.cfg.StallTimeout))
 		case failure != nil && d.stallReason.Load() == nil:
 			d.isolate(fmt.Sprintf("failing disk: in %s %v", d.cfg.Dir, failure))
+		case r.isAbsent():
 		case d.stallReason.Load() != nil && blockedFor == 0 && !time.Now().Before(nextRestart):
 			// No call is blocked any more, so restart Raft. Back off while restarts do not help.
 			switch {
@@ -318,6 +322,12 @@ func (d *Directory) watchdogLoop() {
 			nextRestart = time.Now().Add(max(delay, reopenCostFactor*d.restart(r)))
 		}
 	}
+}
+
+// isAbsent reports whether the replica has given up the leadership too recently to rejoin.
+func (r *replica) isAbsent() bool {
+	until := r.absentUntil.Load()
+	return until != nil && time.Now().Before(*until)
 }
 
 // limitLogBytes makes Raft take a snapshot once limit bytes have been applied since the last one.
