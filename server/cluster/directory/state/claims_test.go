@@ -169,6 +169,20 @@ func TestPopularBlocks(t *testing.T) {
 	}
 }
 
+// restoredCopy returns the state that a snapshot of s restores.
+func restoredCopy(t *testing.T, s *State) *State {
+	t.Helper()
+	var snapshot bytes.Buffer
+	if err := s.Snapshot().Write(&snapshot); err != nil {
+		t.Fatal(err)
+	}
+	restored, err := Restore(&snapshot, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return restored
+}
+
 // A claim whose parts stay the same can still change, and a snapshot must keep its run.
 func TestRunsAreDigestedAndRestored(t *testing.T) {
 	s, k := stateWithClaims(1), statetest.SpreadKey(0)
@@ -178,15 +192,7 @@ func TestRunsAreDigestedAndRestored(t *testing.T) {
 	want := runs.Claim{Parts: paging.PartsOf(0), Run: runs.Members{{7}}}
 	s.applyChanges(s.nodes[id], AppendChange(nil, k, want))
 
-	var snapshot bytes.Buffer
-	if err := s.Snapshot().Write(&snapshot); err != nil {
-		t.Fatal(err)
-	}
-	restored, err := Restore(&snapshot, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-
+	restored := restoredCopy(t, s)
 	after, _ := restored.Digests(id)
 	bucket, digest := ClaimDigest(k, want)
 	if got := restored.ClaimOf(id, k); got != want || after[bucket] != digest || digest == before[bucket] {
@@ -226,15 +232,7 @@ func TestBlocksInsideRunsAreFound(t *testing.T) {
 		}
 	}
 
-	var snapshot bytes.Buffer
-	if err := s.Snapshot().Write(&snapshot); err != nil {
-		t.Fatal(err)
-	}
-	restored, err := Restore(&snapshot, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-
+	restored := restoredCopy(t, s)
 	want, listed := map[ids.BlockKey]int{}, slices.Concat(slices.Collect(maps.Values(model))...)
 	for _, k := range listed {
 		want[k]++
