@@ -1033,7 +1033,18 @@ func testStoreTakesTheLastNode(t *testing.T, s *testStore) {
 	}
 	session.Close()
 
-	n.drain(t, kvtierv1.PlanState_PLAN_STATE_DONE, "1 session stayed on the node; 48 blocks went to the object store")
+	// Neither the plan nor the result reads like a failure.
+	must(n.a.Drain(t.Context(), "only", admin.PlanOptions{}, true, /* dryRun */
+		func(p *kvtierv1.PlanProposal, _ *kvtierv1.PlanStatus) {
+			isLost := func(u *kvtierv1.UnplacedData) bool { return !u.ToObjectStore }
+			if len(p.GetUnplaced()) != 2 || slices.ContainsFunc(p.GetUnplaced(), isLost) {
+				t.Errorf("got %v, want the session and the other blocks to go to the store", p)
+			}
+		}))
+	const want = "1 session stayed on the node; 48 blocks went to the object store"
+	if got := n.drain(t, kvtierv1.PlanState_PLAN_STATE_DONE, want).GetReason(); got != want {
+		t.Errorf("the drain reports %q, want only %q", got, want)
+	}
 	n.stop(t)
 
 	n, _ = s.startCluster(t, 2)

@@ -3926,7 +3926,9 @@ type UnplacedData struct {
 	// Bytes.
 	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// A one-line reason.
-	Reason        string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The drain saves the blocks in the object store instead, and can still complete.
+	ToObjectStore bool `protobuf:"varint,5,opt,name=to_object_store,json=toObjectStore,proto3" json:"to_object_store,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3987,6 +3989,13 @@ func (x *UnplacedData) GetReason() string {
 		return x.Reason
 	}
 	return ""
+}
+
+func (x *UnplacedData) GetToObjectStore() bool {
+	if x != nil {
+		return x.ToObjectStore
+	}
+	return false
 }
 
 // PlanProposal is a plan that has not been started.
@@ -6879,12 +6888,13 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\thbm_bytes\x18\x02 \x01(\x04R\bhbmBytes\x12\x1b\n" +
 	"\tram_bytes\x18\x03 \x01(\x04R\bramBytes\x12\x1d\n" +
 	"\n" +
-	"nvme_bytes\x18\x04 \x01(\x04R\tnvmeBytes\"j\n" +
+	"nvme_bytes\x18\x04 \x01(\x04R\tnvmeBytes\"\x92\x01\n" +
 	"\fUnplacedData\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\fR\x04node\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xdc\x01\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12&\n" +
+	"\x0fto_object_store\x18\x05 \x01(\bR\rtoObjectStore\"\xdc\x01\n" +
 	"\fPlanProposal\x12,\n" +
 	"\x05steps\x18\x01 \x03(\v2\x16.kvtier.v1.PlannedStepR\x05steps\x123\n" +
 	"\bunplaced\x18\x02 \x03(\v2\x17.kvtier.v1.UnplacedDataR\bunplaced\x12\x1c\n" +

@@ -29,7 +29,8 @@ func PlanDrain(u *Usage, nodes []ids.NodeID, o Options) (*Plan, error) {
 		l.nodes[i].isTarget = false
 	}
 
-	if !o.HasObjectStore && !slices.ContainsFunc(l.nodes, func(e nodeEntry) bool { return e.isTarget }) {
+	hasTarget := slices.ContainsFunc(l.nodes, func(e nodeEntry) bool { return e.isTarget })
+	if !hasTarget && !o.HasObjectStore {
 		return nil, fmt.Errorf("drain of %s: no live node would remain to take %d sessions: %w",
 			joinNodeNames(l, drained), countSessionsOn(l, drained), ErrNoTarget)
 	}
@@ -47,9 +48,12 @@ func PlanDrain(u *Usage, nodes []ids.NodeID, o Options) (*Plan, error) {
 		}
 	}
 
-	if o.HasObjectStore {
-		for i := range d.plan.Unplaced {
-			d.plan.Unplaced[i].Reason += "; the object store takes blocks, but no sessions"
+	// The store takes a session's blocks only from the last node. Elsewhere the session has to move.
+	for i := range d.plan.Unplaced {
+		u := &d.plan.Unplaced[i]
+		u.ToObjectStore = o.HasObjectStore && (u.Session == "" || !hasTarget)
+		if !hasTarget {
+			u.Reason = "this is the last node in service"
 		}
 	}
 	d.plan.estimateDuration(l)

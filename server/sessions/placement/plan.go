@@ -55,6 +55,8 @@ type UnplacedData struct {
 	Node    ids.NodeID
 	Bytes   int64
 	Reason  string // one line
+
+	ToObjectStore bool // its blocks are uploaded instead
 }
 
 // estimateDuration sets ExpectedDuration to the transfer time of the busiest node.

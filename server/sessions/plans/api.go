@@ -129,10 +129,11 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 	for i := range p.Unplaced {
 		u := &p.Unplaced[i]
 		out.Unplaced = append(out.Unplaced, &kvtierv1.UnplacedData{
-			Session: string(u.Session),
-			Node:    bytes.Clone(u.Node[:]),
-			Bytes:   uint64(u.Bytes),
-			Reason:  u.Reason,
+			Session:       string(u.Session),
+			Node:          bytes.Clone(u.Node[:]),
+			Bytes:         uint64(u.Bytes),
+			Reason:        u.Reason,
+			ToObjectStore: u.ToObjectStore,
 		})
 	}
 	return out

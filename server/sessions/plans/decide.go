@@ -74,7 +74,9 @@ type sessionCount struct {
 	// onlyStoreIsLeft means that there is an object store, and no node is up. The node's sessions then
 	// count as staying instead of owned, and their blocks are uploaded like any others.
 	onlyStoreIsLeft bool
-	staying         int
+	// isLastNode means that all other nodes are drained, so that none needs the directory any more.
+	isLastNode bool
+	staying    int
 }
 
 // decision is the output of decide.

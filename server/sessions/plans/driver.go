@@ -205,8 +205,8 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 		}
 
 		// There is no time left to wait for the vote, or no node to take it. Finish the drain anyway,
-		// but warn the operator.
-		if !retired {
+		// but warn the operator if other nodes depend on it.
+		if !retired && !d.blockingCount.isLastNode {
 			change.Reason = strings.TrimSuffix(
 				"stopping the node now may lose the directory's quorum (see kvtier nodes); "+change.Reason, "; ")
 		}
@@ -372,9 +372,13 @@ func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
 func (r *Runner) countSessions(node ids.NodeID, ignoreOwnerDown bool) (n sessionCount) {
 	states := map[ids.NodeID]kvtierv1.NodeState{}
 	upNodes := 0
+	n.isLastNode = true
 	r.directory().Read(func(s *dirstate.State) {
 		for _, rec := range s.Nodes() {
 			states[rec.ID] = rec.State
+			if rec.ID != node && rec.State != kvtierv1.NodeState_NODE_STATE_LEFT {
+				n.isLastNode = false
+			}
 			if rec.State == nodeUp {
 				upNodes++
 			}

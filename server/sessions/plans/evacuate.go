@@ -257,9 +257,11 @@ func (e *evacuation) run(ctx context.Context) {
 	}
 
 	if len(remaining) > 0 && e.r.cfg.ObjectStore != nil {
-		var outcome string
-		remaining, outcome = e.upload(ctx, remaining)
-		reason = outcome + "; " + reason
+		// Why the other nodes did not take the blocks matters only if the store does not either.
+		peersReason := reason
+		if remaining, reason = e.upload(ctx, remaining); len(remaining) > 0 {
+			reason += "; " + peersReason
+		}
 		e.reportRemaining(remaining)
 	}
 

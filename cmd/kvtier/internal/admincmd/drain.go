@@ -236,7 +236,7 @@ func reportPlanResult(out *cli.Output, p *kvtierv1.PlanStatus) error {
 	}
 	if !out.IsJSON() {
 		elapsed := time.Duration(record.EndedUnixMs-record.StartedUnixMs) * time.Millisecond
-		fmt.Fprintf(out.W, "%s: done in %s: %s moved, %s copied\n", name, elapsed.Round(time.Second),
+		fmt.Fprintf(out.W, "%s: done in %s: %s moved, %s copied between nodes\n", name, elapsed.Round(time.Second),
 			units.Count(int(record.MigratedSessions), "session"), units.FormatBytes(int64(record.CopiedBytes)))
 		if record.Reason != "" {
 			fmt.Fprintln(out.W, record.Reason)
@@ -269,6 +269,8 @@ func printProposal(out *cli.Output, p *kvtierv1.PlanProposal, nodes nodeList) {
 	switch {
 	case len(p.Steps) == 0 && hasUnreportedNode:
 		fmt.Fprintln(out.W, "plan: no known data to move")
+	case len(p.Steps) == 0 && len(p.Unplaced) > 0: // the lines below say what happens instead
+		fmt.Fprintln(out.W, "plan: nothing moves to other nodes")
 	case len(p.Steps) == 0:
 		fmt.Fprintln(out.W, "plan: nothing to move")
 	default:
@@ -320,7 +322,12 @@ func printProposal(out *cli.Output, p *kvtierv1.PlanProposal, nodes nodeList) {
 			fmt.Fprintln(out.W, u.Reason)
 			continue
 		}
-		fmt.Fprintf(out.W, "not placed: %s (%s): %s\n", subject, units.FormatBytes(int64(u.Bytes)), u.Reason)
+
+		outcome := "not placed"
+		if u.ToObjectStore {
+			outcome = "to the object store"
+		}
+		fmt.Fprintf(out.W, "%s: %s (%s): %s\n", outcome, subject, units.FormatBytes(int64(u.Bytes)), u.Reason)
 	}
 
 	if p.Truncated {
