@@ -22,23 +22,35 @@ import (
 // slowSnapshots delays reading the first snapshot that is opened.
 type slowSnapshots struct {
 	raft.SnapshotStore
-	delay atomic.Int64 // a time.Duration
+	delay  atomic.Int64 // a time.Duration
+	opened atomic.Int64
+}
+
+// delayNextSnapshot makes the next snapshot slow to read. The node must be down.
+func (s *testDisk) delayNextSnapshot(delay time.Duration) *slowSnapshots {
+	slow := &slowSnapshots{SnapshotStore: s.snapshots}
+	slow.delay.Store(int64(delay))
+	s.snapshots = slow
+	return slow
 }
 
 func (s *slowSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+	s.opened.Add(1)
 	meta, r, err := s.SnapshotStore.Open(id)
 	return meta, &slowReader{r, time.Duration(s.delay.Swap(0))}, err
 }
 
-// slowReader delays the first read.
+// slowReader returns one byte every five seconds, until its delay is used up.
 type slowReader struct {
 	io.ReadCloser
 	delay time.Duration
 }
 
 func (r *slowReader) Read(b []byte) (int, error) {
-	time.Sleep(r.delay)
-	r.delay = 0
+	if step := min(r.delay, 5*time.Second); step > 0 {
+		time.Sleep(step)
+		r.delay, b = r.delay-step, b[:1]
+	}
 	return r.ReadCloser.Read(b)
 }
 
@@ -56,9 +68,7 @@ func TestLongRestore(t *testing.T) {
 				oldLeader := tc.leader(t, 5*time.Second)
 				leader := nodeAfter(oldLeader)
 				tc.kill(t, leader)
-				slow := &slowSnapshots{SnapshotStore: tc.disk(leader).snapshots}
-				slow.delay.Store(int64(5 * time.Second))
-				tc.disk(leader).snapshots = slow
+				tc.disk(leader).delayNextSnapshot(5 * time.Second)
 				tc.start(t, leader, joinExisting)
 				tc.awaitVoters(t, 3)
 				tc.awaitSameState(t, 5*time.Second)

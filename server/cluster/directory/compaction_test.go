@@ -1,6 +1,7 @@
 package directory
 
 import (
+	"errors"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -15,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
-// A follower that has fallen behind the retained log catches up from a snapshot.
+// A follower that has fallen behind the retained log catches up from one snapshot, even if that is slow to load.
 func TestFollowerFarBehindCatchesUp(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -33,25 +34,39 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 
 		// Write more entries than the leader retains, and compact its log.
 		const writers, entries = 64, trailingLogs + 1000
-		var done sync.WaitGroup
-		for i := range writers {
-			done.Go(func() {
-				for n := range entries / writers {
-					tc.propose(t, leader, statetest.Join(statetest.NodeID(100+i), uint64(n+1), "n"), 10*time.Second)
-				}
-			})
+		writeAndCompact := func(round int) {
+			var done sync.WaitGroup
+			for i := range writers {
+				done.Go(func() {
+					for n := range entries / writers {
+						join := statetest.Join(statetest.NodeID(100+i), uint64(round*entries+n+1), "n")
+						tc.propose(t, leader, join, 10*time.Second)
+					}
+				})
+			}
+
+			done.Wait()
+			if err := tc.node(leader).current.Load().raft.Snapshot().Error(); err != nil {
+				t.Fatal(err)
+			}
 		}
 
-		done.Wait()
-		if err := tc.node(leader).current.Load().raft.Snapshot().Error(); err != nil {
-			t.Fatal(err)
-		}
+		writeAndCompact(0)
 		if first, err := tc.disk(leader).FirstIndex(); err != nil || first < 500 {
 			t.Fatalf("the leader's log starts at %d (%v) and was not compacted", first, err)
 		}
 
+		// The same happens again while the follower loads the snapshot.
+		slow := tc.disk(offline).delayNextSnapshot(rpcTimeout / 2) // only a large snapshot may take longer
 		tc.start(t, offline, joinExisting)
-		tc.awaitSameState(t, 10*time.Second)
+		testutil.EventuallyWithin(t, time.Minute, "a snapshot to arrive", func() bool { return slow.opened.Load() > 0 })
+		time.Sleep(2 * watchdogInterval)
+		writeAndCompact(1)
+		tc.awaitSameState(t, time.Minute)
+		if n := slow.opened.Load(); n != 1 {
+			t.Errorf("the follower loaded %d snapshots, want 1", n)
+		}
+
 		snapshots, err := tc.disk(offline).snapshots.List()
 		if err != nil || len(snapshots) == 0 || snapshots[0].Index < 500 {
 			t.Fatalf("the follower caught up without a snapshot: %+v, %v", snapshots, err)
@@ -65,6 +80,38 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 		}
 		tc.propose(t, offline, statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
 		tc.awaitSameState(t, 10*time.Second)
+
+		testutil.EventuallyWithin(t, time.Minute, "compaction to resume", func() bool {
+			return tc.node(leader).current.Load().raft.ReloadableConfig().TrailingLogs == trailingLogs
+		})
+	})
+}
+
+// A snapshot may take longer than OpenTimeout to load, as long as the disk responds.
+func TestOpenWaitsForALargeSnapshot(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc, id := newCluster(t, 1), statetest.NodeID(1)
+		tc.propose(t, id, statetest.Join(statetest.NodeID(50), 1, "n"), 5*time.Second)
+		if err := tc.node(id).current.Load().raft.Snapshot().Error(); err != nil {
+			t.Fatal(err)
+		}
+
+		tc.kill(t, id)
+		tc.disk(id).delayNextSnapshot(3 * time.Minute)
+		tc.start(t, id, joinExisting)
+
+		// A disk that hangs in the middle of a snapshot still fails the start.
+		tc.kill(t, id)
+		tc.disk(id).delayNextSnapshot(5 * time.Second)
+		_, err := Open(Config{
+			ID: id, Peers: tc.nodes[id], OpenTimeout: time.Second,
+			OpenStores: func(string) (*Stores, error) { return tc.disk(id).open() },
+		})
+		if !errors.Is(err, paging.ErrIO) {
+			t.Errorf("got %v, want ErrIO", err)
+		}
+		time.Sleep(time.Minute) // for the abandoned replica to close
 	})
 }
 

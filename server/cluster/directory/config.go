@@ -55,7 +55,8 @@ type Config struct {
 	// StallTimeout is how long a log write or a commit may take before the replica stops
 	// exchanging Raft messages. The default is eight election timeouts, and at least 2 s.
 	StallTimeout time.Duration
-	// OpenTimeout limits opening the log and loading the last snapshot. The default is 1 minute.
+	// OpenTimeout is how long Open may go without reading from the last snapshot, which takes minutes
+	// to load in a large cluster. The default is 1 minute.
 	OpenTimeout time.Duration
 	// ReplaceAfter is how long a voter must be unreachable before it is replaced. The default is
 	// 10 s.

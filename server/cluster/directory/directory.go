@@ -44,11 +44,12 @@ type Directory struct {
 	failed      atomic.Pointer[error]  // a permanent failure, if any
 
 	// Integrity checks and repair.
-	checkpoints chan checkpoint        // from the state machine to digestLoop
-	digestNanos atomic.Int64           // how long the last digest took to compute
-	dispute     atomic.Pointer[string] // see Status.StateMismatch
-	damage      atomic.Pointer[damage] // set from detection until the new replica has caught up
-	rebuilds    atomic.Int64
+	checkpoints  chan checkpoint        // from the state machine to digestLoop
+	snapshotRead chan struct{}          // holds a token at each read from a snapshot
+	digestNanos  atomic.Int64           // how long the last digest took to compute
+	dispute      atomic.Pointer[string] // see Status.StateMismatch
+	damage       atomic.Pointer[damage] // set from detection until the new replica has caught up
+	rebuilds     atomic.Int64
 
 	freshness   freshness
 	hadLeaderAt atomic.Pointer[time.Time] // when a leader was last known
@@ -74,6 +75,7 @@ func Open(cfg Config) (*Directory, error) {
 		log:             cfg.Logger,
 		raftCallPermits: make(chan struct{}, maxProposals),
 		feed:            newSessionFeed(),
+		snapshotRead:    make(chan struct{}, 1),
 	}
 	d.freshness.started = time.Now()
 	d.nodeGate.contendedLimit = contendedLimitOnNode

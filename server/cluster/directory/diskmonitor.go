@@ -158,6 +158,7 @@ type monitoredSnapshots struct {
 	raft.SnapshotStore
 	disk *diskMonitor
 	fsm  *fsm
+	read chan<- struct{} // see notifyingReader
 }
 
 // Open implements raft.SnapshotStore.
@@ -166,7 +167,7 @@ func (s monitoredSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, 
 	switch {
 	case err == nil:
 		s.fsm.snapshotIndex.Store(meta.Index)
-		return meta, r, nil
+		return meta, notifyingReader{r, s.read}, nil
 	case !s.fsm.started.Load():
 		s.fsm.restoreErr = err // Raft only logs it
 		return nil, nil, err
@@ -175,4 +176,19 @@ func (s monitoredSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, 
 	}
 	_ = s.disk.fail(err)
 	return &raft.SnapshotMeta{ID: id}, io.NopCloser(strings.NewReader("")), nil
+}
+
+// notifyingReader puts a token in a channel before each read, unless the channel is full.
+type notifyingReader struct {
+	io.ReadCloser
+	read chan<- struct{}
+}
+
+// Read implements io.Reader.
+func (r notifyingReader) Read(p []byte) (int, error) {
+	select {
+	case r.read <- struct{}{}:
+	default:
+	}
+	return r.ReadCloser.Read(p)
 }

@@ -3,6 +3,7 @@ package directory
 import (
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -105,13 +106,17 @@ func (d *Directory) openWithTimeout(bootstrap bool) (*replica, error) {
 	timer := time.NewTimer(d.cfg.OpenTimeout)
 	defer timer.Stop()
 
-	select {
-	case o := <-done:
-		return o.r, o.err
-	case <-timer.C:
-		close(abandoned)
-		return nil, fmt.Errorf("directory: opening %s timed out after %v because the disk is not responding; %s: %w",
-			d.cfg.Dir, d.cfg.OpenTimeout, diskAdvice, paging.ErrIO)
+	for {
+		select {
+		case o := <-done:
+			return o.r, o.err
+		case <-d.snapshotRead:
+			timer.Reset(d.cfg.OpenTimeout)
+		case <-timer.C:
+			close(abandoned)
+			return nil, fmt.Errorf("directory: opening %s failed because the disk has not responded for %v; %s: %w",
+				d.cfg.Dir, d.cfg.OpenTimeout, diskAdvice, paging.ErrIO)
+		}
 	}
 }
 
@@ -193,7 +198,7 @@ func (d *Directory) start(r *replica, bootstrap bool) error {
 	conf := d.cfg.raftConfig(r.id)
 	log := &logCache{monitoredLog: monitoredLog{r.stores.Log, r.disk}}
 	stable := monitoredStable{r.stores.Stable, r.disk}
-	snapshots := monitoredSnapshots{r.stores.Snapshots, r.disk, r.fsm}
+	snapshots := monitoredSnapshots{r.stores.Snapshots, r.disk, r.fsm, d.snapshotRead}
 
 	// Bootstrap only empty storage, so that a restart with the same setting keeps the existing log.
 	if bootstrap {
@@ -352,6 +357,13 @@ func (r *replica) limitLogBytes(limit int64) error {
 	// kept.
 	if size >= limit || entries >= trailingLogs {
 		conf.TrailingLogs = uint64(min(trailingLogs, max(1, limit/2*entries/size)))
+	}
+
+	// A follower that loads a snapshot needs every entry after it. Without them it would be sent the next
+	// snapshot, and in a busy cluster never catch up.
+	conf.TrailingLogs = min(conf.TrailingLogs, trailingLogs)
+	if r.transport.isFollowerCatchingUp() {
+		conf.TrailingLogs = math.MaxUint64
 	}
 
 	if conf == current {

@@ -31,6 +31,7 @@ type raftTransport struct {
 	isolated atomic.Bool
 	start    time.Time
 	contacts sync.Map // raft.ServerID -> *contact
+	catchUps sync.Map // raft.ServerID -> time.Time; see isFollowerCatchingUp
 	consumer chan raft.RPC
 	done     chan struct{}
 	receiver sync.WaitGroup
@@ -243,7 +244,31 @@ func (t *raftTransport) InstallSnapshot(
 	if t.isolated.Load() {
 		return errIsolated
 	}
-	return t.NetworkTransport.InstallSnapshot(id, to, args, resp, data)
+
+	start := time.Now()
+	t.catchUps.Store(id, start.Add(maxCatchUp))
+	err := t.NetworkTransport.InstallSnapshot(id, to, args, resp, data)
+	if err != nil || !resp.Success {
+		t.catchUps.Delete(id)
+		return err
+	}
+
+	// The follower gets as long again for the entries that were committed in the meantime.
+	t.catchUps.Store(id, start.Add(min(2*time.Since(start), maxCatchUp)))
+	return nil
+}
+
+// maxCatchUp limits how long one snapshot transfer keeps the leader from compacting its log.
+const maxCatchUp = 20 * time.Minute
+
+// isFollowerCatchingUp reports whether a follower is loading a snapshot, or the entries after one.
+func (t *raftTransport) isFollowerCatchingUp() bool {
+	for _, until := range t.catchUps.Range {
+		if time.Now().Before(until.(time.Time)) {
+			return true
+		}
+	}
+	return false
 }
 
 // Close implements raft.WithClose. It is idempotent.

@@ -256,7 +256,7 @@ func (c *Config) NodeName() string {
 const (
 	// DefaultElectionTimeout suits nodes in one data centre.
 	DefaultElectionTimeout = 250 * time.Millisecond
-	// DefaultMaxClaims is the default claim budget, which takes about 2.7 GiB when it is full.
+	// DefaultMaxClaims is the default claim budget, which takes about 10 GiB when it is full.
 	DefaultMaxClaims = 16 << 20
 	// DefaultPeerTimeout detects a broken peer within 2 s.
 	DefaultPeerTimeout = 1200 * time.Millisecond

@@ -112,7 +112,7 @@ spec:
           startupProbe:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 2
-            failureThreshold: 150
+            failureThreshold: 450  # 15 minutes; a large cluster's directory takes several to load
           livenessProbe:
             httpGet: {path: /healthz, port: metrics}
             timeoutSeconds: 5
