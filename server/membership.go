@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/member"
 	"github.com/kvtier/kvtier/server/cluster/peer"
@@ -68,7 +69,7 @@ func (m *membership) open(j *joiner, tiers *tierSet) (err error) {
 // start writes the cluster record (the file that stores the cluster's ID and peer addresses) and
 // starts this node as a member of that cluster. port is the peer port if it is already open, and
 // rpcAddr is the address of the gRPC TCP listener, if any.
-func (m *membership) start(port *peer.Mux, tiers *tierSet, rpcAddr net.Addr) (err error) {
+func (m *membership) start(port *peer.Mux, tiers *tierSet, accounts *auth.Accounts, rpcAddr net.Addr) (err error) {
 	j := m.joiner
 	firstStart := !j.dir.Has(datadir.ClusterFile)
 	if err := j.dir.WriteCluster(j.record.Cluster, j.record.Peers); err != nil {
@@ -85,7 +86,7 @@ func (m *membership) start(port *peer.Mux, tiers *tierSet, rpcAddr net.Addr) (er
 		}
 	}()
 
-	m.cluster, err = m.newClusterNode(port, tiers, rpcAddr)
+	m.cluster, err = m.newClusterNode(port, tiers, accounts, rpcAddr)
 	if _, ok := errors.AsType[*cluster.DuplicateNodeIDError](err); ok {
 		return j.explainDuplicateID(err)
 	}
@@ -113,7 +114,12 @@ func (m *membership) initCluster(
 }
 
 // newClusterNode configures gossip and creates the cluster node, without starting it.
-func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcAddr net.Addr) (*cluster.Node, error) {
+func (m *membership) newClusterNode(
+	port *peer.Mux,
+	tiers *tierSet,
+	accounts *auth.Accounts,
+	rpcAddr net.Addr,
+) (*cluster.Node, error) {
 	j := m.joiner
 	gossip := member.Config{
 		ID:          j.identity.Node,
@@ -157,6 +163,7 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcAddr net.
 		OnPull:             tiers.presence.Suspend,
 		MigrationBandwidth: int64(j.cfg.MigrationBandwidth),
 		SpillBandwidth:     int64(j.cfg.SpillBandwidth),
+		AdmitsTenant:       accounts.Admits,
 		ElectionTimeout:    j.cfg.ElectionTimeout,
 		PeerTimeout:        j.cfg.PeerTimeout,
 		PeerConnections:    j.cfg.PeerConnections,

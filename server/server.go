@@ -284,7 +284,7 @@ func (s *Server) findCluster(ctx context.Context) error {
 // startClusterMember starts the node as a member of the cluster in the joiner's record, along with
 // the background workers that a member needs. port is the peer port if it is already open.
 func (s *Server) startClusterMember(ctx context.Context, port *peer.Mux) error {
-	if err := s.member.start(port, &s.tiers, s.Addr()); err != nil {
+	if err := s.member.start(port, &s.tiers, s.accounts, s.Addr()); err != nil {
 		return datadir.WithRemediation(s.cfg.Dir, err)
 	}
 

@@ -53,6 +53,8 @@ type accountTable struct {
 	byToken map[[sha256.Size]byte]Caller
 }
 
+func (t *accountTable) admits(tenant string) bool { return t.open || t.tenants[tenant] }
+
 // NewAccounts builds the credential table. Without accounts, it is open: every caller belongs to
 // DefaultTenant. Root and owner, the UID that owns the Unix socket, may always use the AdminService
 // where their UID is trusted.
@@ -97,6 +99,9 @@ func (a *Accounts) set(accounts []Account, open bool) {
 
 // IsOpen reports whether callers without credentials belong to DefaultTenant.
 func (a *Accounts) IsOpen() bool { return a.table.Load().open }
+
+// Admits reports whether a tenant may use this node. An open node admits every tenant.
+func (a *Accounts) Admits(tenant string) bool { return a.table.Load().admits(tenant) }
 
 // Revoked reports whether creds no longer grant the rights that they granted to original.
 func (a *Accounts) Revoked(creds Credentials, original Caller) bool {
@@ -144,7 +149,7 @@ func (a *Accounts) connectionCaller(t *accountTable, creds Credentials) (c Calle
 	case id.Kind == Node:
 		return Caller{Node: id.Name}, nil
 	case id.Kind == Client:
-		if id.Tenant != "" && !t.open && !t.tenants[id.Tenant] {
+		if id.Tenant != "" && !t.admits(id.Tenant) {
 			return Caller{}, denied("the certificate's tenant %q is not configured on this node", id.Tenant)
 		}
 		role, err := ParseRole(id.Role)

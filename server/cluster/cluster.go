@@ -98,6 +98,8 @@ type Config struct {
 	// SpillBandwidth limits the blocks that this node spills to peers, in bytes per second. With 0, it
 	// neither spills nor accepts spills.
 	SpillBandwidth int64
+	// AdmitsTenant, if set, reports whether peers may spill a tenant's blocks to this node.
+	AdmitsTenant func(tenant string) bool
 
 	// MaxClaims limits the directory's claims, its records that a node stores a block.
 	MaxClaims int64

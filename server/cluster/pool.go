@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 	"math"
@@ -16,6 +17,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/internal/loglimit"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -35,6 +37,8 @@ const (
 	refusalDivisor = 8
 	minPause       = 10 * time.Millisecond
 	maxPause       = 10 * time.Second // also the pause after an error
+
+	denialLogInterval = 10 * time.Minute
 )
 
 // PoolMetrics counts what a node has done to pool its capacity.
@@ -57,6 +61,7 @@ type pool struct {
 	childTakers map[paging.BlockHash]ids.NodeID // by block, the peer that was offered its child
 	nextHolder  int                             // round-robin positions
 	nextTaker   int
+	denials     loglimit.Limiter // by tenant
 
 	mu      sync.Mutex
 	metrics PoolMetrics
@@ -71,6 +76,7 @@ type pauseKey struct {
 
 func newPool(n *Node, bandwidth int64) *pool {
 	p := &pool{node: n, pausedUntil: map[pauseKey]time.Time{}, childTakers: map[paging.BlockHash]ids.NodeID{}}
+	p.denials.Interval = denialLogInterval
 	p.bandwidth.Store(bandwidth)
 	p.limiter = NewDynamicLimiter(p.bandwidth.Load)
 	return p
@@ -299,7 +305,7 @@ func (p *pool) offer(
 	resp, err := p.node.Peer(to).OfferBlocks(ctx, encodeOffer(&o, spill))
 	if err != nil {
 		p.count(&p.metrics.FailedOffers, 1)
-		p.node.log.Debug("could not offer blocks to a peer", "peer", to.Short(), "error", err)
+		p.logFailure(to, o.Namespace.Tenant, err)
 
 		// A peer that answers with an error may still serve other tenants.
 		key := pauseKey{node: to}
@@ -330,6 +336,15 @@ func (p *pool) offer(
 		p.pausedUntil[pauseKey{to, o.Namespace.Tenant}] = time.Now().Add(pause)
 	}
 	return refused
+}
+
+// logFailure logs a failed offer. Only a denial needs the operator; the link monitor reports failing peers.
+func (p *pool) logFailure(to ids.NodeID, tenant string, err error) {
+	if !errors.Is(err, paging.ErrDenied) {
+		p.node.log.Debug("could not offer blocks to a peer", "peer", to.Short(), "error", err)
+	} else if _, allowed := p.denials.Allow(tenant, time.Now()); allowed {
+		p.node.log.Warn("a peer refuses a tenant's spills", "peer", to.Short(), "error", err)
+	}
 }
 
 // encodeOffer returns the request that makes an offer.
@@ -399,15 +414,25 @@ func (s peerService) OfferBlocks(
 	req *kvtierv1.OfferBlocksRequest,
 ) (*kvtierv1.OfferBlocksResponse, error) {
 	n, source, resp := s.node, peer.Caller(ctx), &kvtierv1.OfferBlocksResponse{}
-	if n.tier.Load() == nil {
+	h := n.tier.Load()
+	if h == nil {
 		return nil, errStarting
 	}
 	if !n.isInPool() || (req.GetSpill() && n.SpillBandwidth() == 0) {
 		return resp, nil
 	}
 
-	h, ns, err := s.registerNamespace(req.GetNamespace())
+	// A tenant that is not configured here has no quota, and would take space from those that are. Check
+	// before registering its namespace, which would already give it a share.
+	ns, err := paging.DecodeNamespace(req.GetNamespace())
 	if err != nil {
+		return nil, err
+	}
+	if admits := n.cfg.AdmitsTenant; req.GetSpill() && admits != nil && !admits(ns.Tenant) {
+		return nil, fmt.Errorf("tenant %q is not configured on node %s; add it there to use that node's capacity: %w",
+			ns.Tenant, n.cfg.Name, paging.ErrDenied)
+	}
+	if _, err := h.RegisterNamespace(ns); err != nil {
 		return nil, err
 	}
 	o, err := decodeOffer(ns, req)
