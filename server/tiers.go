@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/changefeed"
@@ -107,8 +108,9 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 	if t.store != nil {
 		store = t.store.Carrier()
 	}
+	var runTableBytes int64
 	if peers != nil {
-		remote = peers
+		remote, runTableBytes = peers, runs.TableBytesPerBlock
 	} else if store != nil {
 		if t.storeOnly, err = transport.Open(transport.Config{Store: t.store.Carrier()}); err != nil {
 			return err
@@ -117,22 +119,23 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 	}
 
 	t.hier, err = tier.Open(ctx, tier.Config{
-		Arena:         t.ram,
-		Disks:         t.disks.Configs(),
-		Devices:       devices,
-		Peers:         remote,
-		Store:         store,
-		TrackChanges:  true,
-		RAMPolicy:     t.cfg.Policy,
-		DiskPolicy:    t.cfg.Policy,
-		Learned:       t.readLearned(),
-		Quotas:        t.cfg.Quotas(),
-		MaxPageBytes:  t.ram.MaxPageBytes(),
-		MaxIndexBytes: int64(t.cfg.IndexBytes),
-		PrefillRate:   float64(t.cfg.PrefillRate),
-		FlushDelay:    t.cfg.FlushAfter,
-		Logger:        t.opts.Logger,
-		LoadStarted:   t.opts.LoadStarted,
+		Arena:              t.ram,
+		Disks:              t.disks.Configs(),
+		Devices:            devices,
+		Peers:              remote,
+		Store:              store,
+		TrackChanges:       true,
+		RAMPolicy:          t.cfg.Policy,
+		DiskPolicy:         t.cfg.Policy,
+		Learned:            t.readLearned(),
+		Quotas:             t.cfg.Quotas(),
+		MaxPageBytes:       t.ram.MaxPageBytes(),
+		MaxIndexBytes:      int64(t.cfg.IndexBytes),
+		ExtraBytesPerBlock: runTableBytes,
+		PrefillRate:        float64(t.cfg.PrefillRate),
+		FlushDelay:         t.cfg.FlushAfter,
+		Logger:             t.opts.Logger,
+		LoadStarted:        t.opts.LoadStarted,
 	})
 	if err != nil {
 		return fmt.Errorf("tiers: %w", err)

@@ -43,6 +43,7 @@ type catalog struct {
 // newCatalog creates an empty catalog with one level for each tier in cfg.
 func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 	c := &catalog{index: newIndex(), disks: newDiskSet(cfg.Disks), metrics: metrics}
+	c.index.extraBytes = cfg.ExtraBytesPerBlock
 	c.changes = changeLog{enabled: cfg.TrackChanges, signal: make(chan struct{}, 1)}
 	c.index.onLink = c.blockLinked
 	c.pool.signal = make(chan struct{}, 1)

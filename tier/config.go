@@ -40,6 +40,8 @@ type Config struct {
 	// MaxIndexBytes limits the memory of the index; see IndexBytesPerBlock. At the limit, new blocks
 	// evict old ones even if the tiers have space. 0 means unlimited.
 	MaxIndexBytes int64
+	// ExtraBytesPerBlock is what each block also counts against MaxIndexBytes, for the caller's record of it.
+	ExtraBytesPerBlock int64
 
 	// FlushDelay is the age at which an unused dirty block is written to disk while RAM is less than
 	// half full (default: 10 s).

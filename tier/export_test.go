@@ -28,7 +28,7 @@ func (h *Hierarchy) CheckInvariants() {
 	for _, b := range blocks {
 		n := c.index.namespaceOf(b)
 		perNamespace[n]++
-		charged += IndexBytesPerBlock(n.numParts)
+		charged += c.index.bytesPerBlock(n)
 		h.checkBlock(b)
 		if cp := c.ram.copyOf(b); cp != nil && cp.dirty != notDirty && !cp.has(flushing) {
 			assertf(hasKey(c.dirty.queue(n.tenant, cp.dirty).entries, b.id), "block %d is dirty but not queued", b.id)

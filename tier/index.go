@@ -98,7 +98,8 @@ type index struct {
 	blocks          table[block]
 	sums            [paging.MaxParts + 1]table[uint64] // indexed by the layout's part count
 	namespaces      []*namespace                       // indexed by number; nil for expired entries
-	chargedBytes    int64                              // IndexBytesPerBlock of all blocks, plus ChargeIndex
+	chargedBytes    int64                              // bytesPerBlock of all blocks, plus ChargeIndex
+	extraBytes      int64                              // Config.ExtraBytesPerBlock
 	chargedByTenant []int64                            // that sum for each tenant number
 
 	// Attributes that few blocks have.
@@ -131,9 +132,14 @@ func newIndex() *index {
 // and on disk.
 func IndexBytesPerBlock(parts int) int64 { return 224 + 40*int64(parts) }
 
+// bytesPerBlock returns what a block of n counts against the memory limit.
+func (idx *index) bytesPerBlock(n *namespace) int64 {
+	return IndexBytesPerBlock(n.numParts) + idx.extraBytes
+}
+
 // hasRoom reports whether another block of n fits in limit bytes. 0 means unlimited.
 func (idx *index) hasRoom(n *namespace, limit int64) bool {
-	return limit == 0 || idx.chargedBytes+IndexBytesPerBlock(n.numParts) <= limit
+	return limit == 0 || idx.chargedBytes+idx.bytesPerBlock(n) <= limit
 }
 
 // charge adds bytes, which may be negative, to a tenant's use of the memory limit.
@@ -197,7 +203,7 @@ func (idx *index) insert(n *namespace, hash *paging.BlockHash) *block {
 	b := idx.at(id)
 	*b = block{hash: *hash, id: id, version: b.version, ns: n.num, sums: idx.sums[n.numParts].alloc(n.numParts)}
 	n.blocks++
-	idx.charge(n.tenant, IndexBytesPerBlock(n.numParts))
+	idx.charge(n.tenant, idx.bytesPerBlock(n))
 
 	// Keep the load factor at or below 0.8.
 	h := idx.hash(n.num, hash)
@@ -273,7 +279,7 @@ func (idx *index) remove(b *block) {
 
 	n := idx.namespaceOf(b)
 	n.blocks--
-	idx.charge(n.tenant, -IndexBytesPerBlock(n.numParts))
+	idx.charge(n.tenant, -idx.bytesPerBlock(n))
 	idx.sums[n.numParts].release(b.sums)
 	idx.blocks.release(b.id)
 	*b = block{version: b.version + 1}

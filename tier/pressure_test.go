@@ -402,7 +402,7 @@ func TestWriteBudgetGoesToValuableBlocks(t *testing.T) {
 // At MaxIndexBytes, new blocks evict cold ones even though the disk has space.
 func TestIndexMemoryIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cfg := tier.Config{MaxIndexBytes: 500 * tier.IndexBytesPerBlock(1)}
+		cfg := tier.Config{MaxIndexBytes: 500 * (tier.IndexBytesPerBlock(1) + 100), ExtraBytesPerBlock: 100}
 		cache := openCache(t, singlePartNamespace(4*kib), mib, cfg, newFakeDisk(16*mib))
 		for i := range 100 {
 			cache.saveInSteps(promptHashes(1+i, 16), 0, 16)

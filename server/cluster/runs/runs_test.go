@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"maps"
 	"math/rand/v2"
+	"runtime"
 	"slices"
 	"testing"
 
@@ -118,5 +119,35 @@ func TestFindFollowsRunsInBothDirections(t *testing.T) {
 		if len(found) != 70-first || found[70-first] {
 			t.Fatalf("a reader that starts at block %d finds %d blocks, want %d", first, len(found), 70-first)
 		}
+	}
+}
+
+// The index charges TableBytesPerBlock, which must cover runs of one block however they came about.
+func TestTableStaysWithinItsCharge(t *testing.T) {
+	const blocks = 4000
+	heapBytes := func() int64 {
+		runtime.GC()
+		var m runtime.MemStats
+		runtime.ReadMemStats(&m)
+		return int64(m.HeapAlloc)
+	}
+	keyAt := func(chain, position int) ids.BlockKey {
+		return ids.BlockKey{0: 1, 1: byte(chain), 2: byte(chain >> 8), 3: byte(position)}
+	}
+
+	// Each chain is a full run after a missing parent, and is then evicted down to its first block.
+	before, table := heapBytes(), NewTable()
+	for chain := range blocks {
+		for i := paging.RunBlocks; i < 2*paging.RunBlocks; i++ {
+			rank := claimset.Rank{Position: uint32(i)}
+			table.Put(Block{Key: keyAt(chain, i), Parent: keyAt(chain, i-1), Parts: paging.PartsOf(0), Rank: rank})
+		}
+		for i := 2*paging.RunBlocks - 1; i > paging.RunBlocks; i-- {
+			table.Put(Block{Key: keyAt(chain, i)})
+		}
+		table.TakeChanged(func(ids.BlockKey) {})
+	}
+	if got := (heapBytes() - before) / int64(table.Len()); got > TableBytesPerBlock {
+		t.Errorf("a block takes %d bytes, want at most %d", got, TableBytesPerBlock)
 	}
 }

@@ -9,6 +9,10 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/claimset"
 )
 
+// TableBytesPerBlock is the most memory that a Table needs per block, which is when each is a run of its own
+// and has lost its parent. Full runs need about a third of it.
+const TableBytesPerBlock = 272
+
 // Block is a block that a holder stores.
 type Block struct {
 	Key    ids.BlockKey
@@ -127,7 +131,7 @@ func (t *Table) cutAfter(k ids.BlockKey) {
 
 	rest := &run{keys: slices.Clone(r.keys[i+1:]), parent: k, parts: r.parts, rank: r.rank}
 	rest.rank.Position += uint32(i + 1)
-	r.keys = r.keys[:i+1]
+	r.keys = slices.Clone(r.keys[:i+1]) // frees the space of the rest
 	t.markChanged(r)
 	t.assign(rest.keys, t.newRun(rest))
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/tier"
@@ -210,7 +211,7 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 // size with every tier full of the smallest blocks if that is less.
 func maxIndexBytes(c *config.Config) int64 {
 	blocks := int64(c.RAMBytes+c.HBMBytes*units.Size(len(c.Devices))+c.TotalDiskBytes()) / paging.UnitBytes
-	return min(int64(c.IndexBytes), blocks*tier.IndexBytesPerBlock(1))
+	return min(int64(c.IndexBytes), blocks*(tier.IndexBytesPerBlock(1)+runs.TableBytesPerBlock))
 }
 
 // usesReservedPages reports whether the whole RAM tier fits in the reserved huge pages that the node
