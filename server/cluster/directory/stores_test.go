@@ -220,7 +220,7 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 				t.Fatalf("%s: %v after %v, want %v after 1m", scenario, err, took, paging.ErrIO)
 			}
 
-			for _, want := range []string{dir, "1m0s", "is not responding", "restart the node"} {
+			for _, want := range []string{dir, "1m0s", "has not responded", "restart the node"} {
 				if !strings.Contains(err.Error(), want) {
 					t.Errorf("%s: %q does not say %q", scenario, err, want)
 				}
