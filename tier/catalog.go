@@ -463,6 +463,14 @@ func (c *catalog) recordHit(h hit) {
 	if !isNewUse(h) {
 		return
 	}
+
+	// Write a reused block to disk soon, even if the disk has evicted it before. A block is not
+	// urgent if a peer has a copy too, or if the disk only lacks sliding-window pages
+	// that no request is likely to need (see windowTracker). This creates the disk copy, so that
+	// the disks' policy sees the hit.
+	if !h.remote && !c.index.namespaceOf(b).spareParts(b).Contains(c.partsMissingBelow(c.ram, b)) {
+		c.markDirty(b, flushSoon)
+	}
 	c.ram.recordHit(h)
 	c.disk.recordHit(h)
 
@@ -476,13 +484,6 @@ func (c *catalog) recordHit(h hit) {
 	b.flags |= staleMeta
 	if staleOnDisk {
 		c.persistMeta(b)
-	}
-
-	// Write a reused block to disk soon, even if the disk has evicted it before. A block is not
-	// urgent if a peer has a copy too, or if the disk only lacks sliding-window pages
-	// that no request is likely to need (see windowTracker).
-	if !h.remote && !c.index.namespaceOf(b).spareParts(b).Contains(c.partsMissingBelow(c.ram, b)) {
-		c.markDirty(b, flushSoon)
 	}
 }
 

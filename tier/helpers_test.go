@@ -169,6 +169,7 @@ func (cache *testCache) putWithTimeout(
 		FirstBlock: first,
 		Parts:      parts,
 		Deadline:   time.Now().Add(time.Minute),
+		Durable:    opt.Durable,
 	})
 	if err != nil {
 		cache.t.Fatal(err)

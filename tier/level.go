@@ -387,6 +387,12 @@ func (l *level) addToPolicy(b *block, a policy.Access) bool {
 	return true
 }
 
+// evictFromPolicy removes b's copy from the eviction policy, which remembers it in case it returns.
+func (l *level) evictFromPolicy(b *block) {
+	l.shareOf(b).policy.Evict(policy.ID(l.copyID(b)))
+	l.copyOf(b).flags &^= inPolicy | skipped
+}
+
 // policyKey identifies a block to the policies across evictions.
 func policyKey(n *namespace, hash *paging.BlockHash) uint64 {
 	return binary.LittleEndian.Uint64(hash[:]) + uint64(n.num)*goldenRatio
@@ -493,12 +499,20 @@ func (l *level) policyVictim(s *tenantShare, exclude func(*block) bool) *block {
 	// The policy sets aside the copies that cannot be evicted now. It may prefer a
 	// block that has only just been written, but that is not worth a wait for the disk.
 	disksKeepUp := s.dirty < s.clean/freshDirtyDivisor
+	return l.nextVictim(s, func(b *block) bool {
+		c := l.copyOf(b)
+		return c.pins > 0 || (c.dirty != notDirty && disksKeepUp) || (exclude != nil && exclude(b))
+	})
+}
+
+// nextVictim returns the first block in the tenant's eviction order that skip does not reject, or nil.
+func (l *level) nextVictim(s *tenantShare, skip func(*block) bool) *block {
 	isBlocked := func(id policy.ID) bool {
 		c := l.copies.at(uint32(id))
 		if c.pins > 0 {
 			c.flags |= skipped
 		}
-		return c.pins > 0 || (c.dirty != notDirty && disksKeepUp) || (exclude != nil && exclude(l.index.at(c.block)))
+		return skip(l.index.at(c.block))
 	}
 	now := time.Now().Unix()
 	for range min(maxVictimCalls, 2+s.policy.Len()/16) {

@@ -58,6 +58,7 @@ type Metrics struct {
 	EvictedBlocks       int64 // evicted from RAM
 	EvictedBytes        int64 // slot bytes
 	EvictedLastCopies   int64 // evictions that lost the only copy of a page
+	SkippedWritebacks   int64 // blocks not written because the full disks would have evicted them next
 	DroppedWritebacks   int64 // dirty blocks that were evicted before they reached a disk
 	IndexEvictedBlocks  int64 // evicted, or not recovered, because of Config.MaxIndexBytes
 	DiskEvictedBlocks   int64 // evicted from the disk

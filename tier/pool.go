@@ -144,16 +144,7 @@ func (h *Hierarchy) roomLocked(s *tenantShare) (bytes int64, evicts *tenantShare
 		}
 		return max(0, bytes), s
 	}
-
-	for _, d := range c.disks {
-		if d.state == Ready {
-			bytes += max(0, freeBytes(d.driver)-d.writingBytes)
-		}
-	}
-	if s.quota > 0 && s.quota-s.used() <= bytes {
-		return max(0, s.quota-s.used()), s
-	}
-	return bytes, h.flusher.victimTenantLocked(s)
+	return h.flusher.roomLocked(s)
 }
 
 // shortfallsLocked returns the bytes that the reserves lack, for the tenants that need a refill.
@@ -418,9 +409,8 @@ func (h *Hierarchy) EndOffer(blocks []OfferedBlock, kept bool) {
 func (c *catalog) makeOutgoing(b *block) {
 	l := c.lastLevel()
 	b.flags |= outgoing
-	if cp := l.copyOf(b); cp.has(inPolicy) {
-		cp.flags &^= inPolicy | skipped
-		l.shareOf(b).policy.Evict(policy.ID(l.copyID(b)))
+	if l.copyOf(b).has(inPolicy) {
+		l.evictFromPolicy(b)
 	}
 	l.shareOf(b).lowValue.remove(b.id) // its place in the list may change
 	l.updateLowValue(b)

@@ -494,3 +494,43 @@ func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 		}
 	})
 }
+
+// Full disks do not take blocks that they would evict next. Those are served from RAM, and a durable commit
+// still writes them.
+func TestFullDisksSkipTheirNextVictims(t *testing.T) {
+	for name, c := range map[string]struct{ diskBytes, quota int64 }{
+		"full disk":  {diskBytes: mib},
+		"full quota": {diskBytes: 16 * mib, quota: mib},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				ns := singlePartNamespace(4 * kib)
+				cfg := tier.Config{Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: c.quota}}}
+				cache := openCache(t, ns, 4*mib, cfg, newFakeDisk(c.diskBytes))
+				better, worse := promptHashes(1, 256), promptHashes(2, 64)
+				cache.put(
+					better,
+					0,
+					allParts,
+					tier.CommitOptions{Durable: true, Retention: &paging.Retention{Priority: 10}},
+				)
+
+				cache.saveInSteps(worse, 0, 16)
+				time.Sleep(time.Minute)
+				m := cache.Metrics()
+				if cache.countOnDisk(better) != 256 || m.FlushedBlocks != 256 || m.SkippedWritebacks != 64 {
+					t.Errorf("%d better blocks are on disk, %d were written and %d skipped; want 256, 256 and 64",
+						cache.countOnDisk(better), m.FlushedBlocks, m.SkippedWritebacks)
+				}
+				if got := cache.fetchPrefixLen(worse); got != 64 || m.DroppedWritebacks > 0 {
+					t.Errorf("got %d hits and %d dropped write-backs, want 64 and 0", got, m.DroppedWritebacks)
+				}
+
+				cache.putDurable(worse)
+				if got := cache.countOnDisk(worse); got != 64 {
+					t.Errorf("a durable commit wrote %d blocks, want 64", got)
+				}
+			})
+		})
+	}
+}

@@ -50,6 +50,9 @@ type dirtyQueues struct {
 // tenantQueues holds one tenant's dirty blocks, by urgency.
 type tenantQueues struct{ now, soon, eventually blockList }
 
+// bytes returns the approximate size of the queued blocks.
+func (q *tenantQueues) bytes() int64 { return q.now.bytes + q.soon.bytes + q.eventually.bytes }
+
 // queue returns the queue for a tenant's blocks of the given urgency.
 func (q *dirtyQueues) queue(t *tenant, u urgency) *blockList {
 	switch queues := q.byTenant[t.num]; u {
@@ -165,8 +168,8 @@ func (f *flusher) run() {
 
 // backlogLocked returns the approximate size of the queued blocks.
 func (f *flusher) backlogLocked() (bytes int64) {
-	for _, q := range f.catalog.dirty.all() {
-		bytes += q.bytes
+	for _, queues := range f.catalog.dirty.byTenant {
+		bytes += queues.bytes()
 	}
 	return bytes
 }
@@ -175,6 +178,10 @@ func (f *flusher) backlogLocked() (bytes int64) {
 // nothing changes.
 func (f *flusher) startBatchesLocked() (pause time.Duration) {
 	c := f.catalog
+	for tenant := range c.dirty.byTenant {
+		f.skipVictimsLocked(tenant)
+	}
+
 	for started := true; started; {
 		started = false
 		disks := f.availableDisksLocked()

@@ -12,6 +12,63 @@ import (
 // A disk loses blocks for the sake of another until 1/roomyDiskDivisor of it is free beyond its reserve.
 const roomyDiskDivisor = 16
 
+// roomLocked returns the bytes that a tenant can add to the disks without an eviction, and the tenant
+// that loses blocks after that.
+func (f *flusher) roomLocked(s *tenantShare) (bytes int64, evicts *tenantShare) {
+	for _, d := range f.catalog.disks {
+		if d.state == Ready {
+			bytes += max(0, freeBytes(d.driver)-d.writingBytes)
+		}
+	}
+	if s.quota > 0 && s.quota-s.used() <= bytes {
+		return max(0, s.quota-s.used()), s
+	}
+	return bytes, f.victimTenantLocked(s)
+}
+
+// skipVictimsLocked cancels the write-back of a tenant's queued blocks, as long as they do not fit on the
+// disks and rank below every block there. Writing them would evict better blocks and wear the disks.
+// They stay in RAM, where a hit queues them again. It may release the lock.
+func (f *flusher) skipVictimsLocked(tenant int) {
+	c := f.catalog
+	s, queues := c.disk.shares[tenant], c.dirty.byTenant[tenant]
+	if queues.bytes() == 0 || !c.disks.anyInState(Ready) {
+		return
+	}
+
+	// Spare window pages and low-value blocks go before the policy's victims, so they count as room.
+	room, evicts := f.roomLocked(s)
+	room = max(0, room-s.limit/fullDiskDivisor)
+	room += s.lowValue.bytes + max(0, s.spareWindows.bytes-s.stored()/spareDivisor)
+	overflows := func() bool { return queues.bytes() > room }
+	if evicts != s || !overflows() {
+		return
+	}
+
+	isBlocked := func(b *block) bool {
+		return !c.maySkipWriteback(b) && (!c.disk.evictable(b) || c.isContinuedInRAM(b))
+	}
+	f.restoreOrder()
+	for tries := 0; tries < maxEvictions && overflows(); tries++ {
+		victim := c.disk.nextVictim(s, isBlocked)
+		if victim == nil || !c.maySkipWriteback(victim) {
+			return
+		}
+
+		c.disk.evictFromPolicy(victim)
+		c.markClean(victim)
+		c.metrics.SkippedWritebacks++
+		f.mu.maybeYield(allocCost)
+	}
+}
+
+// maySkipWriteback reports whether b is queued for its first write, and no caller or peer relies on that.
+func (c *catalog) maySkipWriteback(b *block) bool {
+	inRAM, onDisk := c.ram.copyOf(b), c.disk.copyOf(b)
+	isQueued := inRAM != nil && inRAM.dirty != notDirty && !inRAM.has(flushing)
+	return isQueued && inRAM.dirty < flushNow && !b.has(spilledIn) && onDisk.units == 0 && onDisk.pins == 1
+}
+
 // makeSpace evicts in policy order until about the given bytes are freed on the batch's disk, and
 // reports whether it freed any. Victims that are on other full disks are evicted too, which makes
 // space for those disks' next batches.
