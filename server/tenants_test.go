@@ -257,8 +257,8 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 	engineB := node.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	nsB := engineB.register(4096, onePart)
 
-	// Each of these uploads is either refused or blocks until the test ends.
-	ctx, cancel := context.WithCancel(t.Context())
+	// Each of these uploads is either refused or blocks until the test ends. Without a deadline, it would be invalid.
+	ctx, cancel := context.WithTimeout(t.Context(), wire.MaxPageStreamDuration)
 	defer cancel()
 	for range 2 * cfg.MaxCallsInFlight {
 		must(engineA.pages.WritePages(ctx))

@@ -45,6 +45,7 @@ func fileKinds() []fileKind {
 		{glob: "data/cluster.json"},
 		{glob: "data/cluster.json.bak"},
 		{glob: "data/write-budget.json"},
+		{glob: "data/eviction.json"},
 		{glob: "data/purges.json"},
 		{glob: "data/purges.json.bak"},
 		{glob: "data/directory/log/*.wal", wantsRebuild: true},
