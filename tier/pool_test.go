@@ -141,6 +141,23 @@ func TestHotAndRetainedBlocksAreNoDuplicates(t *testing.T) {
 	})
 }
 
+// Once a priority has expired, its blocks are spilled like any others.
+func TestExpiredPriorityDoesNotStopSpilling(t *testing.T) {
+	withFullDisk(t, func(t *testing.T, cache *testCache) {
+		for id := range 8 {
+			cache.retain(promptHashes(id, 8), paging.Retention{Priority: 10, TTL: time.Minute}, tier.RetainReplace)
+		}
+		if offers, _ := cache.TakeVictims(mib, anyTenant); len(offers) > 0 {
+			t.Error("retained blocks would be spilled")
+		}
+
+		time.Sleep(2 * time.Minute)
+		if offers, _ := cache.TakeVictims(mib, anyTenant); len(offers) == 0 {
+			t.Error("nothing would be spilled")
+		}
+	})
+}
+
 func TestNoPromiseForBlocksThatAreGivenUp(t *testing.T) {
 	withFullDisk(t, func(t *testing.T, cache *testCache) {
 		prompt := promptHashes(4, 8)
