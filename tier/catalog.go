@@ -393,6 +393,13 @@ func (c *catalog) markDirty(b *block, u urgency) {
 		return
 	}
 
+	// The parts that other ranks add to a skipped block are skipped too.
+	unwritten := &c.ram.shareOf(b).unwritten
+	if unwritten.has(b.id) && u == flushEventually {
+		return
+	}
+	unwritten.remove(b.id)
+
 	// A block that becomes dirty pins its disk copy until markClean. A block that is already dirty
 	// moves to the more urgent queue.
 	n := c.index.namespaceOf(b)

@@ -114,6 +114,9 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 				lvl.kind,
 			)
 		}
+		if lvl.shareOf(b).unwritten.has(b.id) {
+			assertf(blockCopy != nil && blockCopy.dirty == notDirty, "block %d is listed as unwritten", b.id)
+		}
 		if blockCopy == nil {
 			assertf(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, lvl.kind)
 			continue

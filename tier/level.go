@@ -77,6 +77,7 @@ type tenantShare struct {
 	policy       *policy.Policy
 	spareWindows blockList // copies with sliding-window pages unlikely to be read, oldest first
 	lowValue     blockList // copies of low-value blocks, the next victim last
+	unwritten    blockList // for RAM: the latest copies whose write-back was skipped, oldest first
 	loads        loadQueue // for RAM
 
 	// Every stored page is counted in exactly one of these three.
@@ -232,6 +233,7 @@ func (l *level) deleteCopy(b *block, evicted bool) {
 		l.shareOf(b).policy.Remove(policy.ID(id))
 	}
 
+	l.shareOf(b).unwritten.remove(b.id)
 	l.refs[l.index.namespaceOf(b).numParts].release(c.refs)
 	*c = blockCopy{}
 	l.copies.release(id)
@@ -499,9 +501,11 @@ func (l *level) policyVictim(s *tenantShare, exclude func(*block) bool) *block {
 	// The policy sets aside the copies that cannot be evicted now. It may prefer a
 	// block that has only just been written, but that is not worth a wait for the disk.
 	disksKeepUp := s.dirty < s.clean/freshDirtyDivisor
+	sparesUnwritten := s.unwritten.bytes < s.clean/2 // unless little else is evictable
 	return l.nextVictim(s, func(b *block) bool {
 		c := l.copyOf(b)
-		return c.pins > 0 || (c.dirty != notDirty && disksKeepUp) || (exclude != nil && exclude(b))
+		isFresh := (c.dirty != notDirty && disksKeepUp) || (sparesUnwritten && s.unwritten.has(b.id))
+		return c.pins > 0 || isFresh || (exclude != nil && exclude(b))
 	})
 }
 

@@ -17,6 +17,7 @@ func (c *catalog) lower(b *block) {
 	b.flags |= lowValue
 	if cp := c.ram.copyOf(b); cp != nil && cp.dirty < flushNow && !cp.has(flushing) {
 		c.markClean(b)
+		c.spaceFreed.notify()
 	}
 	for _, l := range c.levels {
 		l.updateLowValue(b)
@@ -53,7 +54,7 @@ func (l *level) updateLowValue(b *block) {
 		return
 	}
 
-	_, wasListed := list.entries[b.id]
+	wasListed := list.has(b.id)
 	list.pushBack(b.id, c.bytes())
 	if !wasListed && !b.has(lowValue|keptByPeer) {
 		list.expedite(b.id)

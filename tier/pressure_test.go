@@ -495,40 +495,47 @@ func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 	})
 }
 
-// Full disks do not take blocks that they would evict next. Those are served from RAM, and a durable commit
-// still writes them.
+// Full disks do not take blocks that they would evict next. Such a prompt can still be read from a full RAM
+// after its last step, and a durable commit writes it.
 func TestFullDisksSkipTheirNextVictims(t *testing.T) {
 	for name, c := range map[string]struct{ diskBytes, quota int64 }{
-		"full disk":  {diskBytes: mib},
-		"full quota": {diskBytes: 16 * mib, quota: mib},
+		"full disk":  {diskBytes: 4 * mib},
+		"full quota": {diskBytes: 16 * mib, quota: 4 * mib},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				ns := singlePartNamespace(4 * kib)
+				ns.Layout.Parts = append(
+					ns.Layout.Parts,
+					paging.Part{Name: "rank1", PageBytes: 4 * kib, BlocksPerPage: 1},
+				)
 				cfg := tier.Config{Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: c.quota}}}
 				cache := openCache(t, ns, 4*mib, cfg, newFakeDisk(c.diskBytes))
-				better, worse := promptHashes(1, 256), promptHashes(2, 64)
-				cache.put(
-					better,
-					0,
-					allParts,
-					tier.CommitOptions{Durable: true, Retention: &paging.Retention{Priority: 10}},
-				)
-
-				cache.saveInSteps(worse, 0, 16)
-				time.Sleep(time.Minute)
-				m := cache.Metrics()
-				if cache.countOnDisk(better) != 256 || m.FlushedBlocks != 256 || m.SkippedWritebacks != 64 {
-					t.Errorf("%d better blocks are on disk, %d were written and %d skipped; want 256, 256 and 64",
-						cache.countOnDisk(better), m.FlushedBlocks, m.SkippedWritebacks)
-				}
-				if got := cache.fetchPrefixLen(worse); got != 64 || m.DroppedWritebacks > 0 {
-					t.Errorf("got %d hits and %d dropped write-backs, want 64 and 0", got, m.DroppedWritebacks)
+				important := tier.CommitOptions{Durable: true, Retention: &paging.Retention{Priority: 10}}
+				for i := range 8 {
+					cache.put(promptHashes(1+i, 64), 0, allParts, important)
 				}
 
-				cache.putDurable(worse)
-				if got := cache.countOnDisk(worse); got != 64 {
-					t.Errorf("a durable commit wrote %d blocks, want 64", got)
+				// Each rank writes its own part.
+				prompt := promptHashes(0, 48)
+				for first := 0; first < len(prompt); first += 16 {
+					for part := range 2 {
+						cache.put(prompt[first:first+16], first, paging.PartsOf(part), tier.CommitOptions{})
+						time.Sleep(time.Second)
+					}
+				}
+				if m := cache.Metrics(); m.FlushedBlocks != 512 || m.SkippedWritebacks != 48 ||
+					m.DroppedWritebacks > 0 {
+					t.Errorf("%d blocks were written, %d skipped and %d dropped; want 512, 48 and 0",
+						m.FlushedBlocks, m.SkippedWritebacks, m.DroppedWritebacks)
+				}
+				if got := cache.fetchPrefixLen(prompt); got != 48 {
+					t.Errorf("got %d hits, want 48", got)
+				}
+
+				cache.putDurable(prompt)
+				if got := cache.countOnDisk(prompt); got != 48 {
+					t.Errorf("a durable commit wrote %d blocks, want 48", got)
 				}
 			})
 		})

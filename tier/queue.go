@@ -57,6 +57,12 @@ type listEntry struct {
 	added      time.Duration // since the list was created; negative if expedited
 }
 
+// has reports whether a block is listed.
+func (l *blockList) has(id blockID) bool {
+	_, listed := l.entries[id]
+	return listed
+}
+
 // pushBack appends a block. If it is already listed, only its size is updated.
 func (l *blockList) pushBack(id blockID, bytes int64) {
 	if l.entries == nil {

@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
@@ -28,7 +29,7 @@ func (f *flusher) roomLocked(s *tenantShare) (bytes int64, evicts *tenantShare) 
 
 // skipVictimsLocked cancels the write-back of a tenant's queued blocks, as long as they do not fit on the
 // disks and rank below every block there. Writing them would evict better blocks and wear the disks.
-// They stay in RAM, where a hit queues them again. It may release the lock.
+// It may release the lock.
 func (f *flusher) skipVictimsLocked(tenant int) {
 	c := f.catalog
 	s, queues := c.disk.shares[tenant], c.dirty.byTenant[tenant]
@@ -55,9 +56,7 @@ func (f *flusher) skipVictimsLocked(tenant int) {
 			return
 		}
 
-		c.disk.evictFromPolicy(victim)
-		c.markClean(victim)
-		c.metrics.SkippedWritebacks++
+		c.skipWriteback(victim)
 		f.mu.maybeYield(allocCost)
 	}
 }
@@ -67,6 +66,23 @@ func (c *catalog) maySkipWriteback(b *block) bool {
 	inRAM, onDisk := c.ram.copyOf(b), c.disk.copyOf(b)
 	isQueued := inRAM != nil && inRAM.dirty != notDirty && !inRAM.has(flushing)
 	return isQueued && inRAM.dirty < flushNow && !b.has(spilledIn) && onDisk.units == 0 && onDisk.pins == 1
+}
+
+// skipWriteback leaves b in RAM only, where a hit queues it again.
+//
+// RAM's policy probably ranks b last too, but a prompt must outlive its own write: a decode engine may be about
+// to read it. So the latest such blocks are not victims, up to 1/freshDirtyDivisor of the tenant's RAM.
+func (c *catalog) skipWriteback(b *block) {
+	c.disk.evictFromPolicy(b)
+	c.markClean(b)
+	c.spaceFreed.notify() // an eviction may be waiting for this write-back
+	c.metrics.SkippedWritebacks++
+
+	s := c.ram.shareOf(b)
+	s.unwritten.pushBack(b.id, c.index.namespaceOf(b).blockSlotBytes)
+	for i := 0; i < maxHoldCost && s.unwritten.bytes > cmp.Or(s.capacity, s.limit)/freshDirtyDivisor; i++ {
+		s.unwritten.remove(s.unwritten.front)
+	}
 }
 
 // makeSpace evicts in policy order until about the given bytes are freed on the batch's disk, and

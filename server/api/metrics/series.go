@@ -108,7 +108,7 @@ var nodeSeries = []series[Snapshot]{
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.WritebackQueueBlocks) }),
 	scalar("tier_dropped_writebacks_total", "Dirty blocks that were evicted before they reached a disk.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.DroppedWritebacks) }),
-	scalar("tier_skipped_writebacks_total", "Blocks that stayed in RAM because the full disks held only better ones.",
+	scalar("tier_skipped_writebacks_total", "Blocks not written because the full disks held only better ones.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.SkippedWritebacks) }),
 	scalar("tier_write_budget_exhausted", "1 while the disks' write budgets hold back dirty blocks.",
 		func(m *Snapshot) float64 { return boolValue(m.Hierarchy.WriteBudgetExhausted) }),
