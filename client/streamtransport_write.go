@@ -23,8 +23,9 @@ type stagedPages struct {
 	hashes    []paging.BlockHash // all hashes of the request
 	first     int                // chain position of hashes[0]
 	parent    paging.BlockHash   // of hashes[0]
-	pages     [][]byte           // rows × parts; nil where the part has no page
-	parts     []int              // part numbers in ascending order
+	handover  bool
+	pages     [][]byte // rows × parts; nil where the part has no page
+	parts     []int    // part numbers in ascending order
 	bytes     int64
 }
 
@@ -71,6 +72,7 @@ func (t *streamTransport) reserve(ctx context.Context, res *Reservation, r *Rese
 		hashes:    slices.Clone(r.Hashes),
 		first:     r.FirstBlock,
 		parent:    r.Parent,
+		handover:  r.Handover,
 	}
 	for _, part := range parts.All() {
 		staged.parts = append(staged.parts, part)
@@ -215,7 +217,7 @@ func (t *streamTransport) writeRun(
 	header := &kvtierv1.WritePagesHeader{
 		NamespaceId: staged.namespace[:], BlockHashes: packed, FirstBlock: uint32(staged.first + first),
 		Parts: res.Parts.Words(), Durable: durable, Retention: retention, BeganAfter: &res.BeganAfter,
-		ParentHash: parent[:],
+		ParentHash: parent[:], Handover: staged.handover,
 	}
 
 	err = stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})

@@ -394,11 +394,10 @@ func (c *catalog) markDirty(b *block, u urgency) {
 	}
 
 	// The parts that other ranks add to a skipped block are skipped too.
-	unwritten := &c.ram.shareOf(b).unwritten
-	if unwritten.has(b.id) && u == flushEventually {
+	if cp.has(unwritten) && u == flushEventually {
 		return
 	}
-	unwritten.remove(b.id)
+	cp.flags &^= unwritten
 
 	// A block that becomes dirty pins its disk copy until markClean. A block that is already dirty
 	// moves to the more urgent queue.
@@ -494,7 +493,7 @@ func (c *catalog) recordHit(h hit) {
 	}
 }
 
-// sameRequestSeconds is how far apart the ranks of an engine read the blocks of one request, at most.
+// sameRequestSeconds is how far apart the ranks of an engine read or write the blocks of one request, at most.
 const sameRequestSeconds = 2
 
 // isNewUse reports whether a hit is the first of its request, and updates the block's flag. Each rank of

@@ -21,6 +21,17 @@ func (h *Hierarchy) CheckInvariants() {
 	}
 	assertf(len(blocks) == c.index.blocks.len(), "index: %d blocks, counted %d", c.index.blocks.len(), len(blocks))
 
+	for _, t := range h.namespaces.tenants {
+		for id := range t.handovers.entries {
+			b := c.index.at(id)
+			assertf(
+				b.id == id && !b.has(dropped) && c.index.namespaceOf(b).tenant == t,
+				"block %d left in a handover",
+				id,
+			)
+		}
+	}
+
 	// Check each block, and that the write-back queues hold exactly the dirty blocks that are not
 	// being flushed.
 	perNamespace := map[*namespace]int{}
@@ -84,6 +95,7 @@ func (h *Hierarchy) checkBlock(b *block) {
 	if cp := c.ram.copyOf(b); cp != nil {
 		pinnedAndDirty := cp.pins > 0 && cp.dirty != notDirty
 		assertf(!cp.has(flushing) || pinnedAndDirty, "block %d is flushing but unpinned or clean", id)
+		assertf(cp.dirty == notDirty || !cp.has(unwritten), "block %d is dirty but its write-back was skipped", id)
 		assertf(cp.dirty == notDirty || c.disk.copyOf(b).pins > 0, "block %d is dirty but has no disk copy", id)
 	}
 }
@@ -113,9 +125,6 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 				b.id,
 				lvl.kind,
 			)
-		}
-		if lvl.shareOf(b).unwritten.has(b.id) {
-			assertf(blockCopy != nil && blockCopy.dirty == notDirty, "block %d is listed as unwritten", b.id)
 		}
 		if blockCopy == nil {
 			assertf(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, lvl.kind)

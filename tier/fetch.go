@@ -535,11 +535,6 @@ func (f *fetch) trackWindowsLocked() {
 		return
 	}
 
-	if matchedBlocks == len(f.rows) {
-		// The whole prompt is stored, so the engine's decoded blocks will continue the chain here.
-		f.h.windows.addEnd(chainKey{ns: f.ns, length: f.req.FirstBlock + matchedBlocks}, nil)
-	}
-
 	// Keep the window pages of the last matched blocks, and mark the earlier ones as spare. If
 	// another chain continues from the last matched block, this is a branch point.
 	isBranchPoint := f.blockLocked(matchedBlocks - 1).has(continued)
@@ -651,6 +646,9 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 	}
 
 	f.linkLocked(i, b)
+	if f.req.Migration && f.req.Spilled == nil {
+		h.catalog.startHandover(b)
+	}
 
 	// The hit is buffered and applied to the policies later, which keeps the lock hold short.
 	if !f.req.Migration {

@@ -30,6 +30,8 @@ type testCache struct {
 
 	disk              *tiertest.Faulty // the disk, in tests that inject faults
 	expectLeakedSlots bool             // slots with unfinished I/O stay allocated, so skip the final check
+
+	write tier.ReserveRequest // put takes Parent and Handover from here
 }
 
 // singlePartNamespace returns a namespace whose blocks consist of a single page of pageBytes.
@@ -170,6 +172,9 @@ func (cache *testCache) putWithTimeout(
 		Parts:      parts,
 		Deadline:   time.Now().Add(time.Minute),
 		Durable:    opt.Durable,
+
+		Parent:   cache.write.Parent,
+		Handover: cache.write.Handover,
 	})
 	if err != nil {
 		cache.t.Fatal(err)

@@ -155,7 +155,11 @@ func (h *Hierarchy) Tick() {
 	h.judgeDisksLocked(now)
 	h.judgeDevicesLocked(now)
 	h.reservations.expireLocked(now)
-	h.retention.expire(uint32(now.Unix()), func() { h.mu.maybeYield(4 * lookupCost) })
+	yield := func() { h.mu.maybeYield(4 * lookupCost) }
+	h.retention.expire(uint32(now.Unix()), yield)
+	for _, t := range h.namespaces.tenants {
+		t.expireHandovers(now, yield)
+	}
 
 	// Empty the extents that the arenas are moving to other tenants.
 	h.evictor.evictRecalledLocked(h.catalog.ram)

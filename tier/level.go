@@ -53,7 +53,7 @@ type blockCopy struct {
 }
 
 // copyFlags is a bit set that describes the state of a blockCopy.
-type copyFlags uint8
+type copyFlags uint16
 
 const (
 	inPolicy     copyFlags = 1 << iota // known to the tenant's eviction policy
@@ -64,6 +64,7 @@ const (
 	userPinned                         // held by Pin
 	prefetched                         // held by a prefetch and not used yet
 	receiving                          // the destination of unfinished transfers
+	unwritten                          // for RAM: its write-back was skipped
 )
 
 func (c *blockCopy) has(f copyFlags) bool { return c.flags&f != 0 }
@@ -77,7 +78,6 @@ type tenantShare struct {
 	policy       *policy.Policy
 	spareWindows blockList // copies with sliding-window pages unlikely to be read, oldest first
 	lowValue     blockList // copies of low-value blocks, the next victim last
-	unwritten    blockList // for RAM: the latest copies whose write-back was skipped, oldest first
 	loads        loadQueue // for RAM
 
 	// Every stored page is counted in exactly one of these three.
@@ -233,7 +233,6 @@ func (l *level) deleteCopy(b *block, evicted bool) {
 		l.shareOf(b).policy.Remove(policy.ID(id))
 	}
 
-	l.shareOf(b).unwritten.remove(b.id)
 	l.refs[l.index.namespaceOf(b).numParts].release(c.refs)
 	*c = blockCopy{}
 	l.copies.release(id)
@@ -501,12 +500,42 @@ func (l *level) policyVictim(s *tenantShare, exclude func(*block) bool) *block {
 	// The policy sets aside the copies that cannot be evicted now. It may prefer a
 	// block that has only just been written, but that is not worth a wait for the disk.
 	disksKeepUp := s.dirty < s.clean/freshDirtyDivisor
-	sparesUnwritten := s.unwritten.bytes < s.clean/2 // unless little else is evictable
-	return l.nextVictim(s, func(b *block) bool {
+	isBlocked := func(b *block) bool {
 		c := l.copyOf(b)
-		isFresh := (c.dirty != notDirty && disksKeepUp) || (sparesUnwritten && s.unwritten.has(b.id))
-		return c.pins > 0 || isFresh || (exclude != nil && exclude(b))
+		return c.pins > 0 || (c.dirty != notDirty && disksKeepUp) || (exclude != nil && exclude(b))
+	}
+
+	// Protected blocks go only if no other can.
+	sawProtected := false
+	victim := l.nextVictim(s, func(b *block) bool {
+		if isBlocked(b) {
+			return true
+		}
+		isProtected := l.protects(b)
+		sawProtected = sawProtected || isProtected
+		return isProtected
 	})
+	if victim == nil && sawProtected {
+		return l.nextVictim(s, isBlocked)
+	}
+	return victim
+}
+
+// protects reports whether b is in a handover, or other ranks are about to add their parts. Evicting it between
+// two ranks would leave a useless rest, which the policy would take for reuse.
+func (l *level) protects(b *block) bool {
+	n := l.index.namespaceOf(b)
+	switch {
+	case l.kind == paging.TierHBM:
+		return false // RAM takes its victims
+	case l.index.isInHandover(b):
+		return true
+	case l.kind != paging.TierRAM || l.copyOf(b).bytes() == n.blockSlotBytes:
+		return false
+	}
+
+	expected := n.pagesAt(int(b.position), n.writtenParts.Minus(n.windowedParts))
+	return !l.parts(b).Contains(expected) && b.idleAt(preciseTimeOf(time.Now())) < sameRequestSeconds*time.Second
 }
 
 // nextVictim returns the first block in the tenant's eviction order that skip does not reject, or nil.

@@ -378,6 +378,7 @@ func (m *modelTest) randomReserve() {
 		FirstBlock: first,
 		Parts:      parts,
 		MaxRows:    m.rng.IntN(6),
+		Handover:   m.rng.IntN(3) == 0,
 		Deadline:   time.Now().Add(time.Duration(1+m.rng.IntN(4000)) * time.Millisecond),
 	})
 	if err != nil {

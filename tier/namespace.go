@@ -34,6 +34,8 @@ type namespace struct {
 	lastUsed uint32 // last use, Unix seconds
 	refs     int    // references from KeepNamespaces
 
+	writtenParts paging.PartSet // the parts that engines write to this node; other nodes may get the rest
+
 	counters    *Traffic // shared by the namespaces of its model; nil until the first read or write
 	reads       NamespaceReads
 	prefillRate float64 // tokens per second, as an engine last reported it; 0 if unknown

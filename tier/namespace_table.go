@@ -18,6 +18,7 @@ type tenant struct {
 	newest     map[string]*namespace // by model: the one that was registered last
 	traffic    map[string]*Traffic   // by ModelName
 	prefetches int64                 // number of prefetches that are still loading
+	handovers  blockList             // see handover.go; oldest first
 	watcher    PresenceWatcher       // may be nil
 }
 

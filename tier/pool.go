@@ -191,7 +191,8 @@ func (h *Hierarchy) horizonLocked(s *tenantShare, now preciseTime) time.Duration
 // mayRelyOnPeer reports whether b may be evicted early because a peer has it too. Every way of treating a
 // block as a duplicate asks here.
 func (c *catalog) mayRelyOnPeer(b *block) bool {
-	return c.index.isVisible(b) && c.index.priorityOf(b, nowSeconds()) == 0 && !b.has(lowValue|incomplete)
+	isProtected := c.index.priorityOf(b, nowSeconds()) > 0 || c.index.isInHandover(b)
+	return c.index.isVisible(b) && !isProtected && !b.has(lowValue|incomplete)
 }
 
 // ColdBlocks continues the search for duplicates. It returns about as many cold blocks as the reserves

@@ -432,8 +432,8 @@ func TestPromptWrittenInStepsIsEvictedFromItsTail(t *testing.T) {
 	})
 }
 
-// A short prompt ends at the position where the first step of a long prompt ends. When the long
-// prompt continues, the short one must keep its window pages.
+// A short prompt ends at a position where a step of a long prompt begins. When the long prompt
+// continues, the short one must keep its window pages.
 func TestSlidingWindowPromptsWrittenInTurn(t *testing.T) {
 	for _, fetchFirst := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
@@ -444,9 +444,15 @@ func TestSlidingWindowPromptsWrittenInTurn(t *testing.T) {
 					cache.fetchPrefixLen(long)
 					cache.fetchPrefixLen(short)
 				}
-				cache.saveInSteps(long[:32], 0, 32)
 				cache.saveInSteps(short, 0, 32)
-				cache.saveInSteps(long, 32, 32)
+
+				// The first call also names blocks that the next one writes, as when staging memory is full.
+				cache.putPrefix(long[:40])
+				for first := 32; first < len(long); first += 22 {
+					cache.write.Parent = long[first-1]
+					cache.put(long[first:first+22], first, allParts, tier.CommitOptions{})
+				}
+				cache.write.Parent = paging.BlockHash{}
 			}
 			for i := range 8 {
 				if got := cache.fetchPrefixLen(promptHashes(i, 32)); got != 32 {
@@ -495,8 +501,8 @@ func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 	})
 }
 
-// Full disks do not take blocks that they would evict next. Such a prompt can still be read from a full RAM
-// after its last step, and a durable commit writes it.
+// Full disks do not take blocks that they would evict next. That holds for all ranks' parts, but not for a
+// durable commit.
 func TestFullDisksSkipTheirNextVictims(t *testing.T) {
 	for name, c := range map[string]struct{ diskBytes, quota int64 }{
 		"full disk":  {diskBytes: 4 * mib},
@@ -528,9 +534,6 @@ func TestFullDisksSkipTheirNextVictims(t *testing.T) {
 					m.DroppedWritebacks > 0 {
 					t.Errorf("%d blocks were written, %d skipped and %d dropped; want 512, 48 and 0",
 						m.FlushedBlocks, m.SkippedWritebacks, m.DroppedWritebacks)
-				}
-				if got := cache.fetchPrefixLen(prompt); got != 48 {
-					t.Errorf("got %d hits, want 48", got)
 				}
 
 				cache.putDurable(prompt)

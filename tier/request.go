@@ -40,7 +40,8 @@ type FetchRequest struct {
 	// Parents gives each block's parent, or a zero hash. If nil, it is the block of the previous row.
 	Parents []paging.BlockHash
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
-	// It has a lower priority than engines' loads, and is never shortened for being slow.
+	// It has a lower priority than engines' loads, and is never shortened for being slow. Unless they
+	// are spilled, the blocks are protected as in a handover.
 	Migration bool
 	// Spilled describes each block of a Migration that a peer is spilling to this node.
 	Spilled []OfferedBlock
@@ -76,6 +77,7 @@ type ReserveRequest struct {
 	ExpectedParts paging.PartSet     // parts that must arrive within IncompleteTimeout; empty means Parts
 	NUMANodes     []int              // as in FetchRequest
 	Durable       bool               // flush blocks that already exist, as a durable Commit would
+	Handover      bool               // another engine is about to read the blocks and Parent; see handover.go
 	MaxRows       int                // further rows get OutcomeStagingFull; 0 means no limit
 	Deadline      time.Time          // when the reservation expires; required
 

@@ -84,6 +84,10 @@ func (h *Hierarchy) Reserve(
 		return nil, slices.Repeat([]paging.Outcome{paging.OutcomePurged}, len(req.Hashes)), 0, nil
 	}
 
+	if req.Handover {
+		h.catalog.startHandover(h.catalog.index.find(res.ns, &req.Parent))
+	}
+
 	// Handle the rows in chain order. The loop releases the lock periodically and while it waits
 	// for space, so a row is checked again before each attempt.
 	out = make([]paging.Outcome, len(req.Hashes))
@@ -116,6 +120,9 @@ func (h *Hierarchy) Reserve(
 		if out[i] == paging.OutcomeGranted {
 			res.linkLocked(i, &req)
 			granted++
+		}
+		if req.Handover {
+			h.catalog.startHandover(h.catalog.index.resolve(res.rows[i].block))
 		}
 		i++
 		h.mu.maybeYield(2 * lookupCost)
@@ -171,6 +178,7 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 	}
 
 	n.lastUsed = uint32(now.Unix())
+	n.writtenParts = n.writtenParts.Union(res.parts)
 	return res, nil
 }
 
@@ -356,7 +364,7 @@ func (res *Reservation) recordStepLocked(hashes []paging.BlockHash) {
 	for i := range res.rows {
 		blocks[i] = res.rows[i].block
 	}
-	res.h.windows.recordWrite(res.ns, res.first, res.parts, blocks, p)
+	res.h.windows.recordWrite(res.ns, res.first, res.parts, blocks)
 }
 
 // flushExistingLocked flushes the blocks with OutcomeExists and marks those that do not reach the

@@ -51,10 +51,10 @@ func secondsOf(d time.Duration) uint32 {
 }
 
 // retain replaces a block's priority and TTL. A low value only applies to a block that nobody has
-// reused or retained.
+// reused, retained or handed over.
 func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 	if want.LowValue {
-		if b.hits == 0 && r.catalog.index.priorityOf(b, now) == 0 {
+		if b.hits == 0 && r.catalog.index.priorityOf(b, now) == 0 && !r.catalog.index.isInHandover(b) {
 			r.catalog.lower(b)
 		}
 		return
@@ -85,9 +85,10 @@ func (r *retention) setPriority(b *block, priority uint8, ttl priorityTTL) {
 	}
 }
 
-// recordHit ends the prefetch of a block, and clears or restarts its TTL.
+// recordHit ends the handover and the prefetch of a block, and clears or restarts its TTL.
 func (r *retention) recordHit(h hit) {
 	b := h.block
+	r.catalog.index.endHandover(b)
 	if len(r.prefetches.byCopy) > 0 {
 		r.endPrefetch(h.level, b, &r.catalog.metrics.PrefetchUseful)
 		r.endPrefetch(r.catalog.ram, b, &r.catalog.metrics.PrefetchUseful)
@@ -215,6 +216,7 @@ func (r *retention) blockRemoved(b *block) {
 	if b.has(incomplete) {
 		delete(r.incomplete, b.id)
 	}
+	r.catalog.index.endHandover(b)
 	r.unpin(b)
 	for _, l := range r.catalog.levels {
 		r.endPrefetch(l, b, &r.catalog.metrics.PrefetchWasted)

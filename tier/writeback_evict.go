@@ -1,7 +1,6 @@
 package tier
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
@@ -69,20 +68,12 @@ func (c *catalog) maySkipWriteback(b *block) bool {
 }
 
 // skipWriteback leaves b in RAM only, where a hit queues it again.
-//
-// RAM's policy probably ranks b last too, but a prompt must outlive its own write: a decode engine may be about
-// to read it. So the latest such blocks are not victims, up to 1/freshDirtyDivisor of the tenant's RAM.
 func (c *catalog) skipWriteback(b *block) {
+	c.ram.copyOf(b).flags |= unwritten
 	c.disk.evictFromPolicy(b)
 	c.markClean(b)
 	c.spaceFreed.notify() // an eviction may be waiting for this write-back
 	c.metrics.SkippedWritebacks++
-
-	s := c.ram.shareOf(b)
-	s.unwritten.pushBack(b.id, c.index.namespaceOf(b).blockSlotBytes)
-	for i := 0; i < maxHoldCost && s.unwritten.bytes > cmp.Or(s.capacity, s.limit)/freshDirtyDivisor; i++ {
-		s.unwritten.remove(s.unwritten.front)
-	}
 }
 
 // makeSpace evicts in policy order until about the given bytes are freed on the batch's disk, and
@@ -105,9 +96,9 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 
 	// The first page that is still unwritten determines the slot size, tenant and priority for
 	// which space is made.
-	unwritten := slices.Index(batch.refs, 0)
-	first := c.index.at(batch.owners[unwritten])
-	if fragmented && f.reclaimLocked(batch.driver, batch.pages[unwritten].Bytes, bytes, first) {
+	next := slices.Index(batch.refs, 0)
+	first := c.index.at(batch.owners[next])
+	if fragmented && f.reclaimLocked(batch.driver, batch.pages[next].Bytes, bytes, first) {
 		return true
 	}
 

@@ -7,6 +7,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -81,6 +82,36 @@ func TestReplicateTo(t *testing.T) {
 			t.Errorf("unknown node: got %v, want ErrUnavailable", err)
 		}
 		tc.waitForClaims()
+	})
+}
+
+// Blocks that arrive in several calls do not evict each other, even if the full target ranks them last.
+func TestReplicateToFullNode(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, func(tc *testCluster) { tc.DiskMiB = 0 }, func(t *testing.T, tc *testCluster) {
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		for i := range (tc.RAMMiB << 20) / pageBytes / 8 {
+			hashes := chain(100+int(i), 0, 8)
+			target.Write(hashes, 0, clustertest.Page)
+			_, err := target.Tiers.Retain(tc.NamespaceID, hashes, paging.Retention{Priority: 10}, tier.RetainReplace)
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		hashes := chain(1, 0, 16)
+		source.Write(hashes, 0, clustertest.Page)
+		parts := tc.Namespace.Layout.AllParts()
+		for i, hash := range hashes {
+			blocks := []cluster.Block{{Hash: hash, Parts: parts, Position: uint32(i)}}
+			_, _, err := source.Cluster.ReplicateTo(t.Context(), target.ID, tc.Namespace, blocks, parts, paging.TierRAM)
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		if got := target.ReadLocal(hashes); got != len(hashes) {
+			t.Errorf("the target has %d blocks, want %d", got, len(hashes))
+		}
 	})
 }
 

@@ -19,7 +19,18 @@ from typing import Any
 import numpy as np
 import pytest
 import transformers as hf
-from conftest import Node, Nodes, chain_lengths, eventually, lease_count, query_errors, token_counts
+from conftest import (
+    Node,
+    Nodes,
+    chain,
+    chain_lengths,
+    eventually,
+    lease_count,
+    local_client,
+    query_errors,
+    token_counts,
+    write,
+)
 from engine_vllm_child import BLOCK, transfer_config
 from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError
 from test_session_tracker import find_session, start_two_nodes
@@ -809,6 +820,35 @@ def test_decode_engine_waits_for_the_handover(start: Start, nodes: Nodes, model:
     decode.drain()
     assert decode.first_computed[request.request_id] == 320
     assert decode.metric("saved_bytes") == decode.metric("failed_handovers") == 0
+
+
+@pytest.mark.parametrize("model", ["full", "full+window", "full+mamba", "two block sizes"])
+@pytest.mark.parametrize("hands_over", [True, False])
+def test_handover_survives_on_a_full_node(start: Start, nodes: Nodes, model: str, hands_over: bool) -> None:
+    node = nodes(ram="32MiB")
+    prefill = start(node, MODELS[model])
+    decode = start(node, MODELS[model], role="kv_consumer")
+    prefill.run(prompt(100), new=1)
+    layout = prefill.connector_scheduler.link.layout
+
+    def fill_ram(first_chain: int) -> None:
+        """Write blocks that outrank the engines' own."""
+        with local_client(node, staging_bytes=1 << 20) as client:
+            ns = client.register(layout)
+            for number in range(first_chain, first_chain + 200):
+                write(client, ns, chain(number, 16), retention=kvtier.Retention(10))
+
+    # The node evicts the first turn just after the prefill engine has loaded it.
+    prefill.clear_vllm_cache()
+    with pause_calls(Saver, "_run"):
+        request = prefill.add(prompt(330), new=1, params={"do_remote_decode": hands_over})
+        prefill.step_until(request.is_finished)
+        assert prefill.first_computed[request.request_id] > 0
+        fill_ram(0)
+    prefill.drain()
+
+    fill_ram(200)
+    assert decode.run(prompt(330)) == [320 if hands_over else 0]
 
 
 def test_bad_handovers_are_reported_and_recomputed(start: Start, node: Node, vllm_log: Any) -> None:

@@ -2582,7 +2582,11 @@ type ReserveRequest struct {
 	BeganAfter *uint64 `protobuf:"varint,13,opt,name=began_after,json=beganAfter,proto3,oneof" json:"began_after,omitempty"`
 	// Hash of the block before the first requested one, so that the prompt is evicted from its end. Empty:
 	// there is none, or it is unknown.
-	ParentHash    []byte `protobuf:"bytes,14,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
+	ParentHash []byte `protobuf:"bytes,14,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
+	// Another engine is about to read these blocks and their parent. Each is evicted after the tenant's other
+	// blocks until its next hit, for at most a minute and within half of the tenant's RAM. This includes the
+	// blocks that are stored already, and overrides Retention.low_value.
+	Handover      bool `protobuf:"varint,15,opt,name=handover,proto3" json:"handover,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2706,6 +2710,13 @@ func (x *ReserveRequest) GetParentHash() []byte {
 		return x.ParentHash
 	}
 	return nil
+}
+
+func (x *ReserveRequest) GetHandover() bool {
+	if x != nil {
+		return x.Handover
+	}
+	return false
 }
 
 // ReserveResponse is the response of Reserve.
@@ -4352,7 +4363,9 @@ type WritePagesHeader struct {
 	// As in ReserveRequest.
 	BeganAfter *uint64 `protobuf:"varint,7,opt,name=began_after,json=beganAfter,proto3,oneof" json:"began_after,omitempty"`
 	// As in ReserveRequest.
-	ParentHash    []byte `protobuf:"bytes,8,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
+	ParentHash []byte `protobuf:"bytes,8,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
+	// As in ReserveRequest.
+	Handover      bool `protobuf:"varint,9,opt,name=handover,proto3" json:"handover,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4441,6 +4454,13 @@ func (x *WritePagesHeader) GetParentHash() []byte {
 		return x.ParentHash
 	}
 	return nil
+}
+
+func (x *WritePagesHeader) GetHandover() bool {
+	if x != nil {
+		return x.Handover
+	}
+	return false
 }
 
 // WritePagesResponse is the response of WritePages.
@@ -4852,7 +4872,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x126\n" +
 	"\tlease_ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\")\n" +
 	"\rRenewResponse\x12\x18\n" +
-	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\xe8\x03\n" +
+	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\x84\x04\n" +
 	"\x0eReserveRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -4872,7 +4892,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vbegan_after\x18\r \x01(\x04H\x00R\n" +
 	"beganAfter\x88\x01\x01\x12\x1f\n" +
 	"\vparent_hash\x18\x0e \x01(\fR\n" +
-	"parentHashB\x0e\n" +
+	"parentHash\x12\x1a\n" +
+	"\bhandover\x18\x0f \x01(\bR\bhandoverB\x0e\n" +
 	"\f_began_after\"\xdf\x01\n" +
 	"\x0fReserveResponse\x12 \n" +
 	"\vreservation\x18\x01 \x01(\fR\vreservation\x12\x1a\n" +
@@ -4987,7 +5008,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x11WritePagesRequest\x125\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.kvtier.v1.WritePagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
-	"\amessage\"\xb8\x02\n" +
+	"\amessage\"\xd4\x02\n" +
 	"\x10WritePagesHeader\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1f\n" +
@@ -4999,7 +5020,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vbegan_after\x18\a \x01(\x04H\x00R\n" +
 	"beganAfter\x88\x01\x01\x12\x1f\n" +
 	"\vparent_hash\x18\b \x01(\fR\n" +
-	"parentHashB\x0e\n" +
+	"parentHash\x12\x1a\n" +
+	"\bhandover\x18\t \x01(\bR\bhandoverB\x0e\n" +
 	"\f_began_after\"0\n" +
 	"\x12WritePagesResponse\x12\x1a\n" +
 	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xb7\x01\n" +

@@ -31,6 +31,7 @@ type blockWriter struct {
 	firstBlock int              // chain position of hashes[0]
 	parent     paging.BlockHash // of hashes[0]
 	beganAfter *uint64          // see tier.ReserveRequest
+	handover   bool             // see tier.ReserveRequest
 	options    tier.CommitOptions
 	outcomes   []byte // a paging.Outcome per block
 
@@ -65,7 +66,7 @@ func (p *pagesService) newBlockWriter(
 
 	w := &blockWriter{
 		hier: p.Hierarchy, counters: &p.counters, firstBlock: int(h.GetFirstBlock()),
-		tenant: caller.Tenant, batchMemory: p.batchMemory,
+		tenant: caller.Tenant, batchMemory: p.batchMemory, handover: h.GetHandover(),
 		beganAfter: cmp.Or(h.BeganAfter, new(p.Hierarchy.LatestPurge())),
 	}
 	w.options.Durable = h.GetDurable()
@@ -181,8 +182,8 @@ func (w *blockWriter) storeBatch(ctx context.Context) error {
 	deadline, _ := ctx.Deadline()
 	reservation, outcomes, _, err := w.hier.Reserve(ctx, tier.ReserveRequest{
 		Namespace: w.namespace, Hashes: w.hashes[first:end], FirstBlock: w.firstBlock + first,
-		Parent: paging.ParentOf(w.parent, w.hashes, first),
-		Parts:  w.parts, Deadline: deadline, Durable: w.options.Durable, BeganAfter: w.beganAfter,
+		Parent: paging.ParentOf(w.parent, w.hashes, first), Handover: w.handover,
+		Parts: w.parts, Deadline: deadline, Durable: w.options.Durable, BeganAfter: w.beganAfter,
 	})
 	if err != nil {
 		return err

@@ -431,8 +431,10 @@ class _StreamSink:
         parts: int,
         budget: Budget,
         began_after: int,
+        handover: bool,
     ) -> None:
         self._began_after = began_after
+        self._handover = handover
         self._conn = conn
         self._ns = ns
         self._hashes = hashes
@@ -493,6 +495,7 @@ class _StreamSink:
             durable=durable,
             retention=retention,
             began_after=self._began_after,
+            handover=self._handover,
         )
         conn = self._conn
         conn.begin_call()
@@ -557,6 +560,7 @@ def reserve(
     parts: int,
     durable: bool,
     began_after: int,
+    handover: bool,
     lookup: Callable[[], Prefix],
 ) -> Reservation:
     """Implement `Client.reserve` with buffers in process memory.
@@ -577,7 +581,7 @@ def reserve(
                 outcomes[i] = WriteOutcome.EXISTS
 
     # Allocate buffers for the remaining blocks, in order, until the budget is exhausted.
-    sink = _StreamSink(conn, ns, hashes, first, parent, parts, budget, began_after)
+    sink = _StreamSink(conn, ns, hashes, first, parent, parts, budget, began_after, handover)
     seen: set[bytes] = set()
     for i, block_hash in enumerate(hashes):
         if block_hash in seen:

@@ -766,6 +766,7 @@ class Client:
         durable: bool = False,
         call_timeout: float | None = None,
         began_after: int | None = None,
+        handover: bool = False,
     ) -> Reservation:
         """Reserve staging memory for as many leading blocks as fit.
 
@@ -782,6 +783,8 @@ class Client:
             call_timeout: Limit on the whole call.
             began_after: `latest_purge` from when the work that produced these blocks began. If ns has
                 been purged since, the blocks are not stored and get PURGED. Defaults to now.
+            handover: Another engine is about to read the blocks. They are evicted after the tenant's
+                others until their next hit, for at most a minute.
 
         Returns:
             The reservation. Its `outcomes` explain the blocks that were not granted.
@@ -803,6 +806,7 @@ class Client:
                 parts,
                 durable,
                 self.latest_purge(call_timeout) if began_after is None else began_after,
+                handover,
                 lambda: self.lookup(ns, hashes, parts, call_timeout, mode=Mode.SET, counted=False),
             )
 
@@ -819,6 +823,7 @@ class Client:
             reservation=os.urandom(16),
             durable=durable,
             began_after=began_after,
+            handover=handover,
         )
 
         with conn.lock:

@@ -58,3 +58,4 @@ class SaveJob:
     retention: Retention | None = None
     began_after: int | None = None  # `Client.latest_purge` when the request began
     parent: bytes = b""  # hash of the block before hashes[0]
+    handover: bool = False  # a decode engine is about to read the blocks

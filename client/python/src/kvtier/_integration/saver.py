@@ -154,6 +154,7 @@ class Saver:
             parts=sum(1 << self._link.part(shard.name) for shard in shards),
             timeout=_RESERVE_TIMEOUT,
             began_after=save.began_after,
+            handover=job.handover,
         )
         save.began_after = reservation.began_after
         outcomes = np.frombuffer(bytes(reservation.outcomes), np.uint8)

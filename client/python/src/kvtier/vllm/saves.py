@@ -44,8 +44,10 @@ class RequestSaveState:
     retention: Retention | None = None
     session: SessionRequest | None = None
     store: bool = True  # False if the request has asked not to be stored
+    hands_over: bool = False  # a decode engine will read its blocks
     on_saved: Callable[[], None] | None = None  # called once it has finished and no save is pending
     next_block_to_save: int = 0  # all earlier blocks were loaded, are in the backlog or were sent to the workers
+    loaded_blocks: int = 0  # length of the loaded prefix, if that is saved again; see on_loaded
     backlog: _Save | None = None
     failed_mask: int = 0  # bit i is set if the save of block i failed and must be retried
     retry_at: float = 0.0
@@ -171,7 +173,7 @@ class SavePlanner:
     def _new_save(self, state: RequestSaveState, first: int, *, retried: int = 0, publish: bool = True) -> _Save:
         """Return a save that has no blocks yet. retried masks those that failed before."""
         parent = state.hashes(first - 1, first)[0] if first else b""
-        job = SaveJob(0, first, [], {}, state.retention, state.began_after, parent)
+        job = SaveJob(0, first, [], {}, state.retention, state.began_after, parent, state.hands_over)
         return _Save(job, state, [], self._num_workers, retried, publish)
 
     def _extend(self, save: _Save, end: int) -> None:
@@ -183,6 +185,8 @@ class SavePlanner:
         for index, group in self._groups.items():
             ids = [0] * (end - first) if group.recurrent else group.block_ids(tables[index], first, end)
             ids = [block if block < num_gpu_blocks else 0 for block in ids]
+            if group.last_blocks:  # a load need not fill all of a sliding window's blocks
+                ids = [block if i >= state.loaded_blocks else 0 for i, block in enumerate(ids, first)]
             job.blocks.setdefault(index, []).extend(ids)
             self._hold(save, ids)
         job.hashes += state.hashes(first, end)
@@ -234,9 +238,15 @@ class SavePlanner:
             self.finish(state)
 
     def on_loaded(self, state: RequestSaveState, hashes: list[bytes], first: int) -> None:
-        """Record that hashes[first:] were loaded from the node, and start saving after that prefix."""
+        """Record that hashes[first:] were loaded from the node, and start saving after that prefix.
+
+        A handover also offers the prefix. The node then protects it, or takes it again if it has just evicted it.
+        """
         self.flush(state)  # a backlog must end at next_block_to_save
-        state.next_block_to_save = max(state.next_block_to_save, len(hashes))
+        if state.hands_over and first < len(hashes):
+            state.loaded_blocks = len(hashes)
+        else:
+            state.next_block_to_save = max(state.next_block_to_save, len(hashes))
         loaded_mask = -1 << first  # every bit from first upward
         self._publish(state, 0, hashes, loaded_mask)
 

@@ -201,6 +201,7 @@ class Scheduler:
             fields = {"session": state.request.session_id, "ttl": self._session_ttl} | (fields or {})
 
         state.store = may_store(fields)
+        state.hands_over = self._role == "kv_producer" or bool(params.get("do_remote_decode"))
         state.retention = low_value_retention(fields)
         self._apply_hints(state, params.get(hints.KEY))
         try:
@@ -418,10 +419,8 @@ class Scheduler:
         self._saves.set_idle(not self._requests)
 
         # A prefill engine tells the decode engine which blocks to wait for.
-        params = request.kv_transfer_params
-        is_prefill = self._role == "kv_producer" or (isinstance(params, dict) and params.get("do_remote_decode"))
         node = self.link.client.node
-        if not (is_prefill and node and self._may_save(tracked)):
+        if not (tracked.save_state.hands_over and node and self._may_save(tracked)):
             return None
         blocks = min(self._max_loadable_blocks(request.num_prompt_tokens), tracked.save_state.next_block_to_save)
         return handover.Handover(node.hex(), self.link.fingerprint(), blocks).to_params()
