@@ -27,7 +27,7 @@ type ReserveRequest struct {
 	// WriteBlocks copies it from CommitOptions.
 	Durable bool
 	// Handover announces that another engine is about to read the blocks. They are evicted after the
-	// tenant's others until their next hit, for at most a minute.
+	// tenant's others for a minute.
 	Handover bool
 	// Region, if set, already contains the pages, at one entry of Blocks per hash. The reservation
 	// then has no memory to fill.

@@ -14,7 +14,7 @@ import (
 
 const (
 	// MaxPriority is the highest retention priority.
-	MaxPriority = policy.MaxPriority
+	MaxPriority = policy.MaxPriority - 1 // the policies' highest is for handovers
 	// MaxPinTTL is the longest duration of a Pin.
 	MaxPinTTL = 24 * time.Hour
 )

@@ -25,7 +25,7 @@ func (h *Hierarchy) CheckInvariants() {
 		for id := range t.handovers.entries {
 			b := c.index.at(id)
 			assertf(
-				b.id == id && !b.has(dropped) && c.index.namespaceOf(b).tenant == t,
+				b.has(inHandover) && b.id == id && !b.has(dropped) && c.index.namespaceOf(b).tenant == t,
 				"block %d left in a handover",
 				id,
 			)

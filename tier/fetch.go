@@ -535,6 +535,11 @@ func (f *fetch) trackWindowsLocked() {
 		return
 	}
 
+	if matchedBlocks == len(f.rows) {
+		// The whole prompt is stored, so the engine's decoded blocks will continue the chain here.
+		f.h.windows.addEnd(chainKey{ns: f.ns, length: f.req.FirstBlock + matchedBlocks}, nil)
+	}
+
 	// Keep the window pages of the last matched blocks, and mark the earlier ones as spare. If
 	// another chain continues from the last matched block, this is a branch point.
 	isBranchPoint := f.blockLocked(matchedBlocks - 1).has(continued)
@@ -646,7 +651,7 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 	}
 
 	f.linkLocked(i, b)
-	if f.req.Migration && f.req.Spilled == nil {
+	if f.req.Handover {
 		h.catalog.startHandover(b)
 	}
 

@@ -9,17 +9,17 @@ import (
 // migrated session. The policy knows nothing of that reader. It may rank such a prompt last, and would then
 // evict each step of it to make space for the next.
 //
-// Protection is weaker than a pin. A level passes over the block only while its tenant has other victims, so
-// no allocation fails because of it. It ends at the block's next hit, or after handoverTimeout.
+// The policies of RAM and the disks rank such a block above every priority, and none of its pages is spare.
+// Unlike a pin, that never makes an allocation fail. A hit does not end it, because other ranks and other
+// handovers may need the block too.
 const (
 	handoverTimeout = time.Minute
 
-	// Beyond 1/handoverDivisor of a tenant's RAM, its oldest handovers lose their protection. The default
-	// policy evicts a prompt from its end, so the end of a longer prompt still protects its start.
+	// Beyond 1/handoverDivisor of a tenant's RAM, its oldest handover blocks lose their protection.
 	handoverDivisor = 2
 )
 
-// startHandover protects b, or renews its protection. b stops being a low-value block.
+// startHandover protects b, which may be nil, or renews its protection. b stops being a low-value block.
 func (c *catalog) startHandover(b *block) {
 	if b == nil || b.has(dropped) {
 		return
@@ -29,22 +29,39 @@ func (c *catalog) startHandover(b *block) {
 	list := &n.tenant.handovers
 	list.remove(b.id)
 	list.pushBack(b.id, n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)))
-	for i := 0; i < maxHoldCost && list.bytes > cmp.Or(share.capacity, share.limit)/handoverDivisor; i++ {
-		list.remove(list.front)
-	}
+	c.setHandover(b, true)
 	c.restore(b)
+
+	for i := 0; i < maxHoldCost && list.bytes > cmp.Or(share.capacity, share.limit)/handoverDivisor; i++ {
+		c.endHandover(c.index.at(list.front))
+	}
 }
 
-// isInHandover reports whether b is protected.
-func (idx *index) isInHandover(b *block) bool { return idx.namespaceOf(b).tenant.handovers.has(b.id) }
-
 // endHandover ends the protection of b, if it has any.
-func (idx *index) endHandover(b *block) { idx.namespaceOf(b).tenant.handovers.remove(b.id) }
+func (c *catalog) endHandover(b *block) {
+	if b.has(inHandover) {
+		c.index.namespaceOf(b).tenant.handovers.remove(b.id)
+		c.setHandover(b, false)
+	}
+}
 
-// expireHandovers ends the protection of the blocks that nobody has read in time. It calls yield between blocks.
-func (t *tenant) expireHandovers(now time.Time, yield func()) {
+// setHandover changes b's flag and tells the levels.
+func (c *catalog) setHandover(b *block, on bool) {
+	if b.has(inHandover) == on {
+		return
+	}
+
+	b.flags ^= inHandover
+	for _, l := range c.levels {
+		l.updatePriority(b)
+		l.updateSpare(b)
+	}
+}
+
+// expireHandovers ends a tenant's handovers that are due. It calls yield between blocks.
+func (c *catalog) expireHandovers(t *tenant, now time.Time, yield func()) {
 	for t.handovers.front != 0 && t.handovers.frontAge(now) >= handoverTimeout {
-		t.handovers.remove(t.handovers.front)
+		c.endHandover(c.index.at(t.handovers.front))
 		yield()
 	}
 }

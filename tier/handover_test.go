@@ -12,7 +12,7 @@ import (
 
 // fillWithPriority fills 2 MiB of RAM, and disks of up to 8 MiB, with blocks that outrank any new prompt.
 func fillWithPriority(cache *testCache) {
-	important := tier.CommitOptions{Retention: &paging.Retention{Priority: 10}}
+	important := tier.CommitOptions{Retention: &paging.Retention{Priority: tier.MaxPriority}}
 	for i := range 80 {
 		cache.put(promptHashes(1000+i, 32), 0, allParts, important)
 		time.Sleep(time.Second)
@@ -74,7 +74,7 @@ func TestHandoverOutlivesItsWrite(t *testing.T) {
 	}
 }
 
-// A handover also protects the blocks that are stored already, until they are read, expire or give way to
+// A handover also protects the blocks that are stored already, until they expire or give way to
 // later handovers.
 func TestHandoverProtectionEnds(t *testing.T) {
 	prompt := promptHashes(0, 16)
@@ -86,7 +86,7 @@ func TestHandoverProtectionEnds(t *testing.T) {
 			time.Sleep(50 * time.Second)
 			cache.Tick()
 		}},
-		"read": {event: func(cache *testCache) { cache.fetchPrefixLen(prompt) }},
+		"read": {want: len(prompt), event: func(cache *testCache) { cache.fetchPrefixLen(prompt) }},
 		"expired": {event: func(cache *testCache) {
 			time.Sleep(time.Minute)
 			cache.Tick()
@@ -110,6 +110,25 @@ func TestHandoverProtectionEnds(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A decode engine computes the last token itself, so it may load one block less than was written. That takes
+// a window page that would otherwise be spare.
+func TestHandoverKeepsSpareWindowPages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache := openCache(t, slidingWindowNamespace(), 8*mib, tier.Config{})
+		prompt := promptHashes(0, 40)
+		cache.write.Handover = true
+		cache.putPrefix(prompt)
+
+		cache.write.Handover = false
+		for i := range 10 {
+			cache.putPrefix(promptHashes(1+i, 100))
+		}
+		if got := cache.lookupPrefixLen(prompt[:39]); got != 39 {
+			t.Errorf("got %d blocks, want 39", got)
+		}
+	})
 }
 
 // A write takes the space of protected blocks if all others are in use.

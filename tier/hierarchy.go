@@ -158,7 +158,7 @@ func (h *Hierarchy) Tick() {
 	yield := func() { h.mu.maybeYield(4 * lookupCost) }
 	h.retention.expire(uint32(now.Unix()), yield)
 	for _, t := range h.namespaces.tenants {
-		t.expireHandovers(now, yield)
+		h.catalog.expireHandovers(t, now, yield)
 	}
 
 	// Empty the extents that the arenas are moving to other tenants.

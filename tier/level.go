@@ -88,6 +88,8 @@ type tenantShare struct {
 	reserved int64 // allocated for pages that have not arrived yet
 	capacity int64 // the highest usage at which an allocation has failed; 0 if none has
 
+	evictsPartialUntil time.Time // for RAM; see policyVictim
+
 	usedLocallyAt    preciseTime // in the last level: the latest write or hit, other than by a peer
 	bytesSinceSignal int64       // stored since poolState.signal was last sent for this tenant
 }
@@ -376,7 +378,7 @@ func (l *level) addToPolicy(b *block, a policy.Access) bool {
 	a.Key = policyKey(n, &b.hash)
 	a.Weight = n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)) / paging.UnitBytes
 	a.Position = int32(b.position)
-	a.Priority, a.Expires = b.priority, int64(l.index.ttlOf(b).until)
+	a.Priority, a.Expires = l.policyPriority(b)
 	a.Uses = max(a.Uses, b.hits)
 
 	// This node sees no reuse of a spilled block after evicting it, so the policy must not learn from it.
@@ -414,8 +416,17 @@ func (l *level) recordHit(h hit) {
 // updatePriority reports a change of b's priority or TTL to the eviction policy.
 func (l *level) updatePriority(b *block) {
 	if c := l.copyOf(b); c != nil && c.has(inPolicy) {
-		l.shareOf(b).policy.Retain(policy.ID(l.copyID(b)), b.priority, int64(l.index.ttlOf(b).until))
+		priority, expires := l.policyPriority(b)
+		l.shareOf(b).policy.Retain(policy.ID(l.copyID(b)), priority, expires)
 	}
+}
+
+// policyPriority returns b's priority in this level's policy, and its deadline in Unix seconds or 0.
+func (l *level) policyPriority(b *block) (priority uint8, expires int64) {
+	if b.has(inHandover) && l.kind != paging.TierHBM { // RAM takes the victims of HBM
+		return policy.MaxPriority, 0
+	}
+	return b.priority, int64(l.index.ttlOf(b).until)
 }
 
 // makeEvictable returns an unpinned copy to the eviction order. Among skipped copies, the one that
@@ -444,7 +455,7 @@ func (l *level) updateSpare(b *block) {
 		return
 	}
 
-	if spare := n.spareParts(b).Intersect(l.parts(b)); spare.IsEmpty() {
+	if spare := n.spareParts(b).Intersect(l.parts(b)); spare.IsEmpty() || b.has(inHandover) {
 		l.shareOf(b).spareWindows.remove(b.id)
 	} else {
 		l.shareOf(b).spareWindows.pushBack(b.id, n.slotBytesOf(spare))
@@ -505,37 +516,33 @@ func (l *level) policyVictim(s *tenantShare, exclude func(*block) bool) *block {
 		return c.pins > 0 || (c.dirty != notDirty && disksKeepUp) || (exclude != nil && exclude(b))
 	}
 
-	// Protected blocks go only if no other can.
-	sawProtected := false
+	// Blocks that wait for other ranks go only if no other can. A search that finds only those is slow, so it is
+	// not repeated for a while.
+	now, sawPartial := time.Now(), false
+	sparesPartial := l.kind == paging.TierRAM && now.After(s.evictsPartialUntil)
 	victim := l.nextVictim(s, func(b *block) bool {
 		if isBlocked(b) {
 			return true
 		}
-		isProtected := l.protects(b)
-		sawProtected = sawProtected || isProtected
-		return isProtected
+		isPartial := sparesPartial && l.awaitsRanks(b, now)
+		sawPartial = sawPartial || isPartial
+		return isPartial
 	})
-	if victim == nil && sawProtected {
+	if victim == nil && sawPartial {
+		s.evictsPartialUntil = now.Add(sameRequestSeconds * time.Second)
 		return l.nextVictim(s, isBlocked)
 	}
 	return victim
 }
 
-// protects reports whether b is in a handover, or other ranks are about to add their parts. Evicting it between
-// two ranks would leave a useless rest, which the policy would take for reuse.
-func (l *level) protects(b *block) bool {
+// awaitsRanks reports whether other ranks are about to add their parts to b's copy. Evicting it between two
+// ranks would leave a useless rest, which the policy would take for reuse.
+func (l *level) awaitsRanks(b *block, now time.Time) bool {
 	n := l.index.namespaceOf(b)
-	switch {
-	case l.kind == paging.TierHBM:
-		return false // RAM takes its victims
-	case l.index.isInHandover(b):
-		return true
-	case l.kind != paging.TierRAM || l.copyOf(b).bytes() == n.blockSlotBytes:
+	if l.copyOf(b).bytes() == n.blockSlotBytes || b.idleAt(preciseTimeOf(now)) >= sameRequestSeconds*time.Second {
 		return false
 	}
-
-	expected := n.pagesAt(int(b.position), n.writtenParts.Minus(n.windowedParts))
-	return !l.parts(b).Contains(expected) && b.idleAt(preciseTimeOf(time.Now())) < sameRequestSeconds*time.Second
+	return !l.parts(b).Contains(n.pagesAt(int(b.position), n.writtenParts.Minus(n.windowedParts)))
 }
 
 // nextVictim returns the first block in the tenant's eviction order that skip does not reject, or nil.

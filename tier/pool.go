@@ -191,8 +191,7 @@ func (h *Hierarchy) horizonLocked(s *tenantShare, now preciseTime) time.Duration
 // mayRelyOnPeer reports whether b may be evicted early because a peer has it too. Every way of treating a
 // block as a duplicate asks here.
 func (c *catalog) mayRelyOnPeer(b *block) bool {
-	isProtected := c.index.priorityOf(b, nowSeconds()) > 0 || c.index.isInHandover(b)
-	return c.index.isVisible(b) && !isProtected && !b.has(lowValue|incomplete)
+	return c.index.isVisible(b) && c.index.priorityOf(b, nowSeconds()) == 0 && !b.has(lowValue|incomplete|inHandover)
 }
 
 // ColdBlocks continues the search for duplicates. It returns about as many cold blocks as the reserves
@@ -267,7 +266,8 @@ func (h *Hierarchy) TakeVictims(maxBytes int64, isWanted func(tenant string) boo
 			// A block with a priority must outlast the blocks that are written after it. A full reserve
 			// still takes the rest of a run, which should go to one peer.
 			b := l.policyVictim(s, nil)
-			if b == nil || c.index.priorityOf(b, nowSeconds()) > 0 || (missing <= 0 && b.ref() != restOfRun) {
+			mustStay := b == nil || c.index.priorityOf(b, nowSeconds()) > 0 || b.has(inHandover)
+			if mustStay || (missing <= 0 && b.ref() != restOfRun) {
 				break
 			}
 

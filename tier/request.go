@@ -40,9 +40,10 @@ type FetchRequest struct {
 	// Parents gives each block's parent, or a zero hash. If nil, it is the block of the previous row.
 	Parents []paging.BlockHash
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
-	// It has a lower priority than engines' loads, and is never shortened for being slow. Unless they
-	// are spilled, the blocks are protected as in a handover.
+	// It has a lower priority than engines' loads, and is never shortened for being slow.
 	Migration bool
+	// Handover protects the blocks for an engine that is about to read them; see handover.go.
+	Handover bool
 	// Spilled describes each block of a Migration that a peer is spilling to this node.
 	Spilled []OfferedBlock
 	// Windowed says that the caller will release the result and then ask for the rest of the prefix.

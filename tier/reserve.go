@@ -364,7 +364,7 @@ func (res *Reservation) recordStepLocked(hashes []paging.BlockHash) {
 	for i := range res.rows {
 		blocks[i] = res.rows[i].block
 	}
-	res.h.windows.recordWrite(res.ns, res.first, res.parts, blocks)
+	res.h.windows.recordWrite(res.ns, res.first, res.parts, blocks, p)
 }
 
 // flushExistingLocked flushes the blocks with OutcomeExists and marks those that do not reach the

@@ -54,7 +54,7 @@ func secondsOf(d time.Duration) uint32 {
 // reused, retained or handed over.
 func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 	if want.LowValue {
-		if b.hits == 0 && r.catalog.index.priorityOf(b, now) == 0 && !r.catalog.index.isInHandover(b) {
+		if b.hits == 0 && r.catalog.index.priorityOf(b, now) == 0 && !b.has(inHandover) {
 			r.catalog.lower(b)
 		}
 		return
@@ -85,10 +85,9 @@ func (r *retention) setPriority(b *block, priority uint8, ttl priorityTTL) {
 	}
 }
 
-// recordHit ends the handover and the prefetch of a block, and clears or restarts its TTL.
+// recordHit ends the prefetch of a block, and clears or restarts its TTL.
 func (r *retention) recordHit(h hit) {
 	b := h.block
-	r.catalog.index.endHandover(b)
 	if len(r.prefetches.byCopy) > 0 {
 		r.endPrefetch(h.level, b, &r.catalog.metrics.PrefetchUseful)
 		r.endPrefetch(r.catalog.ram, b, &r.catalog.metrics.PrefetchUseful)
@@ -216,7 +215,7 @@ func (r *retention) blockRemoved(b *block) {
 	if b.has(incomplete) {
 		delete(r.incomplete, b.id)
 	}
-	r.catalog.index.endHandover(b)
+	r.catalog.endHandover(b)
 	r.unpin(b)
 	for _, l := range r.catalog.levels {
 		r.endPrefetch(l, b, &r.catalog.metrics.PrefetchWasted)

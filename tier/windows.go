@@ -24,54 +24,103 @@ import (
 // entirely, and with them the evidence of a branch. Guarded by the indexLock.
 type windowTracker struct {
 	catalog *catalog
+	ends    map[chainKey]chainEnds
+}
+
+// chainKey identifies the end of a chain, though not always uniquely. Engines write a chain in steps
+// and need not name the parent block, so a write is matched to its chain by position and prompt.
+type chainKey struct {
+	ns     *namespace
+	length int
+	prompt uint32 // number in the promptTable; 0 if unknown, as during decoding
+}
+
+// chainEnds holds the last windows of the chains with one key. The chains cannot be told apart, so
+// none of these blocks becomes spare until all the chains have been continued.
+type chainEnds struct {
+	chains int
+	blocks []blockRef
 }
 
 const (
+	maxChainKeys    = 1024
+	maxBlocksPerKey = 4096
+
 	// A checkpoint is kept every checkpointWindows windows, but no more often than every
 	// minCheckpointBlocks blocks.
 	checkpointWindows   = 16
 	minCheckpointBlocks = 128
 )
 
-// recordWrite notes that parts of consecutive blocks are being written from position first on.
-// blocks has a zero entry for each one that is not stored.
-func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSet, blocks []blockRef) {
+// recordWrite notes that parts of consecutive blocks of prompt p, which may be nil, are being written
+// from position first on. blocks has a zero entry for each one that is not stored.
+func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSet, blocks []blockRef, p *prompt) {
 	// Each rank writes the same blocks. Follow only one of them.
 	if !parts.Has(n.windowedParts.PartAt(0)) {
 		return
 	}
 
-	index, end := w.catalog.index, first+len(blocks)
-	classify := func(b *block) {
-		successors := end - 1 - int(b.position)
+	index := w.catalog.index
+	startKey, endKey := chainKey{ns: n, length: first}, chainKey{ns: n, length: first + len(blocks)}
+	if p != nil {
+		startKey.prompt = p.number
+		if endKey.length < int(p.length) {
+			endKey.prompt = p.number
+		}
+
+		// The previous turn keeps its window until the next fetch, in case this turn is regenerated.
+		if parent := index.resolve(p.parent); parent != nil {
+			parent.flags |= continued
+		}
+	}
+
+	// This write continues one of the chains that end at its first position. If that is the last
+	// such chain, their final windows are no longer at an end and are reclassified too.
+	ends, head := w.ends[startKey], index.resolve(blocks[0])
+	switch {
+	case head != nil && head.parent != blockRef{} && len(ends.blocks) > 0 && !slices.Contains(ends.blocks, head.parent):
+		// Its parent shows that it belongs to another chain.
+	case ends.chains > 1:
+		w.ends[startKey] = chainEnds{chains: ends.chains - 1, blocks: ends.blocks}
+	default:
+		blocks = slices.Concat(ends.blocks, blocks)
+		delete(w.ends, startKey)
+	}
+
+	// Blocks within one window of the new end keep their window pages. The others are interior.
+	var lastWindow []blockRef
+	for _, ref := range blocks {
+		b := index.resolve(ref)
+		if b == nil {
+			continue
+		}
+
+		successors := endKey.length - 1 - int(b.position)
 		if successors > 0 {
 			b.flags |= continued
 		}
+		if successors < n.windowBlocks {
+			lastWindow = append(lastWindow, ref)
+		}
 		w.setInterior(b, successors >= n.windowBlocks)
 	}
+	w.addEnd(endKey, lastWindow)
+}
 
-	// The last window of the previous step is no longer at an end. The previous turn, which has had a hit,
-	// keeps its window until the next fetch, in case this turn is regenerated.
-	var earlier []*block
-	for b := index.resolve(blocks[0]); b != nil && len(earlier) < min(n.windowBlocks, maxHoldCost); {
-		if b = index.resolve(b.parent); b == nil {
-			break
-		}
-		b.flags |= continued
-		if b.hits > 0 {
-			break
-		}
-		earlier = append(earlier, b)
-	}
-	for _, b := range slices.Backward(earlier) {
-		classify(b)
+// addEnd records one more chain that a write may continue.
+func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
+	// Bound the map by clearing it. The only cost is that the forgotten chains keep their window
+	// pages until their next fetch.
+	if w.ends == nil || len(w.ends) >= maxChainKeys {
+		w.ends = make(map[chainKey]chainEnds)
 	}
 
-	for _, ref := range blocks {
-		if b := index.resolve(ref); b != nil {
-			classify(b)
-		}
+	ends := w.ends[key]
+	ends.chains++
+	if len(ends.blocks) < maxBlocksPerKey {
+		ends.blocks = append(ends.blocks, lastWindow...)
 	}
+	w.ends[key] = ends
 }
 
 // setInterior records whether b is further than a window from the end of its chain. Blocks just

@@ -201,6 +201,7 @@ func (s peerService) pullBlocks(
 	}
 
 	flushToDisk := blockPull.target == paging.TierNVMe
+	blockPull.handover = spilled == nil && !flushToDisk
 	if flushToDisk {
 		blockPull.target = paging.TierRAM // pages reach the disk through RAM
 	}

@@ -28,6 +28,7 @@ type pull struct {
 	positions []uint32            // each block's index in its chain
 	parents   []paging.BlockHash  // empty if the blocks are consecutive
 	spilled   []tier.OfferedBlock // empty unless the source is spilling the blocks
+	handover  bool                // the blocks are a session's, not those of a spill or an evacuation
 	parts     paging.PartSet
 	target    paging.Tier
 	placement tier.Placement
@@ -125,6 +126,7 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (unfetched []int, noS
 		Positions: positions,
 		Parents:   parents,
 		Migration: true,
+		Handover:  p.handover,
 		Spilled:   spilled,
 		NUMANodes: p.placement.NUMANodes,
 	}

@@ -20,7 +20,7 @@
 //
 // Priorities are strict: a block is only evicted when no block of lower priority can be. When its
 // TTL expires, a block returns to priority 0. Retention never prevents
-// eviction: if only priority 100 remains, one of those blocks is the victim.
+// eviction: if only MaxPriority remains, one of those blocks is the victim.
 //
 // # Policies
 //

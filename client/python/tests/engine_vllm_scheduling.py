@@ -828,7 +828,7 @@ def test_handover_survives_on_a_full_node(start: Start, nodes: Nodes, model: str
     node = nodes(ram="32MiB")
     prefill = start(node, MODELS[model])
     decode = start(node, MODELS[model], role="kv_consumer")
-    prefill.run(prompt(100), new=1)
+    prefill.run(prompt(290), new=1)
     layout = prefill.connector_scheduler.link.layout
 
     def fill_ram(first_chain: int) -> None:

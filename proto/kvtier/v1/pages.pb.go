@@ -2583,9 +2583,9 @@ type ReserveRequest struct {
 	// Hash of the block before the first requested one, so that the prompt is evicted from its end. Empty:
 	// there is none, or it is unknown.
 	ParentHash []byte `protobuf:"bytes,14,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
-	// Another engine is about to read these blocks and their parent. Each is evicted after the tenant's other
-	// blocks until its next hit, for at most a minute and within half of the tenant's RAM. This includes the
-	// blocks that are stored already, and overrides Retention.low_value.
+	// Another engine is about to read these blocks and their parent. For a minute, they rank above every
+	// priority, within half of the tenant's RAM. This includes the blocks that are stored already, and overrides
+	// Retention.low_value.
 	Handover      bool `protobuf:"varint,15,opt,name=handover,proto3" json:"handover,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

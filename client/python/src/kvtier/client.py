@@ -784,7 +784,7 @@ class Client:
             began_after: `latest_purge` from when the work that produced these blocks began. If ns has
                 been purged since, the blocks are not stored and get PURGED. Defaults to now.
             handover: Another engine is about to read the blocks. They are evicted after the tenant's
-                others until their next hit, for at most a minute.
+                others for a minute.
 
         Returns:
             The reservation. Its `outcomes` explain the blocks that were not granted.

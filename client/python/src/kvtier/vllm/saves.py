@@ -185,8 +185,9 @@ class SavePlanner:
         for index, group in self._groups.items():
             ids = [0] * (end - first) if group.recurrent else group.block_ids(tables[index], first, end)
             ids = [block if block < num_gpu_blocks else 0 for block in ids]
-            if group.last_blocks:  # a load need not fill all of a sliding window's blocks
-                ids = [block if i >= state.loaded_blocks else 0 for i, block in enumerate(ids, first)]
+            if group.last_blocks and first < state.loaded_blocks:  # a load fills only the last window
+                filled_from = state.loaded_blocks - group.last_blocks
+                ids = [block if i >= filled_from else 0 for i, block in enumerate(ids, first)]
             job.blocks.setdefault(index, []).extend(ids)
             self._hold(save, ids)
         job.hashes += state.hashes(first, end)
