@@ -88,7 +88,7 @@ type tenantShare struct {
 	reserved int64 // allocated for pages that have not arrived yet
 	capacity int64 // the highest usage at which an allocation has failed; 0 if none has
 
-	evictsPartialUntil time.Time // for RAM; see policyVictim
+	evictsPartialUntil time.Time // see policyVictim
 
 	usedLocallyAt    preciseTime // in the last level: the latest write or hit, other than by a peer
 	bytesSinceSignal int64       // stored since poolState.signal was last sent for this tenant
@@ -519,7 +519,7 @@ func (l *level) policyVictim(s *tenantShare, exclude func(*block) bool) *block {
 	// Blocks that wait for other ranks go only if no other can. A search that finds only those is slow, so it is
 	// not repeated for a while.
 	now, sawPartial := time.Now(), false
-	sparesPartial := l.kind == paging.TierRAM && now.After(s.evictsPartialUntil)
+	sparesPartial := l.kind != paging.TierHBM && now.After(s.evictsPartialUntil)
 	victim := l.nextVictim(s, func(b *block) bool {
 		if isBlocked(b) {
 			return true
