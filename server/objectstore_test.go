@@ -1057,7 +1057,19 @@ func testStoreIsTooSmallForADrain(t *testing.T, s *testStore) {
 	const blockBytes, budget = twoParts * 4096, 160 * twoParts * 4096
 	n := s.startOnly(t, budget)
 	ns, hashes := n.register(t, "m", 4096), blockHashes(0, 200)
-	write(t, n.c, ns, hashes)
+	write(t, n.c, ns, hashes[:100])
+
+	// The end of the chain gets a later last use, in seconds, but is useless without its start. The writes
+	// are out of order, or they would inherit the time of the first.
+	time.Sleep(time.Second)
+	for _, r := range [][2]int{{101, 200}, {100, 101}} {
+		rest := hashes[r[0]:r[1]]
+		req := client.ReserveRequest{Namespace: ns, Hashes: rest, FirstBlock: r[0], Parent: hashes[r[0]-1]}
+		must(n.c.WriteBlocks(t.Context(), req, client.CommitOptions{}, func(row, part int, dst []byte) error {
+			fillPage(dst, rest[row], part)
+			return nil
+		}))
+	}
 
 	record := n.drain(t, kvtierv1.PlanState_PLAN_STATE_FAILED, "raise object-store-size")
 	testutil.Eventually(t, "eviction has ended", func() bool { return n.status().UsedBytes <= budget*9/10 })

@@ -285,6 +285,19 @@ func (e *evacuation) run(ctx context.Context) {
 
 // sortHottestFirst orders blocks by their last use, and each chain from its start.
 func sortHottestFirst(blocks []unreplicatedBlock) {
+	// A block is useless without those before it, so pass each use on toward the start of its chain.
+	slices.SortFunc(blocks, func(a, b unreplicatedBlock) int { return cmp.Compare(b.position, a.position) })
+	childUsed := map[paging.BlockID]uint32{}
+	for i := range blocks {
+		b := &blocks[i]
+		b.lastUsed = max(b.lastUsed, childUsed[b.id])
+		delete(childUsed, b.id)
+		if b.parent != (paging.BlockHash{}) {
+			parent := paging.BlockID{Namespace: b.id.Namespace, Hash: b.parent}
+			childUsed[parent] = max(childUsed[parent], b.lastUsed)
+		}
+	}
+
 	slices.SortFunc(blocks, func(a, b unreplicatedBlock) int {
 		return cmp.Or(cmp.Compare(b.lastUsed, a.lastUsed), cmp.Compare(a.position, b.position),
 			bytes.Compare(a.id.Hash[:], b.id.Hash[:]))

@@ -122,16 +122,18 @@ func (finder *replicaFinder) dropUnresponsive(ctx context.Context) {
 // unreplicatedBlock is a local block with parts that no other node holds.
 type unreplicatedBlock struct {
 	id       paging.BlockID
-	parts    paging.PartSet // the unreplicated parts
-	lastUsed uint32         // Unix seconds
-	position uint32         // position in its chain
-	bytes    int64          // of those parts
+	parent   paging.BlockHash // zero if unknown
+	parts    paging.PartSet   // the unreplicated parts
+	lastUsed uint32           // Unix seconds
+	position uint32           // position in its chain
+	bytes    int64            // of those parts
 }
 
 // newUnreplicatedBlock describes the given parts of a local block.
 func newUnreplicatedBlock(ns *paging.Namespace, b *tier.BlockState, parts paging.PartSet) unreplicatedBlock {
 	return unreplicatedBlock{
 		b.ID,
+		b.Parent,
 		parts,
 		b.LastUsed,
 		b.Position,
