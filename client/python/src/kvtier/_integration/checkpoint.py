@@ -106,6 +106,33 @@ def file_stamps(path: str) -> tuple[tuple[int, str, int, int], ...]:
     return tuple((stat.st_ctime_ns, name, stat.st_ino, stat.st_size) for name, stat in stats)
 
 
+def source_stamp(path: str) -> str:
+    """Describe what a loader would now read at a local path. Returns "" without weight files.
+
+    Take a stamp before the engine loads the checkpoint, and another after `checkpoint_digest`. If they
+    are equal, the digest describes what was loaded. No clock is involved, so this also detects a
+    symlink that moves to older files, or that moves and moves back.
+    """
+    root = Path(path).expanduser().absolute()
+    try:
+        files = _weight_files(root)
+        if not files:
+            return ""
+        files += [root / name for name in _CONFIG_FILES if (root / name).is_file()]
+        entries = [*_symlinks(root), *(file.resolve() for file in files)]
+        stats = [(str(entry), entry.lstat()) for entry in entries]
+    except OSError:  # the files are changing right now
+        return os.urandom(16).hex()
+    stamps = [(name, stat.st_ino, stat.st_size, stat.st_ctime_ns) for name, stat in stats]
+    return blake3.blake3(repr(stamps).encode()).hexdigest(16)
+
+
+def _symlinks(path: Path) -> list[Path]:
+    """Return the symlinks that are followed to resolve an absolute path, which must exist."""
+    links = [part for part in (path, *path.parents) if part.is_symlink()]
+    return links + [inner for link in links for inner in _symlinks(link.parent.resolve() / link.readlink())]
+
+
 def _weight_files(root: Path) -> list[Path]:
     if root.is_dir():
         return sorted(file for file in root.iterdir() if file.suffix in _WEIGHT_SUFFIXES and file.is_file())
