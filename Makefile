@@ -445,7 +445,7 @@ endef
 
 # The newest supported vLLM release. The budgets depend on it.
 $(PINNED)/ready: client/python/pyproject.toml
-	$(call install-vllm,$(PINNED),vllm==0.35.0)
+	$(call install-vllm,$(PINNED),vllm==0.36.0)
 	touch $@
 
 # The KV event indexer of llm-d's router. It needs a newer Go, which the go command downloads.

@@ -1,5 +1,5 @@
 # Adds the kvtier package to an engine's image. Build from the repository root:
-#   docker build -f deploy/engine.Dockerfile --build-arg BASE=vllm/vllm-openai:v0.35.0 client/python
+#   docker build -f deploy/engine.Dockerfile --build-arg BASE=vllm/vllm-openai:v0.36.0 client/python
 
 ARG BASE
 FROM $BASE

@@ -148,6 +148,8 @@ class InstantTransfers(offload.OffloadingWorker):
     def wait(self, job_ids: set[int]) -> None:
         pass
 
+    make_compute_wait = wait
+
 
 @pytest.mark.parametrize("overlap", [False, True], ids=["sync", "async"])
 @each_model

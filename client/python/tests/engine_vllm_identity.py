@@ -163,6 +163,8 @@ def test_allowed_release_that_fails_a_check_runs_without_the_cache(
     [
         (("0.33.0", "0.35.1"), "full", "FLASH_ATTN", 96),
         (("0.34.0", "0.35.0"), "full+window", "TRITON_ATTN", 96),
+        (("0.35.0", "0.36.0"), "full", "FLASH_ATTN", 96),
+        (("0.35.0", "0.36.0"), "full", "FLASHINFER", 0),
         (("0.32.0", "0.33.0"), "full", "FLASH_ATTN", 0),
         (("0.34.0", "0.35.0"), "full", "CPU_ATTN", 0),
         (("0.34.0", "0.35.0"), "mla", "FLASH_ATTN", 0),

@@ -944,6 +944,8 @@ class HostTransfers(offload.OffloadingWorker):
     def wait(self, job_ids: set[int]) -> None:
         pass
 
+    make_compute_wait = wait
+
 
 def test_offloading_tier_serves_a_second_engine(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def rows() -> np.ndarray:

@@ -12,6 +12,7 @@ import contextlib
 import copy
 import ctypes
 import dataclasses
+import inspect
 import itertools
 import os
 import time
@@ -184,7 +185,10 @@ class SimulatedWorker:
             mock.patch.object(kv_connector, "get_kv_transfer_group", return_value=self.connector),
             mock.patch("kvtier.vllm.worker.current_rank", return_value=self.rank),
         ):
-            self.hooks = kv_connector.ActiveKVConnector(self.config, self.caches)
+            # Since 0.36, vLLM also takes the cache's configuration and a stream for its optional checksums.
+            takes_cache = "kv_cache_config" in inspect.signature(kv_connector.ActiveKVConnector).parameters
+            arguments = (cache, self.caches, None) if takes_cache else (self.caches,)
+            self.hooks = kv_connector.ActiveKVConnector(self.config, *arguments)
         self.placements = {name: self._place(name, spec) for group in self.groups for name, spec in group.specs.items()}
 
     def _place(self, name: str, spec: Any) -> tuple[np.ndarray, np.ndarray, int]:

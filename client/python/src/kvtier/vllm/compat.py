@@ -84,7 +84,9 @@ def _cache_group(group: Any) -> CacheGroup:
     if hasattr(group, "manager_config"):
         from vllm.v1.core.single_type_kv_cache_manager import get_kv_cache_kind
 
-        kind = get_kv_cache_kind(group.manager_config, group.distinct_specs)
+        # In 0.35, kv_cache_specs has only the layers of one pipeline stage, also in the scheduler.
+        specs = getattr(group, "distinct_specs", None) or tuple(group.kv_cache_specs.values())
+        kind = get_kv_cache_kind(group.manager_config, specs)
         params = group.manager_config.params
         return CacheGroup(
             group.manager_cls.__name__,

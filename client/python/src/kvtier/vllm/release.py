@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import vllm
 
 OLDEST = (0, 32)
-NEWEST = (0, 35)
+NEWEST = (0, 36)
 SUPPORTED_VERSIONS = "vLLM {}.{} to {}.{}".format(*OLDEST, *NEWEST)
 
 
@@ -30,16 +30,13 @@ class SharedFormat:
     architectures: tuple[str, ...]
 
 
+_ARCHITECTURES = (
+    *("LlamaForCausalLM", "MistralForCausalLM", "MixtralForCausalLM", "Qwen3MoeForCausalLM"),
+    *("Gemma3ForCausalLM", "GptOssForCausalLM", "Glm4MoeForCausalLM", "MiniMaxM2ForCausalLM"),
+)
 SHARED_FORMATS = (
-    SharedFormat(
-        name="0.33+",
-        releases=((0, 33), (0, 34), (0, 35)),
-        backends=("FLASH_ATTN", "FLASHINFER", "TRITON_ATTN"),
-        architectures=(
-            *("LlamaForCausalLM", "MistralForCausalLM", "MixtralForCausalLM", "Qwen3MoeForCausalLM"),
-            *("Gemma3ForCausalLM", "GptOssForCausalLM", "Glm4MoeForCausalLM", "MiniMaxM2ForCausalLM"),
-        ),
-    ),
+    SharedFormat("0.33+", ((0, 33), (0, 34), (0, 35), (0, 36)), ("FLASH_ATTN", "TRITON_ATTN"), _ARCHITECTURES),
+    SharedFormat("0.33-0.35", ((0, 33), (0, 34), (0, 35)), ("FLASHINFER",), _ARCHITECTURES),
 )
 
 
