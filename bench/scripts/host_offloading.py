@@ -40,6 +40,8 @@ class _HostTransfers:
     def wait(self, job_ids: set[int]) -> None:
         pass
 
+    make_compute_wait = wait
+
     def shutdown(self) -> None:
         self._tensors.clear()
 

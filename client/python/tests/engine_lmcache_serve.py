@@ -7,14 +7,17 @@ import json
 import os
 import sys
 import urllib.error
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import huggingface_hub
 import pytest
 from conftest import Node, eventually
 from engine_vllm_serve import NamedServer
+from engine_vllm_serve_weights import LORA_FLAGS, load_adapter, reload_weights, write_adapter, write_next_checkpoint
 from servers import (
     BLOCK_TOKENS,
+    CACHED_TOKENS,
     MODEL,
     SERVED_NAME,
     TIMEOUTS,
@@ -44,11 +47,11 @@ class LMCache(HTTPServer):
 
 
 class LMCacheServer(NamedServer):
-    def __init__(self, node: Node, directory: Path, cache: LMCache) -> None:
+    def __init__(self, node: Node, directory: Path, cache: LMCache, flags: Sequence[str] = ()) -> None:
         self.cache = cache
         settings = {"lmcache.mp.host": "tcp://127.0.0.1", "lmcache.mp.port": cache.port}
         settings |= {"lmcache.mp.save_decode_cache": True, "kvtier.stall_timeout": 120}
-        super().__init__(node, directory, "LMCacheMPConnector", "kvtier.vllm_lmcache", settings)
+        super().__init__(node, directory, "LMCacheMPConnector", "kvtier.vllm_lmcache", settings, flags)
 
     def forget(self) -> None:
         def clear() -> bool:
@@ -103,3 +106,36 @@ class TestLMCacheServer(AdapterChecks):
         engine.forget()
         assert stored_blocks(node) == 0
         self.store(engine, node)
+
+
+def test_changed_weights_and_adapters_give_no_other_engine_a_chunk(node: Node, tmp_path: Path) -> None:
+    """The engines share LMCache's own memory as well as the node."""
+    with contextlib.ExitStack() as stack:
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        patch.setenv("DO_NOT_TRACK", "1")
+        patch.setenv("VLLM_ALLOW_RUNTIME_LORA_UPDATING", "1")
+        cache = stack.enter_context(contextlib.closing(LMCache(tmp_path)))
+        first, second = (
+            stack.enter_context(contextlib.closing(LMCacheServer(node, tmp_path / name, cache, LORA_FLAGS)))
+            for name in "ab"
+        )
+        eventually("LMCache and vLLM to be ready", lambda: cache.ready() and first.ready() and second.ready(), 900)
+
+        def shared_tokens(**fields: str) -> int:
+            prompt, before = new_prompt(), stored_blocks(node)
+            first.generate(prompt, new=1, **fields)
+            eventually("the stores", lambda: stored_blocks(node) >= before + CACHED_TOKENS // BLOCK_TOKENS)
+            return second.generate(prompt, new=1, **fields)[1]
+
+        checkpoint = huggingface_hub.snapshot_download(
+            MODEL, cache_dir=os.environ["HF_HUB_CACHE"], local_files_only=True
+        )
+        old, new = (write_adapter(checkpoint, tmp_path / name, seed) for seed, name in enumerate(("old", "new")))
+        for server in (first, second):
+            load_adapter(server, "support", old)
+        assert shared_tokens() == shared_tokens(model="support") == CACHED_TOKENS
+
+        load_adapter(first, "support", new, load_inplace=True)
+        assert (shared_tokens(model="support"), shared_tokens()) == (0, CACHED_TOKENS)
+        reload_weights(first, write_next_checkpoint(checkpoint, tmp_path / "next"))
+        assert shared_tokens() == 0

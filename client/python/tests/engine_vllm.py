@@ -32,7 +32,6 @@ from engine_vllm_child import (
 
 import kvtier
 from kvtier.lease import Lease
-from kvtier.vllm.salts import HashSalts
 
 NEW_TOKENS = 16
 
@@ -398,7 +397,6 @@ def test_new_weights_in_a_running_engine(llm: Any, node: Node, model: Any) -> No
         eventually("a hit with the new weights", hits)
     finally:
         llm.apply_model(negate_one_weight)
-        connector_scheduler(llm)._salts = HashSalts()
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 96)], "the old weights still hit their own pages"
 

@@ -17,7 +17,7 @@ from engine_vllm import config_with, save_checkpoint
 from engine_vllm_child import BLOCK, ENVIRONMENT, options
 
 import kvtier
-from kvtier.vllm import compat
+from kvtier.vllm import compat, identity
 from kvtier.vllm.layout import layout_builder, stored_groups
 from kvtier.vllm.salts import HashSalts
 from kvtier.vllm.settings import Settings
@@ -50,7 +50,8 @@ def caches(config: Any) -> Any:
 def layout(config: Any, caches: Any) -> kvtier.Layout:
     """Return the layout that the connector would build for a single rank."""
     groups = stored_groups(config, caches)
-    return layout_builder(config, caches, groups)([describe_shard(config, group, 0, {}) for group in groups])
+    build = layout_builder(config, caches, groups, identity.content_revision(config))
+    return build([describe_shard(config, group, 0, {}) for group in groups])
 
 
 def test_layouts_differ(config: Any, caches: Any) -> None:
@@ -117,11 +118,11 @@ def test_salts_cover_media_and_lora_settings(config: Any) -> None:
             model_config__multimodal_config=MultiModalConfig(mm_processor_cache_gb=cache_gb),
             cache_config__enable_prefix_caching=prefix_caching,
         )
-        assert (HashSalts.from_config(variant).for_request(image) is not None) is cacheable
+        assert (HashSalts.from_config(variant).for_request(image, None) is not None) is cacheable
 
     # A text-only model stays cacheable without prefix caching.
     text_only = config_with(config, cache_config__enable_prefix_caching=False)
-    assert HashSalts.from_config(text_only).for_request(image) is not None
+    assert HashSalts.from_config(text_only).for_request(image, None) is not None
 
     # The set of LoRA target modules matters, but not their order.
     lora_settings = []

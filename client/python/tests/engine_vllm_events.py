@@ -24,6 +24,7 @@ from engine_vllm import (
     clear_vllm_cache,
     connector_scheduler,
     namespace,
+    negate_one_weight,
     prompt,
     save_checkpoint,
     step_until_idle,
@@ -437,14 +438,15 @@ def test_dynamo_tracks_block_locations_and_agrees_with_node(llm: Any, node: Node
 
 
 # Keep this test last: the engine's hashes stay private afterwards.
-def test_connector_reset_announces_removals(llm: Any, node: Node, router: Router) -> None:
-    """vLLM resets the connector even when its own blocks are in use and stay cached."""
+def test_new_weights_announce_removals(llm: Any, node: Node, router: Router) -> None:
+    """vLLM's own blocks stay cached, since nothing resets them."""
     ids = prompt(100, seed=7)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
     step_until_idle(llm)
     want = {to_event_hash(block_hash) for block_hash in vllm_hashes(llm, ids)}
-    assert connector_scheduler(llm).reset()
+    llm.apply_model(negate_one_weight)
+    generate(llm, [prompt(10, seed=8)], new=1)
 
     step_until_idle(llm)
     eventually("BlockRemoved", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "CPU"))))

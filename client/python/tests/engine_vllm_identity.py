@@ -18,7 +18,6 @@ from conftest import Node
 from engine_vllm_parallel import CBOR, explain, layout_of, query, run_kvtier, tp
 from engine_vllm_scheduling import MODELS, Start, node, prompt, start, vllm_log, weights  # noqa: F401
 from engine_vllm_sim import SimulatedEngine, _Backend
-from vllm.lora.request import LoRARequest
 
 import kvtier
 from kvtier._integration import blocks
@@ -72,30 +71,6 @@ def test_served_names_in_a_config_file(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(sys, "argv", ["vllm", "serve", "--config", str(tmp_path / "serve.yaml")])
     assert identity.aliases(SimpleNamespace(model="m", served_model_name="prod")) == ("prod", "canary")
     assert identity.aliases(SimpleNamespace(model="m", served_model_name="other")) == ("other",)
-
-
-def test_replaced_adapter_stores_nothing_under_either_version(start: Start, node: Node, tmp_path: Path) -> None:
-    """After load_inplace, running requests and vLLM's own cache mix the two adapters' results."""
-    files = tmp_path / "adapter_model.bin"
-
-    def add(engine: SimulatedEngine, seed: int, new: int = 1) -> Any:
-        lora = LoRARequest("a", 1, str(tmp_path), load_inplace=True)
-        return engine.add(prompt(100, seed), new, lora_request=lora)
-
-    files.write_bytes(b"old")
-    engine = start(node)
-    running = add(engine, seed=0, new=100)
-    engine.step_until(lambda: running.num_output_tokens > 2)
-    files.write_bytes(b"new weights")
-    add(engine, seed=1)
-    engine.drain()
-
-    for contents, tokens, hit in ((b"new weights", prompt(100, 1), 0), (b"old", list(running.all_token_ids), 96)):
-        files.write_bytes(contents)
-        other = start(node)
-        request = other.add(tokens, 1, lora_request=running.lora_request)
-        other.drain()
-        assert other.first_computed[request.request_id] == hit
 
 
 @pytest.fixture

@@ -27,7 +27,6 @@ from conftest import (
     eventually,
     lease_count,
     local_client,
-    query_errors,
     token_counts,
     write,
 )
@@ -745,36 +744,6 @@ def test_backlog_is_intact_after_preemptions(
         assert hits == [length - 1] * 3 or model == "full+mamba"
 
 
-def test_weight_update_drops_the_backlog(start: Start, node: Node) -> None:
-    engine = start(node)
-    request = engine.add(prompt(20), new=100)
-    engine.step_until(lambda: request.num_output_tokens == 80)
-    old_hashes = list(request.block_hashes)
-    assert engine.core.reset_prefix_cache(reset_running_requests=True, reset_connector=True)
-    engine.drain()
-    client, ns, _ = stored_chain(engine)
-    assert set(client.lookup(ns, old_hashes, mode=kvtier.Mode.SET, ask_node=True).tiers) == {kvtier.Tier.NONE}
-
-
-def test_reset_hides_blocks_of_old_weights(start: Start, node: Node, weights: str) -> None:
-    engine = start(node, engine={"prefix_caching_hash_algo": "sha256_cbor"})
-    engine.run(prompt(100))
-    running = engine.add(prompt(60, seed=1), new=40)
-    engine.step_until(lambda: running.num_output_tokens)
-    assert not query_errors(node, weights)
-    assert engine.scheduler.reset_connector_cache()
-    eventually("token queries to fail", lambda: "updated its weights" in query_errors(node, weights))
-    assert engine.run(prompt(100), prompt(60, seed=1)) == [0, 0]
-    assert engine.run(prompt(100)) == [96]
-
-    engine.clear_vllm_cache()
-    with pause_calls(Loader, "_run") as loading:
-        engine.add(prompt(200))
-        engine.step_until(loading.is_set)
-        assert not engine.scheduler.reset_connector_cache()
-    assert engine.run(prompt(200)) == [0], "blocks built on old pages are not saved"
-
-
 def test_request_that_began_before_a_purge_saves_nothing_after_it(start: Start, node: Node) -> None:
     engine = start(node)
     running = engine.add(prompt(100), new=4 * BLOCK)
@@ -787,17 +756,6 @@ def test_request_that_began_before_a_purge_saves_nothing_after_it(start: Start, 
     eventually("the engine to learn of the purge", client.latest_purge)
     assert engine.run(prompt(100)) == [0]
     assert engine.run(prompt(100)) == [96]
-
-
-def test_request_that_cannot_be_identified_bypasses_the_cache(
-    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    engine = start(node)
-    engine.run(prompt(100))
-    for salt in (lambda _: None, raise_unavailable):
-        monkeypatch.setattr(engine.connector_scheduler._salts, "for_request", salt)
-        assert engine.run(prompt(200)) == [0]
-    assert engine.metric("saved_bytes") == 3 * PAGE_BYTES
 
 
 # Prefill and decode engines.
@@ -947,14 +905,17 @@ class HostTransfers(offload.OffloadingWorker):
     make_compute_wait = wait
 
 
-def test_offloading_tier_serves_a_second_engine(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    def rows() -> np.ndarray:
-        return engine.scheduler.connector.connector_scheduler.manager.secondary_tiers[0]._rows
+@pytest.fixture
+def start_with_tier(start: Start, monkeypatch: pytest.MonkeyPatch) -> Start:
+    """Like `start`, but with vLLM's offloading connector and the tier."""
 
-    monkeypatch.setattr(
-        TieringOffloadingSpec, "get_worker", lambda *_: HostTransfers(lambda: engine.workers[0].caches, rows)
-    )
-    for hit, is_purged in ((0, True), (0, False), (320, False)):
+    def create(node: Node, engine: dict[str, Any] | None = None) -> SimulatedEngine:
+        def rows() -> np.ndarray:
+            return started.scheduler.connector.connector_scheduler.manager.secondary_tiers[0]._rows
+
+        monkeypatch.setattr(
+            TieringOffloadingSpec, "get_worker", lambda *_: HostTransfers(lambda: started.workers[0].caches, rows)
+        )
         tier = {"type": "KvtierTier", "module_path": "kvtier.vllm_tier", "endpoint": f"unix://{node.socket}"}
         tier |= {"stall_timeout": 20, "fetch_timeout": 20}
         transfer = transfer_config("") | {
@@ -966,7 +927,15 @@ def test_offloading_tier_serves_a_second_engine(start: Start, node: Node, monkey
                 "secondary_tiers": [tier],
             },
         }
-        engine = start(node, engine={"kv_transfer_config": transfer})
+        started = start(node, engine={"kv_transfer_config": transfer} | (engine or {}))
+        return started
+
+    return create
+
+
+def test_offloading_tier_serves_a_second_engine(start_with_tier: Start, node: Node) -> None:
+    for hit, is_purged in ((0, True), (0, False), (320, False)):
+        engine = start_with_tier(node)
         if is_purged:  # a request that a purge overtakes leaves nothing for the next engine
             engine.add(prompt(330))
             node.purge()

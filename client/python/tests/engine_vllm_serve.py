@@ -12,7 +12,7 @@ import sys
 import urllib.error
 import urllib.request
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -109,7 +109,15 @@ class Server(HTTPServer):
 class NamedServer(Server):
     """Serves the model of `servers.offline_environment` with a connector, for `servers.AdapterChecks`."""
 
-    def __init__(self, node: Node, directory: Path, connector: str, module: str, settings: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        node: Node,
+        directory: Path,
+        connector: str,
+        module: str,
+        settings: dict[str, Any],
+        flags: Sequence[str] = (),
+    ) -> None:
         transfer = {
             "kv_connector": connector,
             "kv_connector_module_path": module,
@@ -117,12 +125,12 @@ class NamedServer(Server):
             "kv_load_failure_policy": "recompute",
             "kv_connector_extra_config": settings,
         }
-        flags = ["--enforce-eager", "--max-model-len=2048", f"--block-size={servers.BLOCK_TOKENS}"]
+        flags = [*flags, "--enforce-eager", "--max-model-len=2048", f"--block-size={servers.BLOCK_TOKENS}"]
         flags += [f"--served-model-name={servers.SERVED_NAME}", "--enable-prompt-tokens-details"]
         super().__init__(node, servers.MODEL, directory, [*flags, "--kv-transfer-config", json.dumps(transfer)])
 
-    def generate(self, prompt: list[int], new: int = 16) -> tuple[list[int], int]:
-        reply = self.request("/v1/completions", self.body(prompt, new))
+    def generate(self, prompt: list[int], new: int = 16, **fields: Any) -> tuple[list[int], int]:
+        reply = self.request("/v1/completions", self.body(prompt, new, **fields))
         details = reply["usage"]["prompt_tokens_details"] or {}
         return reply["choices"][0]["token_ids"], details.get("cached_tokens", 0)
 
@@ -260,8 +268,13 @@ def test_data_parallel_ranks_share_pages(node: Node, tmp_path: Path) -> None:
         outputs = []
         for rank, hit in ((0, 0), (1, CACHED_TOKENS)):
             server.headers["X-data-parallel-rank"] = str(rank)
-            with server.counting() as counts:
-                outputs.append(server.complete(ids))
-            assert counts["kvtier_hit_tokens"] == hit
+            outputs.append(server.complete(ids))
+            eventually("the saves", lambda: router_hit(node, weights, ids) == CACHED_TOKENS)
+            eventually("the metrics", lambda hit=hit: server.metrics()["kvtier_hit_tokens"] == hit)
         assert outputs[0] == outputs[1]
         assert [router_hit(node, name, ids) for name in (weights, "prod", "canary")] == [CACHED_TOKENS] * 3
+
+        # A rank cannot digest the experts of the others.
+        with server.counting() as counts:
+            assert server.complete(ids) == outputs[0]
+        assert counts["kvtier_hit_tokens"] == 0

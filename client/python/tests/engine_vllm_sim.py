@@ -2,7 +2,7 @@
 
 Cache planning, scheduling, hashing, the KV tensors and the model runner's calls into the connector
 are vLLM's. Only the model is replaced: it writes bytes that depend on a token's whole prefix, its
-layer and its KV head, and in every step it checks all the bytes that attention would read. Which
+layer, its KV head and the weights, and in every step it checks all the bytes that attention would read. Which
 heads and tokens a rank holds comes from vLLM's canonical_mapping.py.
 """
 
@@ -17,10 +17,11 @@ import itertools
 import os
 import time
 import zlib
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -41,14 +42,17 @@ from vllm.v1.executor.abstract import Executor
 from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.outputs import DraftTokenIds, ModelRunnerOutput
 from vllm.v1.request import Request
+from vllm.v1.serial_utils import run_method
 from vllm.v1.worker.gpu import kv_connector
 from vllm.v1.worker.utils import allocate_kv_cache
+from vllm.v1.worker.worker_base import WorkerWrapperBase
 
 from kvtier.vllm import compat
 from kvtier.vllm.inplace.backends import make_in_place_backend
 
 WINDOW = 70
 CHUNK = 4 * BLOCK
+MAX_ADAPTERS = 2  # that a worker keeps
 
 
 @dataclass(frozen=True)
@@ -133,13 +137,85 @@ class _Sequence:
     digests: list[int]  # digests[i] covers the tokens up to position i
     tables: list[list[int]]
     computed: int
+    lora: Any = None  # its LoRARequest
+
+
+def _read_weights(directory: str) -> torch.Tensor:
+    """Return the weights of a checkpoint or an adapter, which are a checksum of its .bin files."""
+    contents = b"".join(file.read_bytes() for file in sorted(Path(directory).glob("*.bin")))
+    return torch.tensor([zlib.crc32(contents)])
+
+
+class _Adapter:
+    """Stands in for vLLM's LoRAModel."""
+
+    def __init__(self, path: str) -> None:
+        self.weight = _read_weights(path)
+        self.loras = {"layer": SimpleNamespace(lora_a=[self.weight, None], lora_b=torch.ones(1), scaling=1)}
+
+
+class _Weights:
+    """The worker methods that load, change and unmap weights. Adapters are kept as in vLLM's LRU manager."""
+
+    config: Any
+
+    def init_device(self) -> None:
+        self.model = torch.nn.Module()
+        self.model.weight = torch.nn.Parameter(torch.zeros(1, dtype=torch.int64), requires_grad=False)
+        self.model.register_buffer("scratch", torch.zeros(1), persistent=False)
+        self.unreadable: set[str] = set()  # "weights" while they are unmapped, and "update" during one
+        self.faults = 0  # reads while they were unreadable
+        self.reads = 0
+        self.adapters: OrderedDict[int, _Adapter] = OrderedDict()
+        manager = SimpleNamespace(list_adapters=lambda: dict(self.adapters))
+        self.model_runner = SimpleNamespace(lora_manager=SimpleNamespace(_adapter_manager=manager))
+
+    def get_model(self) -> torch.nn.Module:
+        self.reads += 1
+        self.faults += bool(self.unreadable)  # a real fault cannot be caught, so this raises nothing
+        return self.model
+
+    def get_draft_model(self) -> None:
+        return None
+
+    def reload_weights(self, weights_path: str | None = None) -> None:
+        self.model.weight.copy_(_read_weights(weights_path or self.config.model_config.model))
+
+    def start_weight_update(self) -> None:
+        self.unreadable.add("update")
+
+    def update_weights(self, update_info: dict[str, int]) -> None:
+        self.model.weight.fill_(update_info["weight"])
+
+    def finish_weight_update(self) -> None:
+        self.unreadable.remove("update")
+
+    def sleep(self, level: int = 1) -> None:
+        self.unreadable.add("weights")
+        if level == 2:
+            self.model.weight.fill_(0xDEAD)
+
+    def wake_up(self, tags: list[str] | None = None) -> None:
+        if tags is None or "weights" in tags:
+            self.unreadable.remove("weights")
+
+    def add_lora(self, lora: Any) -> bool:
+        if lora.load_inplace or lora.lora_int_id not in self.adapters:
+            self.adapters[lora.lora_int_id] = _Adapter(lora.lora_path)
+        self.adapters.move_to_end(lora.lora_int_id)
+        if len(self.adapters) > MAX_ADAPTERS:
+            self.adapters.popitem(last=False)
+        return True
+
+    def remove_lora(self, lora_id: int) -> bool:
+        return self.adapters.pop(lora_id, None) is not None
 
 
 def _extend_digest(digest: int, token: int) -> int:
     return zlib.crc32(token.to_bytes(4, "little"), digest)
 
 
-class SimulatedWorker:
+class SimulatedWorker(_Weights):
     """One rank, with the methods that the engine core calls on a worker."""
 
     def __init__(self, config: Any, rank: int, model: Sequence[Layer], order: str) -> None:
@@ -151,6 +227,7 @@ class SimulatedWorker:
         layer_ids = np.array_split(range(len(model)), config.parallel_config.pipeline_parallel_size)[stage]
         self.layers = {f"model.layers.{i}.attn": model[i] for i in layer_ids}
         self.sequences: dict[str, _Sequence] = {}
+        self.mixes = False  # like a real model, compute on wrong KV entries instead of raising
 
     def get_kv_cache_spec(self) -> dict[str, Any]:
         kv_heads = self.config.model_config.get_num_kv_heads(self.config.parallel_config)
@@ -228,7 +305,10 @@ class SimulatedWorker:
         for new_request in step.scheduled_new_reqs:
             digests = list(itertools.accumulate(prompts(new_request.req_id), _extend_digest, initial=0))[1:]
             self.sequences[new_request.req_id] = _Sequence(
-                digests, [list(t) for t in new_request.block_ids], new_request.num_computed_tokens
+                digests,
+                [list(t) for t in new_request.block_ids],
+                new_request.num_computed_tokens,
+                new_request.lora_request,
             )
         cached = step.scheduled_cached_reqs
         for name, new_block_ids, computed in zip(
@@ -247,6 +327,9 @@ class SimulatedWorker:
             cache[step.new_block_ids_to_zero or []] = 0
         self.hooks.pre_forward(step)
         names = list(step.num_scheduled_tokens)
+        self.model.scratch += 1
+        for lora in filter(None, (self.sequences[name].lora for name in names)):
+            self.add_lora(lora)
         drafts = step.scheduled_spec_decode_tokens
         sampled = [
             self._compute(self.sequences[name], step.num_scheduled_tokens[name], drafts.get(name, ())) for name in names
@@ -287,6 +370,11 @@ class SimulatedWorker:
             if draft != sampled[-1]:
                 break
 
+        weights = int(self.model.weight) ^ (
+            int(self.adapters[sequence.lora.lora_int_id].weight) if sequence.lora else 0
+        )
+        if weights:
+            digests, with_drafts = ([digest ^ weights for digest in chain] for chain in (digests, with_drafts))
         for group, table in zip(self.groups, sequence.tables, strict=True):
             for name in group.specs:
                 if self.layers[name].is_draft:
@@ -318,7 +406,10 @@ class SimulatedWorker:
         for index, slots, values in split_by_block(layer.first_read(computed), computed):
             block = self.modules[name].impl.forward(None, None, None, None, cache, entries[index])
             if not np.array_equal(block[:, slots], values):
-                raise WrongPageError(f"rank {self.rank}, {name}, position {index}, block {table[index]}")
+                if not self.mixes:
+                    raise WrongPageError(f"rank {self.rank}, {name}, position {index}, block {table[index]}")
+                want += 1
+                break
         for index, slots, values in split_by_block(end - 1 if layer.kind == "mamba" else computed, end):
             words[table[index]][:, slots] = values
 
@@ -337,6 +428,11 @@ class _SimulatedExecutor(Executor):
         self._workers = workers
         self._prompts = prompts
         self._unsampled: deque[Any] = deque()
+        self._wrappers = [WorkerWrapperBase(worker.rank) for worker in workers]
+        for wrapper, worker in zip(self._wrappers, workers, strict=True):
+            wrapper.worker, wrapper.vllm_config = worker, config
+        self.collective_rpc("init_device")
+        self.collective_rpc("reload_weights")
 
     def _init_executor(self) -> None:
         pass
@@ -344,8 +440,12 @@ class _SimulatedExecutor(Executor):
     def check_health(self) -> None:
         pass
 
-    def collective_rpc(self, method: Any, timeout: Any = None, args: Any = (), *_: Any, **__: Any) -> list[Any]:
-        return [getattr(worker, method)(*args) for worker in self._workers if hasattr(worker, method)]
+    def collective_rpc(
+        self, method: Any, timeout: Any = None, args: Any = (), kwargs: Any = None, *_: Any, **__: Any
+    ) -> list[Any]:
+        is_wrapped = callable(method) or method == "init_device"
+        targets = self._wrappers if is_wrapped else [worker for worker in self._workers if hasattr(worker, method)]
+        return [run_method(target, method, args, kwargs or {}) for target in targets]
 
     def execute_model(self, step: Any, non_block: bool = False) -> Any:
         outputs = [worker.execute(copy.deepcopy(step), self._prompts) for worker in self._workers]
@@ -435,6 +535,7 @@ class SimulatedEngine:
 
     def step(self) -> None:
         outputs, executed = self.core.step_fn()
+        assert not any(worker.faults for worker in self.workers), "unmapped or incomplete weights were read"
         for output in (output for batch in (outputs or {}).values() for output in batch.outputs):
             self.params[output.request_id] = output.kv_transfer_params
         for name, sequence in self.workers[0].sequences.items():

@@ -36,6 +36,8 @@ from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 import kvtier
 import kvtier.hashing
+from kvtier.vllm.offloading import RequestSalts
+from kvtier.vllm.salts import salted_hashes
 
 ROW_BYTES = 16 << 10
 ROWS = 16
@@ -62,6 +64,17 @@ def single_rank() -> OffloadingParallelConfig:
     )
 
 
+class FixedWeights:
+    """Stands in for the WeightTracker of an engine. engine_vllm_weights.py tests the tier with the real one."""
+
+    def __init__(self) -> None:
+        self.base_salt = b""
+        self.salts = RequestSalts(self, has_adapters=False)
+
+    def mark(self) -> None:
+        pass
+
+
 def offloading_config(
     node: Node, model: str, events: bool = False, revision: str = "1", **tier: Any
 ) -> OffloadingConfig:
@@ -76,7 +89,7 @@ def offloading_config(
             "staging_bytes": 1 << 20,
             "enable_kv_events": events,
             "locality": "LOCAL",
-            "engine": {"model": model, "revision": revision, "blocks": "", "dp_rank": 0},
+            "engine": {"model": model, "revision": revision, "blocks": "", "dp_rank": 0, "salts": FixedWeights().salts},
             **tier,
         }
     ]
@@ -173,7 +186,6 @@ class Engine:
         """Empty the host region, so that further hits come from the node."""
         self.manager.reset_cache()
         getattr(self.manager, "on_reset_flushed", lambda: None)()  # newer releases wait for the workers after a reset
-        self.tier._hash_salt = b""  # undo the reset's new salt, so that stored chunks still match
         self.rows[:] = 0
 
     def close(self) -> None:
@@ -228,25 +240,15 @@ def test_chunks_round_trip_and_are_shared_between_engines(engine: Any) -> None:
     assert all(np.array_equal(a, b) for a, b in zip(other.load(context, hashes), want, strict=True))
 
 
-def test_cache_reset_hides_stored_chunks(engine: Any) -> None:
-    """vLLM resets its caches after a weight update, so chunks stored before a reset must miss."""
+def test_new_weights_announce_removals(engine: Any) -> None:
     driver = engine("org/reset", events=True)
     hashes = keys(3, seed=5)
     driver.store("a", hashes)
-    pending_request = driver.request("waits")
-    assert driver.hits(pending_request, hashes) == 3
-
     driver.events()
-    driver.manager.reset_cache()
+    driver.tier._salts.weights.base_salt = b"new"
+    driver.clear_host_region()
     assert driver.events() == [(hashes, True)]
-    assert driver.hits(pending_request, hashes) == driver.hits(driver.request("b"), hashes) == 0
-
-    driver.store("c", hashes)
-    other = engine("org/reset")
-    driver.manager.reset_cache()
-    driver.rows[:] = 0
-    assert driver.hits(driver.request("d"), hashes) == 0
-    assert other.hits(other.request("e"), hashes) == 3, "an engine with the old weights still hits"
+    assert driver.hits(driver.request("b"), hashes) == 0
 
 
 def test_load_does_not_wait_for_stores(engine: Any) -> None:
@@ -419,7 +421,7 @@ def test_events_report_stored_chunks(engine: Any) -> None:
 
     client = driver.tier._client
     ns = driver.tier._namespace()
-    client.drop(ns, driver.tier._hashes(hashes[1:]))
+    client.drop(ns, salted_hashes(hashes[1:], b""))
     eventually("the next tier poll", driver.manager.has_pending_work)
     assert driver.events() == [(hashes[1:], True)]
 

@@ -16,7 +16,7 @@ TOKEN_BYTES = 4096  # of the test model's KV cache
 
 class OffloadingServer(NamedServer):
     def forget(self) -> None:
-        """Push everything out of vLLM's host buffer. A reset would also hide the pages in kvtier."""
+        """Push everything out of vLLM's host buffer. A plain reset leaves it alone."""
         for _ in range(3):
             self.generate(new_prompt(), new=1)
         super().forget()

@@ -37,54 +37,78 @@ def write_adapter(directory: Path, weights: bytes) -> None:
     os.replace(temporary, directory / "adapter_model.safetensors")
 
 
-def test_adapter_weights_are_part_of_block_hashes(tmp_path: Path) -> None:
-    """vLLM's hashes cover only an adapter's name and path, so the salt must cover its weights."""
+ADAPTER = SimpleNamespace(lora_name="a", lora_path="/a")
+IMAGE = fake_request(images=("1",))
+
+
+def started(**options: Any) -> HashSalts:
+    salts = HashSalts(**options)
+    salts.start(b"original")
+    return salts
+
+
+def test_salt_names_the_weights_only_if_they_computed_the_whole_cache() -> None:
+    first, second = started(), started()
+    assert first.for_request(fake_request(), None) == b""
+    for digest in (b"new", b"original"):
+        for salts in (first, second):
+            salts.set_weights(digest)
+        assert b"" != first.base != second.base
+
+    for salts in (first, second):
+        salts.clear_blocks()
+        salts.set_weights(b"new")
+    assert b"" != first.base == second.base
+
+
+def test_engine_with_unknown_original_weights_never_shares() -> None:
     salts = HashSalts()
-
-    def salt(adapter_id: int, inplace: bool = False, path: str = str(tmp_path)) -> bytes | None:
-        lora = SimpleNamespace(lora_int_id=adapter_id, lora_name="a", lora_path=path, load_inplace=inplace)
-        return salts.for_request(fake_request(lora))
-
-    write_adapter(tmp_path, b"1" * 4096)
-    salts._started_ns += 3600 * 10**9  # all files here are older than the engine
-    first = salt(1)
-    assert first not in (None, salts.for_request(fake_request()))
-
-    write_adapter(tmp_path, b"2" * 8192)
-    assert salt(1) is None, "the engine may still use the old adapter"
-    assert salt(2) not in (None, first)
-
-    write_adapter(tmp_path, b"1" * 4096)
-    assert salt(3) == first
-    assert salt(2, inplace=True) not in (None, first), "vLLM's own cache still has blocks of the replaced adapter"
-
-    # Now the files are newer than the engine, which may have loaded older ones.
-    salts._started_ns = 0
-    assert (salt(4), salt(3), salt(5, inplace=True)) == (None, first, first)
-    assert salt(9, path="org/adapter") is None
+    salts.start(None)
+    salts.clear_blocks()
+    salts.set_weights(b"new")
+    assert salts.is_private
 
 
-def test_adapter_target_layers_change_salt(tmp_path: Path) -> None:
-    write_adapter(tmp_path, b"1")
-    lora = SimpleNamespace(lora_int_id=1, lora_name="a", lora_path=str(tmp_path), load_inplace=True)
-    lora_request = fake_request(lora)
-    base_request = fake_request()
-    salt_pairs = [
-        (salts.for_request(lora_request), salts.for_request(base_request))
-        for salts in (HashSalts("q"), HashSalts("v"), HashSalts("q"))
-    ]
-    assert salt_pairs[0] == salt_pairs[2]
-    assert salt_pairs[0][0] != salt_pairs[1][0]
-    assert salt_pairs[0][1] == salt_pairs[1][1], "requests without an adapter must share pages"
+def test_adapter_is_private_from_its_replacement_to_the_next_reset() -> None:
+    request = fake_request(ADAPTER)
+    old, new = (started().for_request(request, digest) for digest in (b"old", b"new"))
+    salts = started()
+    assert salts.for_request(request, b"old") == old != new
+    assert not {salts.for_request(request, digest) for digest in (b"new", b"old", None)} & {old, new}
+    assert salts.for_request(fake_request(), None) == b""
+
+    salts.clear_blocks()
+    salts.set_weights(b"original")
+    assert salts.for_request(request, b"new") == new
+
+
+def test_adapter_target_layers_change_salt() -> None:
+    first, second = (started(lora=modules) for modules in "qv")
+    assert first.for_request(fake_request(ADAPTER), b"1") != second.for_request(fake_request(ADAPTER), b"1")
+    assert first.base == second.base, "requests without an adapter must share pages"
+
+
+def test_media_is_private_until_older_embeddings_and_their_blocks_are_gone() -> None:
+    salts = started()
+    salts.for_request(IMAGE, None)
+    for clear, is_shared in ((salts.clear_blocks, False), (salts.clear_embeddings, False), (salts.clear_blocks, True)):
+        clear()
+        salts.set_weights(b"new")
+        assert not salts.is_private
+        assert (salts.for_request(IMAGE, None) == salts.base) == is_shared
+
+
+def test_embeddings_of_an_adapter_are_known_by_its_name_alone() -> None:
+    moved = fake_request(SimpleNamespace(lora_name="a", lora_path="/b"), images=("1",))
+    salts = started(adapts_media=True)
+    salts.for_request(fake_request(ADAPTER, images=("1",)), b"old")
+    assert salts.for_request(moved, b"new") != started(adapts_media=True).for_request(moved, b"new")
 
 
 def test_unhashed_media_bypasses_cache() -> None:
-    assert HashSalts().for_request(fake_request(images=("1",))) == b"", "control: hashed media needs no salt"
-    salts = HashSalts(unhashed_media=True)
-    for _ in range(2):  # before and after a weight update
-        assert salts.for_request(fake_request()) is not None
-        assert salts.for_request(fake_request(images=("1",))) is None
-        salts.reset()
+    assert started().for_request(IMAGE, None) == b"", "control: hashed media needs no salt"
+    salts = started(unhashed_media=True)
+    assert (salts.for_request(fake_request(), None), salts.for_request(IMAGE, None)) == (b"", None)
 
 
 def test_one_changed_tensor_changes_digest(tmp_path: Path) -> None:

@@ -4,14 +4,17 @@
       "kv_role": "kv_both"}'
 
 It registers the engine for routing, and adds two entries to each request's configs, which LMCache
-passes to the adapter with every key: the model's names, and when the request began.
+passes to the adapter with every key: the model's names, and when the request began. LMCache's keys name
+the model only by its path, so it also extends each request's cache salt with the identity of its weights.
 """
 
 from __future__ import annotations
 
+import os
 import weakref
 from typing import Any
 
+import blake3
 from lmcache.integration.vllm import lmcache_mp_connector
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 
@@ -22,7 +25,8 @@ from kvtier.client import Client
 from kvtier.errors import InvalidError
 from kvtier.lmcache import BEGAN_AFTER, MODEL_NAMES, SUPPORTED_VERSIONS
 from kvtier.types import EngineInstance
-from kvtier.vllm import identity
+from kvtier.vllm import compat, identity
+from kvtier.vllm.weights import WeightTracker
 
 
 class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: ignore[misc]
@@ -30,6 +34,7 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any = None) -> None:
         check_engine(type(self), LMCACHE_CONNECTOR, SUPPORTED_VERSIONS)
+        compat.check_interface(type(self), compat.WEIGHTS)
         extra_config = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
         options = Options(extra_config, "kv_connector_extra_config", prefix="kvtier.")
         settings = CommonSettings.parse(options)
@@ -44,6 +49,7 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
             return
 
         use_vllm_logger()
+        self._weights = WeightTracker(vllm_config, is_only_cache=False)
         model, aliases = identity.checkpoint_name(vllm_config.model_config), identity.aliases(vllm_config.model_config)
         instance = None
         if url:
@@ -56,11 +62,34 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
 
     def on_new_request(self, request: Any) -> None:
         self._began_after.setdefault(request, self._latest_purge())
-        super().on_new_request(request)
+        if self._weights.is_identified(request):  # LMCache may start its lookup early
+            super().on_new_request(request)
+
+    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> Any:
+        self._weights.identify(request)
+        return super().get_num_new_matched_tokens(request, num_computed_tokens)
+
+    def build_connector_meta(self, scheduler_output: Any) -> Any:
+        # A request that runs has finished its lookup, whose locks need the salt that it began with.
+        for request in self._weights.prepare_step(scheduler_output):
+            if (tracker := self.request_trackers.get(request.request_id)) is not None:
+                tracker.cache_salt = self._cache_salt(request)
+        return super().build_connector_meta(scheduler_output)
+
+    def _cache_salt(self, request: Any) -> str:
+        """Return a salt that covers the request's own and its weights, within LMCache's limit of 128 characters."""
+        salt = self._weights.salt(request)
+        lora = request.lora_request
+        inputs = (request.cache_salt, self._weights.revision, os.urandom(16) if salt is None else salt)
+        adapter = lora and (lora.lora_name, lora.lora_path)  # a private salt does not tell adapters apart
+        return blake3.blake3(repr((inputs, adapter)).encode()).hexdigest(16)
 
     def _get_or_create_request_tracker(self, request: Any) -> Any:
         """Add the entries. LMCache replaces a request's tracker after a preemption."""
+        previous = self.request_trackers.get(request.request_id)
         tracker = super()._get_or_create_request_tracker(request)
+        if tracker is not previous:
+            tracker.cache_salt = self._cache_salt(request)
         ours = {MODEL_NAMES: self._model_names, BEGAN_AFTER: self._began_after.get(request, 0)}
         tracker.request_configs = (tracker.request_configs or {}) | ours
         return tracker

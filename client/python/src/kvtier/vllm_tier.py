@@ -24,12 +24,31 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
     """
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+        self._salts: list[Any] = []  # each tier's RequestSalts
+        tiers = vllm_config.kv_transfer_config.kv_connector_extra_config.get("secondary_tiers", [])
         if role == KVConnectorRole.SCHEDULER:  # tiers exist only in the scheduler
-            tiers = vllm_config.kv_transfer_config.kv_connector_extra_config.get("secondary_tiers", [])
-            tiers[:] = [
-                tier for tier in tiers if tier.get("type") != _TIER or _prepare(tier, vllm_config, kv_cache_config)
-            ]
+            for tier in [tier for tier in tiers if tier.get("type") == _TIER]:
+                if (salts := _prepare(tier, vllm_config, kv_cache_config)) is None:
+                    tiers.remove(tier)
+                else:
+                    self._salts.append(salts)
         super().__init__(vllm_config, role, kv_cache_config)
+
+        # The configuration may still be copied or sent to other processes.
+        for tier in tiers:
+            if tier.get("type") == _TIER:
+                tier.pop("engine", None)
+
+    def get_num_new_matched_tokens(self, request: Any, *args: Any, **kwargs: Any) -> Any:
+        for salts in self._salts:
+            salts.add(request)
+        return super().get_num_new_matched_tokens(request, *args, **kwargs)
+
+    def build_connector_meta(self, scheduler_output: Any) -> Any:
+        for salts in self._salts:
+            for request in salts.weights.prepare_step(scheduler_output):
+                salts.add(request)
+        return super().build_connector_meta(scheduler_output)
 
     @classmethod
     def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> Any:
@@ -43,15 +62,14 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
         return exporter
 
 
-def _prepare(tier: dict[str, Any], vllm_config: Any, kv_cache_config: Any) -> bool:
-    """Complete a tier's configuration, and return whether the engine can use the tier."""
+def _prepare(tier: dict[str, Any], vllm_config: Any, kv_cache_config: Any) -> Any:
+    """Complete a tier's configuration, and return its RequestSalts, or None if the engine cannot use the tier."""
     reason = release.untested_reason("allow_untested_version")
     if release.is_tested() or tier.get("allow_untested_version") is True:
         try:
             from kvtier.vllm import offloading
 
-            offloading.prepare_tier(tier, vllm_config, kv_cache_config)
-            return True
+            return offloading.prepare_tier(tier, vllm_config, kv_cache_config)
         except Exception as e:
             if release.is_tested():
                 raise
@@ -59,7 +77,7 @@ def _prepare(tier: dict[str, Any], vllm_config: Any, kv_cache_config: Any) -> bo
 
     use_vllm_logger()
     run_without_cache(reason, fatal=tier.get("fail_on_untested_version") is True)
-    return False
+    return None
 
 
 def __getattr__(name: str) -> Any:

@@ -10,6 +10,22 @@ from vllm.v1 import kv_cache_interface
 from kvtier._integration.compat import Requirements, check_engine
 from kvtier.vllm.release import SUPPORTED_VERSIONS
 
+# What `weights` and `loaded` use, in every adapter that runs inside vLLM.
+WEIGHTS: Requirements = {
+    "vllm.v1.engine.core:EngineCore": (
+        *("_initialize_kv_caches", "vllm_config", "model_executor", "scheduler", "collective_rpc"),
+        *("reset_prefix_cache", "reset_encoder_cache", "resume_scheduler", "wake_up", "set_weight_version"),
+        *("add_lora", "remove_lora"),
+    ),
+    "vllm.v1.executor.abstract:Executor": ("collective_rpc", "is_sleeping"),
+    "vllm.v1.worker.worker_base:WorkerWrapperBase": ("init_device",),
+    "vllm.v1.worker.worker_base:WorkerBase": ("get_model", "add_lora", "model_runner"),
+    "vllm.v1.core.sched.scheduler:Scheduler": ("requests",),
+    "vllm.lora.request:LoRARequest": ("lora_int_id", "lora_name", "lora_path", "load_inplace"),
+    "vllm.lora.model_manager:LoRAModelManager": ("list_adapters",),
+    "vllm.lora.lora_model:LoRAModel": ("loras",),
+    "vllm.lora.lora_weights:LoRALayerWeights": ("lora_a", "lora_b", "scaling"),
+}
 CONNECTOR: Requirements = {
     "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1": (
         *("bind_kv_cache_manager", "on_new_request", "has_pending_block_frees", "has_pending_push_work"),
@@ -29,7 +45,6 @@ CONNECTOR: Requirements = {
         *("block_hashes", "kv_transfer_params", "lora_request", "mm_features", "session_id"),
         "num_output_tokens",
     ),
-    "vllm.lora.request:LoRARequest": ("lora_int_id", "lora_name", "lora_path", "load_inplace"),
     "vllm.v1.core.kv_cache_manager:KVCacheManager": ("get_blocks", "block_pool", "coordinator", "reset_prefix_cache"),
     "vllm.v1.core.single_type_kv_cache_manager:SingleTypeKVCacheManager": ("req_to_blocks",),
     "vllm.v1.core.block_pool:BlockPool": ("blocks", "num_gpu_blocks", "touch", "free_blocks", "evict_blocks"),
@@ -41,6 +56,7 @@ CONNECTOR: Requirements = {
 TIER: Requirements = {
     "vllm.v1.kv_offload.tiering.base:TransferJob": ("job_id", "keys", "chunk_ids", "is_promotion"),
     "vllm.v1.kv_offload.tiering.base:JobResult": ("successful_keys", "transfer_time", "transfer_bytes"),
+    "vllm.v1.kv_offload.tiering.base:SecondaryTierManager": ("_primary_kv_view",),
     "vllm.v1.kv_offload.base:ReqContext": ("req_id",),
     "vllm.v1.kv_offload.base:LookupResult": ("HIT", "MISS", "RETRY"),
     "vllm.v1.kv_offload.base:Medium": ("STORAGE",),
@@ -53,7 +69,7 @@ TIER: Requirements = {
 
 def check_interface(adapter: type, required: Requirements) -> None:
     """Raise IncompatibleError if the installed vLLM lacks something that the adapter uses."""
-    check_engine(adapter, required, SUPPORTED_VERSIONS)
+    check_engine(adapter, WEIGHTS | required, SUPPORTED_VERSIONS)
 
 
 @dataclass(frozen=True)
@@ -139,6 +155,11 @@ def tier_request_context() -> Any:
     from vllm.v1.kv_offload.tiering import base
 
     return getattr(base, "SecondaryTierRequestContext", base.RequestOffloadingContext)()
+
+
+def allocate_rows(job: Any) -> bool:
+    """Give a load its rows in the host region, and return whether it has any. Before 0.36, vLLM does that."""
+    return (not hasattr(job, "materialize") or job.materialize()) and len(job.keys) > 0
 
 
 def offload_keys(req_context: Any) -> list[Any]:

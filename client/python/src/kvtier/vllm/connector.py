@@ -98,7 +98,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
     def on_new_request(self, request: Any) -> None:
         try:
             self.scheduler.on_new_request(request)
-        except Exception as e:  # bad kv_transfer_params or unreadable LoRA files must not stop the engine
+        except Exception as e:  # this must not stop the engine
             log_failure("preparing a request", e)
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
@@ -128,12 +128,13 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         return self.scheduler.will_free_blocks()
 
     def reset_cache(self) -> bool:
-        """Change the hash salt, so that blocks stored before a weight update no longer match."""
+        """Prepare for new weights or for sleep. Stored pages stay valid if the weights turn out to be unchanged."""
         # vLLM's sleep mode resets, then unmaps the KV cache. An engine that runs in the caller's
         # process does not wait for pending saves before that, so wait for them here.
         for worker in _workers_in_process:
             worker.saver.wait_for_jobs()
-        return self.scheduler.reset()
+        self.scheduler.reset()
+        return True
 
     def take_events(self) -> Iterable[Any]:
         event_publisher = self.scheduler.event_publisher
@@ -157,6 +158,10 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         self._cleanup.callback(self.worker.close)
         _workers_in_process.add(self.worker)
         self._cleanup.callback(_workers_in_process.discard, self.worker)
+
+    def unregister_kv_caches(self) -> None:
+        """Finish the saves, because sleep mode is about to unmap their blocks."""
+        self.worker.saver.wait_for_jobs()
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         self.worker.start_loads(self._get_connector_metadata())

@@ -37,6 +37,10 @@ _IGNORED_MEDIA_FIELDS = frozenset(
         *("skip_mm_profiling", "allow_missing_mm_embeddings"),
     )
 )
+# These loaders read the named checkpoint's usual files, and those read other files of it. Any other
+# loader may get its weights from anywhere.
+_DEFAULT_LOADERS = ("auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "runai_streamer")
+_OTHER_FILE_LOADERS = ("mistral", "pt", "sharded_state", "runai_streamer_sharded")
 
 
 def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
@@ -49,7 +53,7 @@ def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
         )
 
 
-def engine_identity(vllm_config: Any, kv_cache_config: Any) -> dict[str, Any]:
+def engine_identity(vllm_config: Any, kv_cache_config: Any, revision: str) -> dict[str, Any]:
     """Return what an offloading tier needs to know about the engine, but vLLM does not pass to it."""
     lora = lora_settings(vllm_config)
     # The device determines the attention backend, and therefore the format of a block.
@@ -60,7 +64,7 @@ def engine_identity(vllm_config: Any, kv_cache_config: Any) -> dict[str, Any]:
         "model": checkpoint_name(vllm_config.model_config),
         "aliases": aliases(vllm_config.model_config),
         "dp_rank": vllm_config.parallel_config.data_parallel_index,
-        "revision": content_revision(vllm_config),
+        "revision": revision,
         "blocks": blake3.blake3(block_format.encode()).hexdigest(16),
     }
 
@@ -89,6 +93,24 @@ def draft_model(vllm_config: Any) -> Any:
     if speculative is None or speculative.method in ("ngram", "ngram_gpu", "suffix"):
         return None
     return speculative.draft_model_config
+
+
+def checkpoint_names(vllm_config: Any) -> list[str]:
+    """Return the `checkpoint_name` of the model, and that of its draft model if it has one."""
+    models = vllm_config.model_config, draft_model(vllm_config)
+    return [checkpoint_name(model) for model in models if model is not None]
+
+
+def loads_from_elsewhere(vllm_config: Any) -> bool:
+    """Return whether a loader may read something other than the named checkpoints."""
+    return any(name not in _OTHER_FILE_LOADERS for name, _ in _loader_settings(vllm_config))
+
+
+def _loader_settings(vllm_config: Any) -> list[tuple[str, Any]]:
+    """Return the format and configuration of each loader that is not a default one."""
+    loaders = vllm_config.load_config, getattr(vllm_config.speculative_config, "draft_load_config", None)
+    settings = [(str(loader.load_format), loader.model_loader_extra_config) for loader in loaders if loader is not None]
+    return [(name, config) for name, config in settings if name not in _DEFAULT_LOADERS]
 
 
 def aliases(model: Any) -> tuple[str, ...]:
@@ -158,6 +180,7 @@ def _fingerprint(vllm_config: Any, model: Any) -> str:
     dummy_seed = getattr(model, "seed", 0) if vllm_config.load_config.load_format == "dummy" else ""
     digest.update(f"{model.quantization} {dummy_seed}".encode())
     overrides = [model.quantization_config, model.model_class_overrides, _media_settings(model)]
+    overrides += _loader_settings(vllm_config)
     digest.update(json.dumps(overrides, sort_keys=True, default=repr).encode())
     name = checkpoint_name(model)
     if "://" in name:

@@ -151,8 +151,8 @@ def _trailing_tokens_needed(group: compat.CacheGroup) -> int:
 LayoutBuilder = Callable[[Sequence[WorkerShard]], Layout]
 
 
-def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Group]) -> LayoutBuilder:
-    """Identify the model now, and return a function that completes the layout from all ranks' shards."""
+def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Group], revision: str) -> LayoutBuilder:
+    """Return a function that builds the layout from all ranks' shards. revision identifies the weights."""
     model = vllm_config.model_config
     cache = vllm_config.cache_config
     parallel = vllm_config.parallel_config
@@ -167,7 +167,7 @@ def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Grou
         arrangement += f"/interleave{parallel.cp_kv_cache_interleave_size}"
     base_layout = Layout(
         model=identity.checkpoint_name(model),
-        revision=identity.content_revision(vllm_config),
+        revision=revision,
         dtype=str(model.dtype).removeprefix("torch."),
         kv_dtype=str(getattr(spec, "dtype", model.dtype)).removeprefix("torch.") + f"/{cache.cache_dtype}",
         attention=attention_types.pop() if len(attention_types) == 1 else "hybrid",

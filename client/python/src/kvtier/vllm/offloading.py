@@ -19,9 +19,10 @@ import os
 import queue
 import threading
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import blake3
@@ -41,6 +42,7 @@ from kvtier.vllm import compat, release
 from kvtier.vllm.identity import check_causal, engine_identity
 from kvtier.vllm.offloading_events import OffloadingEvents
 from kvtier.vllm.salts import media_is_unhashed, salted_hashes
+from kvtier.vllm.weights import WeightTracker
 
 _PAGE_FORMAT_VERSION = 1  # bump when the contents of a page change
 _TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
@@ -48,8 +50,35 @@ _STORE_TIMEOUT = 1.0  # seconds to wait for space; vLLM cannot reuse the rows me
 _ENGINE_KEY = "engine"  # config key injected by prepare_tier
 
 
-def prepare_tier(config: dict[str, Any], vllm_config: Any, kv_cache_config: Any) -> None:
-    """Add the engine's identity to a tier's configuration. Raises IncompatibleError if it cannot have the tier."""
+class RequestSalts:
+    """The salts of an engine's requests by ID, which is all that vLLM tells a tier about them."""
+
+    def __init__(self, weights: WeightTracker, has_adapters: bool) -> None:
+        self.weights = weights
+        self._has_adapters = has_adapters
+        self._requests: dict[str, Any] = {}
+
+    def add(self, request: Any) -> None:
+        """Identify the weights of a request that vLLM is about to look up or run."""
+        self.weights.identify(request)
+        self._requests[request.request_id] = request
+
+    def remove(self, request_id: str) -> None:
+        self._requests.pop(request_id, None)
+
+    def get(self, request_id: str) -> bytes:
+        """Return a request's salt. It is random if the request is unknown and may have an adapter."""
+        if (request := self._requests.get(request_id)) is not None:
+            return self.weights.salt(request) or b""  # prepare_tier rules out None
+        return os.urandom(16) if self._has_adapters else self.weights.base_salt
+
+
+def prepare_tier(config: dict[str, Any], vllm_config: Any, kv_cache_config: Any) -> RequestSalts:
+    """Add the engine's identity to a tier's configuration, and return the salts that the tier will use.
+
+    Raises:
+        IncompatibleError: The engine cannot have the tier.
+    """
     compat.check_interface(KvtierTier, compat.TIER)
     if media_is_unhashed(vllm_config):
         raise IncompatibleError(
@@ -57,7 +86,10 @@ def prepare_tier(config: dict[str, Any], vllm_config: Any, kv_cache_config: Any)
             "together, so different inputs would collide: remove one of the two flags"
         )
     check_causal(vllm_config, kv_cache_config)
-    config[_ENGINE_KEY] = engine_identity(vllm_config, kv_cache_config)
+    use_vllm_logger()
+    salts = RequestSalts(WeightTracker(vllm_config, is_only_cache=False), vllm_config.lora_config is not None)
+    config[_ENGINE_KEY] = engine_identity(vllm_config, kv_cache_config, salts.weights.revision) | {"salts": salts}
+    return salts
 
 
 @dataclass
@@ -101,7 +133,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         instance: KvtierTier = super().__new__(cls)
         return instance
 
-    def __init__(self, offloading_spec: Any, primary_kv_view: memoryview, tier_type: str, **config: Any) -> None:
+    def __init__(self, offloading_spec: Any, tier_type: str, **config: Any) -> None:
         use_vllm_logger()
         base_params = set(inspect.signature(base.SecondaryTierManager.__init__).parameters)
         base_config = {k: config.pop(k) for k in list(config) if k in base_params}
@@ -115,7 +147,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         url = options.engine_url()
         options.reject_unknown()
 
-        super().__init__(offloading_spec, primary_kv_view, tier_type, **base_config)
+        super().__init__(offloading_spec, tier_type=tier_type, **base_config)
         if locality:
             self.locality = offload.Locality(locality)
         if not engine:
@@ -125,6 +157,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                 '"OffloadingConnector" in --kv-transfer-config'
             )
 
+        primary_kv_view: memoryview = self._primary_kv_view
         rows, self._row_bytes = primary_kv_view.shape or (0, 0)
         self._rows: ByteArray = np.frombuffer(primary_kv_view.cast("B"), np.uint8).reshape(rows, self._row_bytes)
         self._layout = _build_layout(offloading_spec, self._row_bytes, engine)
@@ -143,10 +176,12 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._register_lock = threading.Lock()
 
         # Used only by the scheduler thread.
+        self._salts: RequestSalts = engine["salts"]
+        self._base_salt = b""  # that the node and the event subscribers know of
         self._lookups: dict[Any, _Lookup] = {}
         self._request_keys: dict[str, set[Any]] = {}
         self._began_after: dict[str, int] = {}  # by request; see Client.latest_purge
-        self._queued_lookups: list[tuple[Any, int]] = []
+        self._queued_lookups: list[tuple[Any, int, bytes]] = []  # key, sequence and salt
         self._queued_requests: dict[str, Any] = {}  # the contexts of their requests, by ID
         self._batches_in_flight = self._last_sequence = 0
         self._jobs: dict[int, tuple[Any, Future[Any]]] = {}
@@ -158,9 +193,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
         # Results from the background threads.
         self._lookup_results: queue.SimpleQueue[list[tuple[Any, int, bool]]] = queue.SimpleQueue()
-        # Each entry is (job result, newly stored keys, hash salt when the job finished).
+        # Each entry is (job result, newly stored keys, their salt).
         self._finished: queue.SimpleQueue[tuple[Any, list[Any], bytes]] = queue.SimpleQueue()
-        self._hash_salt = b""  # empty until the cache is reset
         self._lookup_thread = start_pool(1, "kvtier-tier-lookup")
         self._store_threads = start_pool(_TRANSFER_THREADS, "kvtier-tier-store")
         self._load_threads = start_pool(_TRANSFER_THREADS, "kvtier-tier-load")
@@ -172,9 +206,6 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                 self._registered = self._client.register(self._layout, self._salt)
             return self._registered
 
-    def _hashes(self, keys: Collection[Any]) -> list[bytes]:
-        return salted_hashes(keys, self._hash_salt)
-
     # Lookups are sent at the end of a step and collected in a later one.
 
     def lookup(self, key: Any, req_context: Any) -> Any:
@@ -184,7 +215,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             # A miss is final only for the requests that saw it. A new request looks again.
             self._last_sequence += 1
             lookup = self._lookups[key] = _Lookup(self._last_sequence, lookup.requests if lookup is not None else set())
-            self._queued_lookups.append((key, lookup.sequence))
+            self._queued_lookups.append((key, lookup.sequence, self._salts.get(req_context.req_id)))
             self._queued_requests[req_context.req_id] = req_context
 
         lookup.requests.add(req_context.req_id)
@@ -195,7 +226,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     def on_schedule_end(self, context: Any) -> None:
         self._collect_lookups()
-        batch = [(key, sequence) for key, sequence in self._queued_lookups if self._is_current(key, sequence)]
+        batch = [lookup for lookup in self._queued_lookups if self._is_current(*lookup[:2])]
         requests = [compat.offload_keys(request) for request in self._queued_requests.values()]
         self._queued_lookups, self._queued_requests = [], {}
         if batch:
@@ -207,16 +238,17 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         lookup = self._lookups.get(key)
         return lookup is not None and lookup.sequence == sequence
 
-    def _lookup_batch(self, batch: list[tuple[Any, int]], requests: list[list[Any]]) -> None:
+    def _lookup_batch(self, batch: list[tuple[Any, int, bytes]], requests: list[list[Any]]) -> None:
         found: set[Any] = set()
         try:
-            for earlier, keys in _in_chain_order([key for key, _ in batch], requests):
-                hashes, preceding = self._hashes(keys), self._hashes(earlier)
-                tiers = self._client.lookup(self._namespace(), hashes, mode=Mode.SET, preceding=preceding).tiers
-                found.update(key for key, tier in zip(keys, tiers, strict=True) if tier is not Tier.NONE)
+            for salt in {salt for _, _, salt in batch}:
+                for earlier, keys in _in_chain_order([key for key, _, other in batch if other == salt], requests):
+                    hashes, preceding = salted_hashes(keys, salt), salted_hashes(earlier, salt)
+                    tiers = self._client.lookup(self._namespace(), hashes, mode=Mode.SET, preceding=preceding).tiers
+                    found.update(key for key, tier in zip(keys, tiers, strict=True) if tier is not Tier.NONE)
         except Exception as e:  # always deliver a result, because requests wait for it
             log_failure("lookup", e)
-        self._lookup_results.put([(key, sequence, key in found) for key, sequence in batch])
+        self._lookup_results.put([(key, sequence, key in found) for key, sequence, _ in batch])
 
     def _collect_lookups(self) -> None:
         with contextlib.suppress(queue.Empty):
@@ -233,6 +265,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     def on_request_finished(self, req_context: Any) -> None:
         self._began_after.pop(req_context.req_id, None)
+        self._salts.remove(req_context.req_id)
         for key in self._request_keys.pop(req_context.req_id, ()):
             lookup = self._lookups.get(key)
             if lookup is not None:
@@ -245,18 +278,22 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
     def submit_store(self, job_metadata: Any) -> None:
         began_after = self._began_after.get(job_metadata.req_context.req_id)
         chain = compat.offload_keys(job_metadata.req_context)
-        self._submit(job_metadata, self._store_threads, lambda keys, rows: self._store(keys, rows, began_after, chain))
+        self._submit(job_metadata, self._store_threads, partial(self._store, began_after=began_after, chain=chain))
 
     def submit_load(self, job_metadata: Any) -> None:
+        if not compat.allocate_rows(job_metadata):  # vLLM expects a success, and tries again later
+            self._finished.put((base.JobResult(job_metadata.job_id, True), [], b""))
+            return
         deadline = time.monotonic() + self._fetch_timeout  # includes time queued for a thread
-        self._submit(job_metadata, self._load_threads, lambda keys, rows: self._load(keys, rows, deadline))
+        self._submit(job_metadata, self._load_threads, partial(self._load, deadline=deadline))
 
     def _submit(self, job: Any, threads: ThreadPoolExecutor, transfer: Any) -> None:
         keys = list(job.keys)
         rows = [int(row) for row in job.chunk_ids]
-        self._jobs[job.job_id] = job, threads.submit(self._run, job, transfer, keys, rows)
+        salt = self._salts.get(job.req_context.req_id)
+        self._jobs[job.job_id] = job, threads.submit(self._run, job, transfer, keys, rows, salt)
 
-    def _run(self, job: Any, transfer: Any, keys: list[Any], rows: list[int]) -> None:
+    def _run(self, job: Any, transfer: Any, keys: list[Any], rows: list[int], salt: bytes) -> None:
         """Run a transfer on a background thread and queue its result, also if it fails."""
         start = time.monotonic()
         succeeded = [False] * len(keys)
@@ -267,12 +304,10 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                     f"job {job.job_id}: want one row below {len(self._rows)} for each of {len(keys)} keys, "
                     f"got {len(rows)} rows"
                 )
-            succeeded, new_keys = transfer(keys, rows)
+            succeeded, new_keys = transfer(keys, rows, salt)
         except Exception as e:  # an unreported job would hold its rows forever
             log_failure("load" if job.is_promotion else "store", e)
-        self._finished.put(
-            (self._job_result(job, keys, succeeded, time.monotonic() - start), new_keys, self._hash_salt)
-        )
+        self._finished.put((self._job_result(job, keys, succeeded, time.monotonic() - start), new_keys, salt))
 
     def _job_result(self, job: Any, keys: list[Any], succeeded: list[bool], seconds: float) -> Any:
         succeeded_keys = [key for key, ok in zip(keys, succeeded, strict=True) if ok]
@@ -285,15 +320,15 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         )
 
     def _store(
-        self, keys: list[Any], rows: list[int], began_after: int | None, chain: list[Any]
+        self, keys: list[Any], rows: list[int], salt: bytes, began_after: int | None, chain: list[Any]
     ) -> tuple[list[bool], list[Any]]:
         """Store rows of the request whose keys are chain. Returns each key's success, and the keys that are new."""
 
         def fill(index: int, part: int, page: ByteArray) -> None:
             page[:] = self._rows[rows[index]]
 
-        hashes = self._hashes(keys)
-        parent = self._parent_of(keys[0], chain) if keys else b""
+        hashes = salted_hashes(keys, salt)
+        parent = self._parent_of(keys[0], chain, salt) if keys else b""
         if self._host_rows is not None:
             outcomes = self._host_rows.store(self._namespace(), hashes, rows, _STORE_TIMEOUT, began_after, parent)
         else:
@@ -303,15 +338,15 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         new_keys = [key for key, outcome in zip(keys, outcomes, strict=True) if outcome is WriteOutcome.COMMITTED]
         return [outcome.stored for outcome in outcomes], new_keys
 
-    def _parent_of(self, key: Any, chain: list[Any]) -> bytes:
+    def _parent_of(self, key: Any, chain: list[Any], salt: bytes) -> bytes:
         """Return the hash of the key before `key` in its KV cache group, or b"" if there is none."""
         group = offload.get_offload_group_idx(key)
         earlier = reversed(chain[: chain.index(key)] if key in chain else [])
-        return next((self._hashes([k])[0] for k in earlier if offload.get_offload_group_idx(k) == group), b"")
+        return next((salted_hashes([k], salt)[0] for k in earlier if offload.get_offload_group_idx(k) == group), b"")
 
-    def _load(self, keys: list[Any], rows: list[int], deadline: float) -> tuple[list[bool], list[Any]]:
+    def _load(self, keys: list[Any], rows: list[int], salt: bytes, deadline: float) -> tuple[list[bool], list[Any]]:
         """Copy pages into rows. Returns each key's success and, to match `_store`, an empty list."""
-        hashes = self._hashes(keys)
+        hashes = salted_hashes(keys, salt)
         succeeded = [False] * len(keys)
         remaining = max(deadline - time.monotonic(), 0)  # 0 fetches only resident pages
         lease = self._client.fetch(self._namespace(), hashes, mode=Mode.SET, timeout=remaining)
@@ -324,7 +359,16 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         lease.release()  # raises LostError, failing the whole job, if a slot was reused
         return succeeded, []
 
+    def _announce_new_weights(self) -> None:
+        """Tell the node and the event subscribers if the stored chunks no longer match."""
+        if self._salts.weights.base_salt != self._base_salt:
+            self._base_salt = self._salts.weights.base_salt
+            self._client.declare_private_hashes()
+            if self._events is not None:
+                self._events.clear()
+
     def get_finished_jobs(self) -> Iterable[Any]:
+        self._announce_new_weights()
         results = []
         with contextlib.suppress(queue.Empty):
             while True:
@@ -334,8 +378,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                 if not result.success:
                     self.failed_jobs += 1
                     self._mark_misses(job, result)
-                if self._events is not None and new_keys and salt == self._hash_salt:
-                    self._events.stored(self._hashes(new_keys), new_keys)
+                if self._events is not None and new_keys and salt.startswith(self._base_salt):
+                    self._events.stored(salted_hashes(new_keys, salt), new_keys)
         return results
 
     def _mark_misses(self, job: Any, result: Any) -> None:
@@ -359,25 +403,19 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         return self._events.take_events() if self._events is not None else ()
 
     def drain_jobs(self) -> None:
-        """Wait for running jobs, fail queued ones and change the salt so that stored chunks no longer match.
+        """Wait for running jobs, fail queued ones, and check the weights before they are used again.
 
         vLLM calls this only when it resets its caches, for example after a weight update.
         """
         self._cancel_or_await_jobs()
-        self._hash_salt = os.urandom(16)
-        self._client.declare_private_hashes()
-        for key, lookup in self._lookups.items():
-            self._last_sequence += 1
-            self._lookups[key] = _Lookup(self._last_sequence, lookup.requests, found=False)
-        if self._events is not None:
-            self._events.clear()
+        self._salts.weights.mark()
 
     def _cancel_or_await_jobs(self) -> None:
         """Fail the queued jobs and wait for the running ones."""
         for job, future in list(self._jobs.values()):
             if future.cancel():
                 result = self._job_result(job, list(job.keys), succeeded=[False] * len(job.keys), seconds=0.0)
-                self._finished.put((result, [], self._hash_salt))
+                self._finished.put((result, [], b""))
         wait([future for _, future in self._jobs.values() if not future.cancelled()])
 
     def shutdown(self) -> None:

@@ -8,20 +8,20 @@ from __future__ import annotations
 
 import logging
 import os
-import time
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from typing import Any
 
 import blake3
 import numpy as np
 
-from kvtier._integration import checkpoint
+from kvtier._integration.logs import log_failure
 from kvtier.hashing import block_hash
 from kvtier.types import BLOCK_HASH_BYTES, unpack_hashes
 
 log = logging.getLogger("kvtier")
 
-_MAX_ADAPTERS = 4096  # requests for further adapters bypass the cache
+_MAX_ADAPTERS = 4096  # between two resets; the pages of further adapters are private
+_BASE = "the model"  # the key of blocks that no adapter affects
 
 
 def salted_hashes(hashes: Iterable[Any], salt: bytes) -> list[bytes]:
@@ -54,17 +54,51 @@ def lora_settings(vllm_config: Any) -> str:
     return f"{modules} {lora.lora_dtype} "
 
 
-class HashSalts:
-    """Computes the salt for each request's block hashes. Used only on the scheduler thread."""
+class _Origins:
+    """Records which weights have computed the entries of one of vLLM's caches, since it was last empty.
 
-    def __init__(self, lora: str = "", unhashed_media: bool = False) -> None:
-        """lora is the result of `lora_settings`, and unhashed_media that of `media_is_unhashed`."""
+    A key stands for the entries that vLLM would reuse for each other.
+    """
+
+    def __init__(self) -> None:
+        self.digests: dict[Hashable, bytes | None] = {}  # None if the weights are unknown, or more than one
+
+    def add(self, key: Hashable, digest: bytes | None) -> bool:
+        """Record that weights compute entries, and return whether no others have done so under that key."""
+        if key not in self.digests and len(self.digests) > _MAX_ADAPTERS:
+            return False
+        if self.digests.setdefault(key, digest) != digest:
+            self.digests[key] = None
+        return self.digests[key] is not None
+
+
+class HashSalts:
+    """Decides the salt of each request's block hashes from digests of the weights. It does no I/O.
+
+    A request builds on the blocks and media embeddings in vLLM's own caches. Its salt therefore names
+    its weights only if those have computed all such entries. Otherwise it is private: a random value
+    that no other engine has.
+
+    Attributes:
+        base: The salt of text requests without an adapter. Empty for the original weights.
+        is_private: Whether base is private.
+    """
+
+    def __init__(self, lora: str = "", unhashed_media: bool = False, adapts_media: bool = False) -> None:
+        """lora is the result of `lora_settings`, and unhashed_media that of `media_is_unhashed`.
+
+        adapts_media is whether adapters also apply to the encoder of images, video and audio.
+        """
         self._lora_settings = lora.encode()
         self._unhashed_media = unhashed_media
-        self._started_ns = time.time_ns()  # before vLLM loads its startup adapters
-        self._weights_salt = b""  # empty for the original weights, so that engines share pages
-        # By adapter ID and path: the file stamps and the digest, which is empty if it is unknown.
-        self._adapters: dict[tuple[int, str], tuple[object, bytes]] = {}
+        self._adapts_media = adapts_media
+        self._blocks = _Origins()
+        self._embeddings = _Origins()
+        self._original: bytes | None = None
+        self._weights: bytes | None = None
+        self._private = b""
+        self.base = b""
+        self.is_private = False
 
     @classmethod
     def from_config(cls, vllm_config: Any) -> HashSalts:
@@ -74,65 +108,91 @@ class HashSalts:
                 "vLLM does not hash media with prefix caching off and --mm-processor-cache-gb 0: "
                 "requests with images, video or audio bypass the cache"
             )
-        return cls(lora_settings(vllm_config), unhashed_media)
+        lora = vllm_config.lora_config
+        return cls(lora_settings(vllm_config), unhashed_media, lora is not None and lora.enable_tower_connector_lora)
 
-    def reset(self) -> None:
-        """Switch to a random salt after a weight update, since the new weights cannot be identified."""
-        self._weights_salt = os.urandom(16)
-        self._adapters.clear()
+    def start(self, digest: bytes | None) -> None:
+        """Set the weights that the namespace names. With None, they may be others, and the engine never shares."""
+        self._original = digest
+        self.is_private = digest is None
+        self.set_weights(digest)
 
-    def for_request(self, request: Any) -> bytes | None:
-        """Return the request's salt, or None if its weights or media cannot be identified."""
-        if self._unhashed_media and request.mm_features:
-            return None
+    @property
+    def can_share(self) -> bool:
+        """Whether some digest would let the engine share pages, without a further reset."""
+        return self._original is not None and self._blocks.digests.get(_BASE, b"") is not None
+
+    def set_weights(self, digest: bytes | None) -> None:
+        """Set the weights that compute from now on. None means unknown."""
+        was_private, previous = self.is_private, self.base
+        self._weights = digest
+        self._private = os.urandom(16)  # the weights behind the last one may have changed
+        self.is_private = not self._blocks.add(_BASE, digest) or self._original is None
+        if self.is_private or digest is None:
+            self.base = self._private
+        else:
+            self.base = b"" if digest == self._original else digest
+
+        if self.is_private and not was_private:
+            log.warning(
+                "the weights have changed or are unknown, and the engine's own cache may have older blocks: "
+                "it shares no pages until its prefix cache is reset"
+            )
+        elif not self.is_private and self.base != previous:
+            log.info("sharing pages with the engines that have %s weights", "the same new" if self.base else "original")
+
+    def clear_blocks(self) -> None:
+        """Note that the prefix cache is empty. Call `set_weights` before it is used again."""
+        self._blocks.digests.clear()
+
+    def clear_embeddings(self) -> None:
+        """Note that the encoder cache is empty."""
+        self._embeddings.digests.clear()
+
+    def has_seen(self, lora: Any) -> bool:
+        """Return whether an adapter has been used since the prefix cache was empty."""
+        return _adapter_key(lora) in self._blocks.digests
+
+    def last_digest(self, lora: Any) -> bytes | None:
+        """Return the one digest with which an adapter has been used since then, if any."""
+        return self._blocks.digests.get(_adapter_key(lora))
+
+    def for_request(self, request: Any, adapter: bytes | None) -> bytes | None:
+        """Record that a request uses the current weights, and return its salt.
+
+        Args:
+            adapter: The digest of the request's adapter. None if it has no adapter or that is unknown.
+
+        Returns:
+            None if the request's media cannot be identified.
+        """
         lora = request.lora_request
-        if lora is None:
-            return self._weights_salt
-        adapter = self._adapter_digest(lora)
-        return self._weights_salt + self._lora_settings + adapter if adapter else None
-
-    def replaces_adapter(self, request: Any) -> bool:
-        """Return whether the request makes vLLM load changed files over an adapter that it has used."""
-        lora = request.lora_request
-        if lora is None or not lora.load_inplace:
-            return False
-        files = lora.lora_path, checkpoint.file_stamps(lora.lora_path)
-        known = [(path, stamps) for (id_, path), (stamps, _) in self._adapters.items() if id_ == lora.lora_int_id]
-        return any(other != files for other in known)
-
-    def _adapter_digest(self, lora: Any) -> bytes:
-        """Hash an adapter's files. Returns b"" if the engine may have loaded a different version."""
-        key = (lora.lora_int_id, lora.lora_path)
-        stamps = checkpoint.file_stamps(lora.lora_path)
-        cached = self._adapters.get(key)
-
-        # vLLM reads an adapter's files on first use, and again for a request with load_inplace.
-        if cached is None or (lora.load_inplace and cached[0] != stamps):
-            if cached is None and len(self._adapters) >= _MAX_ADAPTERS:
-                return b""
-
-            # If the files changed after the engine started, vLLM may have loaded either version.
-            if cached is not None:
-                # vLLM's own cache keeps the old adapter's blocks under the same hashes. What is computed
-                # on top of them must not reach other engines.
-                digest = os.urandom(16).hex()
-            elif not lora.load_inplace and stamps and max(stamps)[0] >= self._started_ns:
-                stamps = ()
-                digest = ""
-                log.warning(
-                    "adapter %s was modified after the engine started, so its requests bypass the cache: "
-                    "restart the engine, or load it with load_inplace",
-                    lora.lora_name,
+        is_pure = True
+        suffix = b""
+        if lora is not None:
+            was_pure = not self.has_seen(lora) or self.last_digest(lora) is not None
+            is_pure = self._blocks.add(_adapter_key(lora), adapter)
+            suffix = self._lora_settings + (adapter or b"")
+            if was_pure and not is_pure:
+                log_failure(
+                    f"sharing the pages of adapter {lora.lora_name}",
+                    "it was replaced, is loaded with load_inplace or is unknown: reset the prefix cache",
                 )
-            elif not (digest := checkpoint.checkpoint_digest(lora.lora_path)):
-                log.warning(
-                    "adapter %s is not a local checkpoint, so its requests bypass the cache: %s",
-                    lora.lora_name,
-                    lora.lora_path,
-                )
-            cached = self._adapters[key] = stamps, digest.encode()
-        elif cached[0] != stamps and cached[1]:
-            # The files changed after they were hashed. Clear the digest, so that this warns only once.
-            log.warning("adapter %s has changed on disk, so its requests bypass the cache", lora.lora_name)
-            cached = self._adapters[key] = cached[0], b""
-        return cached[1]
+
+        if request.mm_features:
+            name = lora.lora_name if lora is not None and self._adapts_media else ""
+            encoder = adapter if name else b""
+            is_fresh = self._embeddings.add(
+                name, None if encoder is None else self._weights and self._weights + encoder
+            )
+            is_pure &= self._blocks.add(name.encode(), b"" if is_fresh else None)
+            if not is_pure and not is_fresh and not self.is_private:
+                log_failure("sharing the pages of media", "reset the encoder cache and the prefix cache")
+            if self._unhashed_media:
+                return None
+        return (self.base if is_pure else self._private) + suffix
+
+
+def _adapter_key(lora: Any) -> tuple[str, str]:
+    """Return what vLLM's hashes cover of an adapter."""
+    return lora.lora_name, lora.lora_path

@@ -298,8 +298,17 @@ class SavePlanner:
             state.next_block_to_save = min(state.next_block_to_save, state.backlog.job.first)
             state.backlog = None
 
+    def change_salt(self, state: RequestSaveState, salt: bytes | None) -> None:
+        """Use another salt for the request's further saves. Those of blocks that it has computed keep theirs."""
+        self.flush(state)
+        if state.pending_saves:
+            for save in self._saves.values():
+                save.publish &= save.save_state is not state
+        state.next_block_to_save = state.failed_mask = 0
+        state.salt = salt
+
     def reset(self) -> None:
-        """Stop saving and publishing blocks of the old weights. Sleep mode may unmap them next."""
+        """Cancel the saves that have not been sent. Their blocks may be unmapped next, or of other weights."""
         self.drop_backlogs()
         for job in self._unsent:
             job.blocks = {}

@@ -27,9 +27,9 @@ from kvtier.vllm.matcher import Match, Matcher, MixedPrefix
 from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.metrics import Metrics, Stats
 from kvtier.vllm.prefill import PrefillRate
-from kvtier.vllm.salts import HashSalts
 from kvtier.vllm.saves import RequestSaveState, SavePlanner
 from kvtier.vllm.settings import Settings
+from kvtier.vllm.weights import WeightTracker
 
 log = logging.getLogger("kvtier")
 
@@ -45,6 +45,7 @@ class _Request:
 
     save_state: RequestSaveState
     handover: handover.Handover | None = None
+    has_params: bool = False  # see _apply_params
     prefetched: bool = False
     match: Match | None = None  # until vLLM allocates blocks
     matched_at: float = 0.0  # monotonic time at which the latest match got its result
@@ -87,7 +88,8 @@ class Scheduler:
     def __init__(self, vllm_config: Any, kv_cache_config: Any, settings: Settings, manager: Any) -> None:
         """manager is vLLM's KVCacheManager."""
         self._groups = stored_groups(vllm_config, kv_cache_config)
-        self._build_layout = layout_builder(vllm_config, kv_cache_config, self._groups)
+        self._weights = WeightTracker(vllm_config, is_only_cache=True)
+        self._build_layout = layout_builder(vllm_config, kv_cache_config, self._groups, self._weights.revision)
         self._block_tokens: int = kv_cache_config.hash_block_size
         self._alignment = math.lcm(*(group.span for group in self._groups))
         self._manager = manager
@@ -100,7 +102,7 @@ class Scheduler:
         self._keeps_prefix = len(kv_cache_config.kv_cache_groups) == 1 and not self._groups[0].last_blocks
         self._frees_early = any(group.last_blocks for group in self._groups)  # before the request ends
         self._max_running: int = vllm_config.scheduler_config.max_num_seqs
-        self._salts = HashSalts.from_config(vllm_config)
+        self._base_salt = b""  # that the node and the event subscribers know of
         parallel = vllm_config.parallel_config
         self._worker_count = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
         self._workers: list[WorkerInfo] = []
@@ -169,24 +171,29 @@ class Scheduler:
         self._saves.set_idle(False)
         tracked = self._requests[request.request_id] = _Request(RequestSaveState(request, salt=None))
         tracked.save_state.began_after = self.link.client.latest_purge()
-        tracked.save_state.salt = self._salt_for(request)
-        if tracked.save_state.salt is not None:
-            self._queued[request.request_id] = tracked
-            if self.link.layout is not None:
+        self._queued[request.request_id] = tracked
+        if self._weights.is_identified(request):
+            self._update_salt(tracked)
+
+    def _update_salt(self, tracked: _Request) -> None:
+        """Give a request the salt of its weights, and forget what it has done under another one."""
+        state = tracked.save_state
+        salt = None if self._disabled else self._weights.salt(state.request)
+        if salt != state.salt:
+            self._saves.change_salt(state, salt)
+            tracked.prefetched = False
+
+            # vLLM can allocate blocks for a match some steps before it calls on_allocated.
+            tracked.has_stale_blocks = state.request.num_computed_tokens > 0
+            if not tracked.has_stale_blocks:
+                tracked.match = None
+
+        if not tracked.has_params and salt is not None and self.link.layout is not None:
+            tracked.has_params = True
+            try:
                 self._apply_params(tracked)
-
-    def _salt_for(self, request: Any) -> bytes | None:
-        """Return a request's salt, or None if it must bypass the cache."""
-        if self._disabled:
-            return None
-
-        # The other requests of an adapter that is replaced in place continue with the new weights.
-        if self._salts.replaces_adapter(request):
-            for other in self._requests.values():
-                lora = other.save_state.request.lora_request
-                if lora is not None and lora.lora_int_id == request.lora_request.lora_int_id:
-                    other.save_state.salt = None
-        return self._salts.for_request(request)
+            except Exception as e:  # bad kv_transfer_params must not stop the engine
+                log_failure("preparing a request", e)
 
     def _apply_params(self, tracked: _Request) -> None:
         """Apply the request's session, hints and handover. Invalid parameters are logged and ignored."""
@@ -251,6 +258,8 @@ class Scheduler:
         tracked = self._requests[request.request_id]
         if tracked.load_failed and self._must_yield(tracked):
             return None
+        self._weights.identify(request)
+        self._update_salt(tracked)
         first = tracked.num_cached_blocks = computed // self._block_tokens
 
         # Start over if vLLM has evicted blocks that the match assumed to be cached. The node
@@ -301,7 +310,7 @@ class Scheduler:
         tracked = self._requests[request.request_id]
         self._queued.pop(request.request_id, None)
         tracked.computed_tokens = 0
-        tracked.has_stale_blocks = False
+        tracked.has_stale_blocks &= request.num_computed_tokens > 0
         match, tracked.match = tracked.match, None
         self._report_engine_hit(tracked, loads=external_tokens > 0)
         if not external_tokens:
@@ -390,7 +399,7 @@ class Scheduler:
 
         self.metrics.add("loads")
         self.metrics.add("hit_tokens", loaded_blocks * self._block_tokens)
-        if tracked.save_state.salt is not None:
+        if tracked.save_state.salt is not None and not tracked.has_stale_blocks:
             # Events do not announce resharded blocks, because their removal would go unnoticed.
             end = load.job.first + loaded_blocks
             self._saves.on_loaded(tracked.save_state, load.hashes[:end], end if load.job.sources else load.job.first)
@@ -450,6 +459,7 @@ class Scheduler:
     def plan_step(self, output: Any) -> StepPlan:
         """Return the workers' instructions for the step that vLLM has just scheduled."""
         try:
+            self._update_salts(output)
             self._plan_saves(output)
             if self._queued and self.link.layout is not None:
                 self._matcher.prefetch(self._take_prefetches)
@@ -461,6 +471,19 @@ class Scheduler:
         plan.saves = self._saves.take_jobs()
         plan.freed_mappings = self._virtual_blocks.free_unused()
         return plan
+
+    def _update_salts(self, output: Any) -> None:
+        """Identify the weights that the step will use."""
+        requests = self._weights.prepare_step(output)
+        if self._weights.base_salt != self._base_salt:
+            self._base_salt = self._weights.base_salt
+            self._saves.reset()  # the change may be older than the call that revealed it
+            self.link.client.declare_private_hashes()
+            if self.event_publisher is not None:
+                self.event_publisher.clear()
+
+        for request in requests:
+            self._update_salt(self._requests[request.request_id])
 
     def _plan_saves(self, output: Any) -> None:
         """Record each scheduled request's progress, and collect the blocks that the step completes."""
@@ -506,7 +529,9 @@ class Scheduler:
         """Mark the first queued requests as prefetched, and return the hashes of those that were not yet."""
         prompts = []
         for tracked in itertools.islice(self._queued.values(), _PREFETCH_WINDOW):
-            if not tracked.prefetched:
+            if self._weights.is_identified(tracked.save_state.request):
+                self._update_salt(tracked)
+            if not tracked.prefetched and tracked.save_state.salt is not None:
                 tracked.prefetched = True
                 end = self._max_loadable_blocks(tracked.save_state.request.num_tokens)
                 prompts.append(tracked.save_state.hashes(0, end))
@@ -558,8 +583,6 @@ class Scheduler:
         log.info("caching %s in blocks of %d tokens and %d parts", layout.model, self._block_tokens, len(layout.parts))
         if layout.reshard_obstacle:
             log.info("engines of other tensor-parallel sizes share no pages, because %s", layout.reshard_obstacle)
-        for tracked in self._queued.values():
-            self._apply_params(tracked)
 
     def needs_step(self) -> bool:
         """Return whether an idle engine must step to exchange messages with its workers."""
@@ -577,29 +600,15 @@ class Scheduler:
             attached=int(self.link.client.attached and not self._disabled),
             borrowed_blocks=self._virtual_blocks.size,
             pending_saves=len(self._saves),
+            private=int(self._weights.is_private),
             prefill_tokens_per_second=self._prefill.tokens_per_second,
         )
         return self.metrics.take_changes()
 
-    def reset(self) -> bool:
-        """Change the hash salt after a weight update. Returns False if a request has loaded old blocks."""
-        self._salts.reset()
-        self.link.client.declare_private_hashes()
+    def reset(self) -> None:
+        """Cancel the saves that have not been sent, and check the weights before they are used again."""
+        self._weights.mark()
         self._saves.reset()
-        for tracked in self._requests.values():
-            state = tracked.save_state
-
-            # vLLM can allocate blocks for a match some steps before it calls on_allocated.
-            tracked.has_unused_load |= tracked.match is not None and state.request.num_computed_tokens > 0
-            if not tracked.has_unused_load:
-                tracked.match = None
-            state.salt = None if tracked.has_unused_load else self._salt_for(state.request)
-            state.next_block_to_save = state.failed_mask = 0
-            tracked.has_stale_blocks = True
-
-        if self.event_publisher is not None:
-            self.event_publisher.clear()
-        return not any(tracked.has_unused_load for tracked in self._requests.values())
 
     def close(self) -> None:
         if self.event_publisher is not None:

@@ -29,10 +29,11 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         reason = release.untested_reason("kvtier.allow_untested_version")
         if settings.allow_untested_version:
             try:
-                from kvtier.vllm import connector, layout
+                from kvtier.vllm import connector, identity, layout
 
                 instance = connector.KvtierConnector(vllm_config, role, kv_cache_config)
-                layout.layout_builder(vllm_config, kv_cache_config, layout.stored_groups(vllm_config, kv_cache_config))
+                groups = layout.stored_groups(vllm_config, kv_cache_config)
+                layout.layout_builder(vllm_config, kv_cache_config, groups, identity.content_revision(vllm_config))
                 return instance
             except InvalidError:
                 raise

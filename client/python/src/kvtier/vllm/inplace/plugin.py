@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvtier.vllm import release
+from kvtier.vllm import plugin, release
 
 _BACKENDS = ("CPU_ATTN", "TRITON_ATTN")
 
 
 def register() -> None:
     """Register the backends, unless another plugin has replaced them."""
+    plugin.register()
     if not release.is_tested():
         return
 
