@@ -965,6 +965,11 @@ def test_invalid_engine_url_is_refused_without_a_node(weights: str, url: str) ->
         SimulatedEngine(weights, "/nonexistent.sock", engine_url=url)
 
 
+def test_tier_stores_name_their_parents(start_with_tier: Start, node: Node, parents: dict[bytes, bytes]) -> None:
+    start_with_tier(node).run(prompt(330))
+    assert chain_lengths(parents) == [10]
+
+
 def test_saves_name_their_parents(start: Start, node: Node, parents: dict[bytes, bytes]) -> None:
     engine = start(node, engine={"max_num_batched_tokens": 4 * BLOCK, "max_num_seqs": 2})
     engine.run(prompt(12 * BLOCK), new=2 * BLOCK + 1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import itertools
 import threading
 import time
 import urllib.request
@@ -119,8 +120,18 @@ class Engine:
         self.rows = np.asarray(self.spec._scheduler_mmap.create_kv_memoryview()).view(np.uint8)
 
     def step(self) -> None:
-        self.manager.on_schedule_end(ScheduleEndContext([], []))
-        self.seen_events += [event for event in self.manager.take_events() if event.medium.value == "STORAGE"]
+        self.manager.on_schedule_end(ScheduleEndContext(*([] for _ in ScheduleEndContext._fields)))
+        self.has_pending_work()
+
+    def has_pending_work(self) -> bool:
+        """Also collect the events. Since 0.36, one call returns both."""
+        if hasattr(base, "StepEndContext"):
+            result = self.manager.on_step_end(base.StepEndContext())
+            events, pending = result.events, result.pending
+        else:
+            events, pending = list(self.manager.take_events()), self.manager.has_pending_work()
+        self.seen_events += [event for event in events if event.medium.value == "STORAGE"]
+        return pending
 
     def events(self) -> list[tuple[list[Any], bool]]:
         """Step once, and return (keys, removed) for each storage event since the last call."""
@@ -134,12 +145,12 @@ class Engine:
         deadline = time.monotonic() + 20
         while not done():
             assert time.monotonic() < deadline, f"timed out waiting for {description}"
-            assert self.manager.has_pending_work(), f"the manager went idle while waiting for {description}"
+            assert self.has_pending_work(), f"the manager went idle while waiting for {description}"
             self.step()
             time.sleep(0.002)
 
     def run_until_idle(self) -> None:
-        self.step_until("all work to finish", lambda: not self.manager.has_pending_work())
+        self.step_until("all work to finish", lambda: not self.has_pending_work())
 
     def request(self, name: str) -> ReqContext:
         context = ReqContext(name)
@@ -167,6 +178,11 @@ class Engine:
 
         def is_resolved() -> bool:
             results[:] = [self.manager.lookup(key, context) for key in keys]
+            present = list(itertools.takewhile(lambda pair: pair[1] is not LookupResult.MISS, zip(keys, results, strict=True)))
+            if hasattr(self.manager, "commit_hits") and LookupResult.RETRY not in results:  # since 0.36
+                if not self.manager.commit_hits([key for key, _ in present], context):
+                    results[:] = [LookupResult.MISS]
+                del results[len(present) + 1 :]
             return not {LookupResult.RETRY, LookupResult.HIT_PENDING} & set(results)
 
         deadline = time.monotonic() + 20
@@ -382,10 +398,10 @@ def test_drain_waits_for_running_jobs_and_fails_queued_ones(engine: Any, monkeyp
     started = threading.Event()
     real = driver.tier._store
 
-    def blocking_store(*a: Any) -> Any:
+    def blocking_store(*args: Any, **kwargs: Any) -> Any:
         started.set()
         assert resume.wait(20)
-        return real(*a)
+        return real(*args, **kwargs)
 
     # With one thread, the first store blocks and the second stays queued.
     monkeypatch.setattr(driver.tier, "_store", blocking_store)
@@ -422,7 +438,7 @@ def test_events_report_stored_chunks(engine: Any) -> None:
     client = driver.tier._client
     ns = driver.tier._namespace()
     client.drop(ns, salted_hashes(hashes[1:], b""))
-    eventually("the next tier poll", driver.manager.has_pending_work)
+    eventually("the next tier poll", driver.tier.has_pending_work)
     assert driver.events() == [(hashes[1:], True)]
 
     without_events = engine("org/silent")
@@ -541,7 +557,7 @@ def test_stores_name_their_parents(engine: Any, parents: dict[bytes, bytes]) -> 
     for name, step in enumerate((chunks[:2], chunks[2:])):
         context = driver.request(str(name))
         for index, key in enumerate(chunks):
-            context.set_offload_key_position(key, 16 * (index + 1))
+            context._offload_key_positions[key] = 16 * (index + 1)
         driver.store(str(name), step, context)
     assert chain_lengths(parents) == [6]
 
@@ -553,7 +569,7 @@ def test_chunks_on_a_peer_are_found_in_any_order(nodes: Nodes) -> None:
     def request(driver: Engine, name: str) -> ReqContext:
         context = driver.request(name)
         for index, key in enumerate(chunks):
-            context.set_offload_key_position(key, 16 * (index + 1))
+            context._offload_key_positions[key] = 16 * (index + 1)
         return context
 
     with (

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import logging
 import threading
 import time
 from collections import OrderedDict
@@ -33,6 +34,8 @@ from kvtier._memory.extents import ByteArray
 from kvtier.errors import IncompatibleError, InvalidError, KvtierError
 from kvtier.lease import Lease
 from kvtier.types import ItemOutcome, Layout, Mode, Namespace, Part, Tier, WriteOutcome
+
+log = logging.getLogger("kvtier")
 
 SUPPORTED_VERSIONS = "LMCache 0.5.7"
 
@@ -172,6 +175,12 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         if cached is not None:
             return cached
         model, rank, group = scope
+        if not names:
+            log.warning(
+                "the engine of %s uses LMCache's own connector, so changed weights and LoRA adapters go unnoticed "
+                'and give wrong hits: set "kv_connector_module_path": "kvtier.vllm_lmcache"',
+                model,
+            )
         checkpoint = model.partition(_CONTEXT_PARALLEL_SUFFIX)[0]
         layout = Layout(
             model=model,

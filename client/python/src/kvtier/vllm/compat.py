@@ -163,5 +163,7 @@ def allocate_rows(job: Any) -> bool:
 
 
 def offload_keys(req_context: Any) -> list[Any]:
-    """Return a request's offload keys, in the order of each group's chain. Older releases do not list them."""
-    return list(getattr(req_context, "_offload_key_positions", ()))
+    """Return a request's offload keys, in the order of each group's chain."""
+    if hasattr(req_context, "get_prefix_keys"):  # in 0.36, the scheduler no longer fills the private field
+        return list(req_context.get_prefix_keys(None))
+    return list(req_context._offload_key_positions)
