@@ -114,6 +114,7 @@ def test_changed_weights_and_adapters_give_no_other_engine_a_chunk(node: Node, t
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setenv("DO_NOT_TRACK", "1")
         patch.setenv("VLLM_ALLOW_RUNTIME_LORA_UPDATING", "1")
+        patch.setenv("TORCHDYNAMO_DISABLE", "1")
         cache = stack.enter_context(contextlib.closing(LMCache(tmp_path)))
         first, second = (
             stack.enter_context(contextlib.closing(LMCacheServer(node, tmp_path / name, cache, LORA_FLAGS)))

@@ -58,6 +58,7 @@ def serve(node: Node, model: str, directory: Path, *flags: str) -> contextlib.cl
     common += ["--kv-transfer-config", json.dumps(transfer_config(node.socket))]
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("VLLM_ALLOW_RUNTIME_LORA_UPDATING", "1")
+        patch.setenv("TORCHDYNAMO_DISABLE", "1")  # compiling the LoRA kernels takes longer than the tests
         return contextlib.closing(Server(node, model, directory, [*common, *flags]))
 
 

@@ -178,7 +178,9 @@ class Engine:
 
         def is_resolved() -> bool:
             results[:] = [self.manager.lookup(key, context) for key in keys]
-            present = list(itertools.takewhile(lambda pair: pair[1] is not LookupResult.MISS, zip(keys, results, strict=True)))
+            present = list(
+                itertools.takewhile(lambda pair: pair[1] is not LookupResult.MISS, zip(keys, results, strict=True))
+            )
             if hasattr(self.manager, "commit_hits") and LookupResult.RETRY not in results:  # since 0.36
                 if not self.manager.commit_hits([key for key, _ in present], context):
                     results[:] = [LookupResult.MISS]

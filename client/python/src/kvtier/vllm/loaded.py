@@ -100,7 +100,8 @@ def _weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
 
 
 def _has_matrix(layer: Any) -> bool:
-    return any(
+    """Return whether a digest covers some matrix of a layer, or of the layer that it wraps for LoRA."""
+    return any(inner in _packed for inner in layer.modules()) or any(
         hasattr(parameter, "partitions") or (parameter.dim() > 1 and parameter.numel() > 0)
         for name, parameter in layer.named_parameters()
         if "scale" not in name and "bias" not in name

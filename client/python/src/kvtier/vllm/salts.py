@@ -136,7 +136,7 @@ class HashSalts:
         if self.is_private and not was_private:
             log.warning(
                 "the weights have changed or are unknown, and the engine's own cache may have older blocks: "
-                "it shares no pages until its prefix cache is reset"
+                "it shares no pages until its prefix cache is reset, or in some setups until it restarts"
             )
         elif not self.is_private and self.base != previous:
             log.info("sharing pages with the engines that have %s weights", "the same new" if self.base else "original")
