@@ -169,7 +169,7 @@ test-wheel: build
 # groups have private packages in $(ENGINES)/GROUP.
 ENGINE_GROUPS      := scheduling vllm inplace models transformers tier lmcache sglang examples sessions events latest
 tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py engine_vllm_parallel.py engine_vllm_identity.py \
-	engine_vllm_weights.py
+	engine_vllm_weights.py engine_vllm_usage.py
 tests-inplace      := engine_vllm_inplace.py
 tests-models       := engine_vllm_models.py
 tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py engine_vllm_serve_weights.py

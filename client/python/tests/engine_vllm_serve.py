@@ -238,7 +238,7 @@ def test_prefill_hands_over_to_decode_on_another_node(nodes: Nodes, weights: str
 
         def serve(node: Node, role: str) -> Server:
             transfer = json.dumps(transfer_config(node.socket, role, handover_timeout=60))
-            flags = ["--enforce-eager", "--kv-transfer-config", transfer]
+            flags = ["--enforce-eager", "--enable-prompt-tokens-details", "--kv-transfer-config", transfer]
             return stack.enter_context(contextlib.closing(Server(node, weights, tmp_path / role, flags)))
 
         prefill, decode = map(serve, start_two_nodes(nodes), ("kv_producer", "kv_consumer"))
@@ -250,6 +250,15 @@ def test_prefill_hands_over_to_decode_on_another_node(nodes: Nodes, weights: str
 
         assert handover["kvtier_handover"]["blocks"] == CACHED_TOKENS // BLOCK_TOKENS
         assert (counts["kvtier_hit_tokens"], decode.metrics()["kvtier_saved_bytes"]) == (CACHED_TOKENS, 0)
+
+        # Usage counts what the prefill engine found, not what the decode engine loaded from it.
+        new = [token % 256 for token in prompt(TOKENS, seed=3)]
+        for tokens, cached in ((new, 0), (new[: 2 * BLOCK_TOKENS] + ids[2 * BLOCK_TOKENS :], 2 * BLOCK_TOKENS)):
+            handover = prefill.request("/v1/completions", prefill.body(tokens, 1))["kv_transfer_params"]
+            with decode.counting() as counts:
+                usage = decode.request("/v1/completions", decode.body(tokens, 4, kv_transfer_params=handover))["usage"]
+            assert counts["kvtier_hit_tokens"] == CACHED_TOKENS
+            assert usage["prompt_tokens_details"]["cached_tokens"] == cached
 
 
 def test_data_parallel_ranks_share_pages(node: Node, tmp_path: Path) -> None:

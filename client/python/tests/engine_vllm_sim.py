@@ -503,6 +503,7 @@ class SimulatedEngine:
 
         self.requests: dict[str, Any] = {}
         self.params: dict[str, Any] = {}  # the kv_transfer_params of each response
+        self.last_outputs: dict[str, Any] = {}  # each request's latest EngineCoreOutput
         self.first_computed: dict[str, int] = {}  # by request, the tokens cached at its first step
         self.workers = [
             SimulatedWorker(config, rank, model, order) for rank in range(config.parallel_config.world_size)
@@ -538,6 +539,7 @@ class SimulatedEngine:
         assert not any(worker.faults for worker in self.workers), "unmapped or incomplete weights were read"
         for output in (output for batch in (outputs or {}).values() for output in batch.outputs):
             self.params[output.request_id] = output.kv_transfer_params
+            self.last_outputs[output.request_id] = output
         for name, sequence in self.workers[0].sequences.items():
             self.first_computed.setdefault(name, sequence.computed)
         if not executed:

@@ -22,7 +22,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from kvtier._integration.logs import log_failure, use_vllm_logger
 from kvtier.errors import IncompatibleError
 from kvtier.types import Tier
-from kvtier.vllm import compat, metrics
+from kvtier.vllm import compat, handover, metrics
 from kvtier.vllm.inplace import support
 from kvtier.vllm.inplace.table import AlignedAllocation
 from kvtier.vllm.layout import stored_groups
@@ -54,7 +54,9 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
 
         # Inside a MultiConnector, vllm_config is a copy. Only workers can see the original.
         top_level_config = get_current_vllm_config_or_none() or vllm_config
-        _require_recompute_policy(vllm_config.kv_transfer_config, top_level_config.kv_transfer_config)
+        top_level = top_level_config.kv_transfer_config
+        _require_recompute_policy(vllm_config.kv_transfer_config, top_level)
+        self._connectors = tuple(handover.connector_names(top_level.kv_connector, top_level.kv_connector_extra_config))
         self._in_place_unsupported_reason = support.config_unsupported_reason(top_level_config, self._settings)
         self._groups = stored_groups(vllm_config, kv_cache_config)
         if len(self._groups) < len(kv_cache_config.kv_cache_groups):
@@ -96,6 +98,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         self._cleanup.callback(self.scheduler.close)
 
     def on_new_request(self, request: Any) -> None:
+        handover.hide_flag(request)
         try:
             self.scheduler.on_new_request(request)
         except Exception as e:  # this must not stop the engine
@@ -153,7 +156,13 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         block_count = self._kv_cache_config.num_blocks
         self.worker = Worker(
-            self._vllm_config, self._settings, self._groups, kv_caches, block_count, self._in_place_unsupported_reason
+            self._vllm_config,
+            self._settings,
+            self._groups,
+            kv_caches,
+            block_count,
+            self._in_place_unsupported_reason,
+            self._connectors,
         )
         self._cleanup.callback(self.worker.close)
         _workers_in_process.add(self.worker)

@@ -1,13 +1,26 @@
-"""The handover of a prompt from a prefill engine to a decode engine."""
+"""The handover of a prompt from a prefill engine to a decode engine.
+
+vLLM reports the prefill engine's cached tokens as a response's usage only if the parameters have
+do_remote_prefill. NIXL and similar connectors use the same flag to announce transfers of their own.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from kvtier.errors import InvalidError
 
 KEY = "kvtier_handover"  # in kv_transfer_params
+REMOTE_PREFILL = "do_remote_prefill"
+
+# Connectors that never return REMOTE_PREFILL.
+_CACHE_CONNECTORS = {
+    *("OffloadingConnector", "SimpleCPUOffloadConnector", "LMCacheConnectorV1", "LMCacheMPConnector"),
+    *("MooncakeStoreConnector", "UMBPStoreConnector", "FlexKVConnectorV1", "HF3FSKVConnector", "ExampleConnector"),
+    "KvtierConnector",
+}
 
 
 @dataclass(frozen=True)
@@ -34,3 +47,32 @@ class Handover:
             ):
                 return cls(node, namespace, blocks)
         raise InvalidError(f"request field {KEY} is malformed: pass on the prefill engine's value unchanged")
+
+
+def connector_names(name: str, extra_config: dict[str, Any] | None) -> Iterator[str]:
+    """Yield the name of an engine's connector, or the names of those that it encloses."""
+    if name != "MultiConnector":
+        yield name
+        return
+    for inner in (extra_config or {})["connectors"]:
+        yield from connector_names(inner["kv_connector"], inner.get("kv_connector_extra_config"))
+
+
+def may_set_flag(connectors: Sequence[str], params: Any) -> bool:
+    """Return whether no other connector returns REMOTE_PREFILL for a request with these parameters.
+
+    If two connectors return the same key, MultiConnector stops the engine.
+    """
+    is_silent = [name in _CACHE_CONNECTORS or (name.startswith("Nixl") and not params) for name in connectors]
+    return len(connectors) == 1 or all(is_silent)
+
+
+def hide_flag(request: Any) -> None:
+    """Clear a REMOTE_PREFILL that announces only a handover. NIXL would stop the engine, lacking its own fields.
+
+    vLLM's frontend has already read the flag. The dictionary may belong to the caller, so it is replaced.
+    """
+    params = request.kv_transfer_params
+    if isinstance(params, dict) and KEY in params and params.get(REMOTE_PREFILL):
+        has_transfer = params.get("remote_engine_id") or params.get("transfer_id")
+        request.kv_transfer_params = params | {REMOTE_PREFILL: bool(has_transfer)}

@@ -22,6 +22,7 @@ class WorkerInfo:
     shards: list[WorkerShard]
     max_virtual_blocks: int  # 0 if it cannot read in place
     problem: str = ""  # why it cannot use the cache, on an untested release
+    connectors: tuple[str, ...] = ()  # the names of all of the engine's connectors
 
 
 @dataclass

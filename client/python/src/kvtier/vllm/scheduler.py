@@ -432,7 +432,10 @@ class Scheduler:
         if not (tracked.save_state.hands_over and node and self._may_save(tracked)):
             return None
         blocks = min(self._max_loadable_blocks(request.num_prompt_tokens), tracked.save_state.next_block_to_save)
-        return handover.Handover(node.hex(), self.link.fingerprint(), blocks).to_params()
+        params = handover.Handover(node.hex(), self.link.fingerprint(), blocks).to_params()
+        if handover.may_set_flag(self._workers[0].connectors, request.kv_transfer_params):
+            params[handover.REMOTE_PREFILL] = True
+        return params
 
     def _save_reply_states(self, state: RequestSaveState, tokens: int) -> None:
         """Save the recurrent states at the reply's last block boundary, which vLLM offers to no connector."""

@@ -12,7 +12,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from kvtier._integration.compat import run_without_cache
 from kvtier._integration.logs import use_vllm_logger
 from kvtier.errors import InvalidError
-from kvtier.vllm import release
+from kvtier.vllm import handover, release
 from kvtier.vllm.settings import Settings
 
 
@@ -64,6 +64,10 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
             return metrics.Exporter(*args, **kwargs)
         except Exception:  # the log has the warning too
             return None
+
+    def on_new_request(self, request: Any) -> None:
+        if hasattr(request, "kv_transfer_params"):
+            handover.hide_flag(request)
 
     def get_num_new_matched_tokens(self, *_: Any, **__: Any) -> tuple[int, bool]:
         return 0, False

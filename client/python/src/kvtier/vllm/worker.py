@@ -86,6 +86,7 @@ class Worker:
         caches: Mapping[str, torch.Tensor],
         block_count: int,
         in_place_unsupported_reason: str,
+        connectors: tuple[str, ...] = (),
     ) -> None:
         """Describe the rank's KV cache, connect to the node and start the transfer threads.
 
@@ -98,6 +99,7 @@ class Worker:
         self._shards: dict[Shard, blocks.Blocks] = {}
         self._described: list[WorkerShard] = []
         self._problem = ""
+        self._connectors = connectors
         try:
             for group in filter(lambda group: group.specs, groups):
                 group_blocks = blocks.Blocks(group.layer_bytes, caches, block_count)
@@ -177,9 +179,8 @@ class Worker:
         self.finish_step()  # with speculative decoding, vLLM skips wait_for_save on early pipeline stages
         self._plan = plan
         if plan.describe:
-            self._reports.put(
-                StepReport(workers=[WorkerInfo(self._described, self._max_virtual_blocks(), self._problem)])
-            )
+            info = WorkerInfo(self._described, self._max_virtual_blocks(), self._problem, self._connectors)
+            self._reports.put(StepReport(workers=[info]))
         if plan.layout is not None:
             self.link.layout = plan.layout
 

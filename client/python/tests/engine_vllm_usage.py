@@ -1,0 +1,86 @@
+"""Tests the usage that vLLM's frontend reports after a handover, with and without NIXL beside the connector."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+import pytest
+from conftest import Node
+from engine_vllm_child import transfer_config
+from engine_vllm_scheduling import Start, node, prompt, start, weights  # noqa: F401  # fixtures
+from engine_vllm_sim import SimulatedEngine
+from vllm import SamplingParams
+from vllm.distributed.kv_transfer.kv_connector.v1 import base
+from vllm.distributed.kv_transfer.kv_connector.v1.nixl import connector as nixl
+from vllm.v1.engine import EngineCoreRequest
+from vllm.v1.engine.output_processor import OutputProcessor
+
+
+class IdleWorker:
+    use_host_buffer = False
+    pcp_rank = 0
+    get_transfer_results = base.KVConnectorTransferResults
+    get_block_ids_with_load_errors = set
+
+    def __init__(self, *_: Any) -> None:
+        pass
+
+    def __getattr__(self, name: str) -> Any:
+        return lambda *_, **__: None
+
+
+@pytest.fixture(autouse=True)
+def nixl_without_a_transport(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace NIXL's worker, which needs its library. Its scheduler side, which reads the parameters, is real."""
+    monkeypatch.setattr(nixl, "NixlPullConnectorWorker", IdleWorker)
+
+
+def respond(engine: SimulatedEngine, tokens: list[int], params: Any) -> Any:
+    """Generate one token, and return the RequestOutput that vLLM's frontend makes of it."""
+    stats = {"log_stats", "collect_stats"} & inspect.signature(OutputProcessor).parameters.keys()
+    frontend = OutputProcessor(None, **dict.fromkeys(stats, False))
+    name = str(len(engine.requests))
+    sampling = SamplingParams(max_tokens=1, extra_args={"kv_transfer_params": params})
+    sent = EngineCoreRequest(name, tokens, None, sampling, None, 0, None, None, None, external_req_id=name)
+    frontend.add_request(sent, None)
+
+    engine.step_until(engine.add(tokens, new=1, params=params).is_finished)
+    (response,) = frontend.process_outputs([engine.last_outputs[name]]).request_outputs
+    return response
+
+
+@pytest.mark.parametrize(
+    ("prefill_connectors", "request_params", "decode_connectors"),
+    [
+        ("kvtier", None, "kvtier"),
+        ("kvtier", {"do_remote_decode": True}, "nixl kvtier"),
+        ("kvtier", {"do_remote_decode": True}, "kvtier nixl"),
+        ("nixl kvtier", None, "nixl kvtier"),
+        ("nixl kvtier", {"do_remote_decode": True}, "kvtier"),
+        ("kvtier nixl", {"do_remote_decode": True}, "kvtier nixl"),
+    ],
+)
+def test_usage_is_that_of_the_prefill_engine(
+    start: Start,  # noqa: F811
+    node: Node,  # noqa: F811
+    prefill_connectors: str,
+    request_params: Any,
+    decode_connectors: str,
+) -> None:
+    def start_with(role: str, names: str) -> SimulatedEngine:
+        ours = transfer_config(node.socket, role, load_mode="copy", staging_bytes=1 << 20, handover_timeout=100)
+        configs = {"kvtier": ours, "nixl": {"kv_connector": "NixlConnector", "kv_role": role}}
+        multi = ours | {"kv_connector": "MultiConnector", "kv_connector_module_path": None}
+        multi["kv_connector_extra_config"] = {"connectors": [configs[name] for name in names.split()]}
+        return start(node, engine={"kv_transfer_config": configs.get(names, multi)})
+
+    prefill, decode = start_with("kv_producer", prefill_connectors), start_with("kv_consumer", decode_connectors)
+    for tokens, cached in ((prompt(330), 0), (prompt(330)[:96] + prompt(234, seed=1), 96)):
+        handover = respond(prefill, tokens, request_params and dict(request_params))
+        prefill.step_until(lambda: not prefill.scheduler.connector.has_pending_push_work())
+
+        decode.clear_vllm_cache()
+        response = respond(decode, tokens, handover.kv_transfer_params)
+        assert decode.first_computed[response.request_id] == 320
+        assert (handover.num_cached_tokens, response.num_cached_tokens) == (cached, cached)
