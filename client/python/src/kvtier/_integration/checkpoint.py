@@ -115,16 +115,40 @@ def source_stamp(path: str) -> str:
     """
     root = Path(path).expanduser().absolute()
     try:
-        files = _weight_files(root)
-        if not files:
+        if not _weight_files(root):
             return ""
-        files += [root / name for name in _CONFIG_FILES if (root / name).is_file()]
-        entries = [*_symlinks(root), *(file.resolve() for file in files)]
-        stats = [(str(entry), entry.lstat()) for entry in entries]
+        stats = [(str(entry), entry.lstat()) for entry in _source_entries(root)]
     except OSError:  # the files are changing right now
         return os.urandom(16).hex()
     stamps = [(name, stat.st_ino, stat.st_size, stat.st_ctime_ns) for name, stat in stats]
     return blake3.blake3(repr(stamps).encode()).hexdigest(16)
+
+
+def changed_since(path: str, seconds: float) -> bool:
+    """Return whether a local checkpoint was written, replaced or removed after a Unix time.
+
+    This serves a caller that cannot take a `source_stamp` in time. It trusts the filesystem's clock.
+    """
+    root = Path(path).expanduser().absolute()
+    try:
+        entries = [root.resolve(), *_source_entries(root)]
+        if any(entry.lstat().st_ctime > seconds for entry in entries):
+            return True
+        return any(_was_renamed(parent, seconds) for parent in {p for entry in entries for p in entry.parents})
+    except OSError:
+        return True
+
+
+def _was_renamed(directory: Path, seconds: float) -> bool:
+    """Tell a rename from a new entry, which is common higher up and also sets the modification time."""
+    stat = directory.lstat()
+    return stat.st_ctime_ns != stat.st_mtime_ns and min(stat.st_ctime, directory.parent.stat().st_mtime) > seconds
+
+
+def _source_entries(root: Path) -> list[Path]:
+    """Return a checkpoint's files, and the symlinks that lead to them."""
+    files = [*_weight_files(root), *(root / name for name in _CONFIG_FILES if (root / name).is_file())]
+    return sorted({entry for file in files for entry in (*_symlinks(file), file.resolve())})
 
 
 def _symlinks(path: Path) -> list[Path]:

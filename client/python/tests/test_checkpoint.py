@@ -1,0 +1,96 @@
+"""Tests the two ways of noticing that a checkpoint changed while an engine was loading it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from conftest import eventually
+
+from kvtier._integration.checkpoint import changed_since, source_stamp
+
+
+def clock_tick(directory: Path) -> float:
+    """Return a time after all earlier changes to files, and before all later ones."""
+    probe = directory / "probe"
+
+    def now() -> float:
+        probe.touch()
+        return probe.stat().st_ctime
+
+    before = now()
+    eventually("the filesystem's clock to advance", lambda: now() > before)
+    return before
+
+
+def move_link(link: Path, *targets: str) -> None:
+    for target in targets:
+        link.with_name("new").symlink_to(target)
+        link.with_name("new").replace(link)
+
+
+def swap(first: Path, second: Path) -> None:
+    first.rename(first.with_name("old"))
+    second.rename(first)
+
+
+def rewrite_keeping_times(file: Path) -> None:
+    stat = file.stat()
+    file.write_text("x")
+    os.utime(file, ns=(stat.st_atime_ns, stat.st_mtime_ns))
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    """Two releases, of which "current" leads to the first through two symlinks. Its files are symlinks too."""
+    for release in "12":
+        model = tmp_path / release / "model"
+        model.mkdir(parents=True)
+        (model / "config.json").write_text("{}")
+        (tmp_path / f"blob{release}").write_text(release)
+        (model / "model.safetensors").symlink_to(f"../../blob{release}")
+    (tmp_path / "stable").symlink_to("1")
+    (tmp_path / "current").symlink_to("stable")
+    return tmp_path
+
+
+CHANGES: dict[str, Callable[[Path], object]] = {
+    "weights are rewritten": lambda root: rewrite_keeping_times(root / "blob1"),
+    "config is rewritten": lambda root: (root / "1/model/config.json").write_text("[]"),
+    "file is added": lambda root: (root / "1/model/more.bin").write_text("3"),
+    "file is removed": lambda root: (root / "1/model/model.safetensors").unlink(),
+    "directory is removed": lambda root: shutil.rmtree(root / "1"),
+    "directory is replaced": lambda root: swap(root / "1/model", root / "2/model"),
+    "parent is replaced": lambda root: swap(root / "1", root / "2"),
+    "symlink moves": lambda root: move_link(root / "current", "2"),
+    "symlink moves back": lambda root: move_link(root / "current", "2", "stable"),
+    "inner symlink moves back": lambda root: move_link(root / "stable", "2", "1"),
+    "file's symlink moves back": lambda root: move_link(root / "1/model/model.safetensors", "x", "../../blob1"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_change_is_noticed(root: Path, change: str) -> None:
+    path = str(root / "current/model")
+    stamp, started = source_stamp(path), clock_tick(root)
+    CHANGES[change](root)
+    assert source_stamp(path) != stamp
+    assert changed_since(path, started)
+
+
+def test_other_activity_is_ignored(root: Path) -> None:
+    path = str(root / "current/model")
+    stamp, started = source_stamp(path), clock_tick(root)
+    (root / "blob1").read_text()
+    (root / "blob2").write_text("3")
+    (root / "1" / "log").write_text("")
+    (root / "3").mkdir()
+    assert source_stamp(path) == stamp != ""
+    assert not changed_since(path, started)
+
+
+def test_name_that_is_not_a_local_path_has_no_stamp() -> None:
+    assert source_stamp("org/model") == source_stamp("s3://bucket/model") == ""
