@@ -25,6 +25,7 @@ from sglang.srt.managers.cache_controller import HiCacheController
 from sglang.srt.managers.req import Req
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components import weight_updater
+from sglang.srt.managers.scheduler_components.pause_state import PauseState
 from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
 from sglang.srt.mem_cache.hicache_storage import (
@@ -37,11 +38,14 @@ from sglang.srt.mem_cache.storage.backend_factory import StorageBackendFactory
 from sglang.srt.mem_cache.utils import get_hash_str, get_storage_hash_str
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
 from sglang.srt.model_executor.weight_checker import WeightChecker
+from sglang.srt.model_loader import loader
 from sglang.srt.sampling.sampling_params import SamplingParams
+from test_checkpoint import clock_tick
 from test_session_tracker import start_two_nodes
 
 import kvtier
 import kvtier.sglang.keys as sglang_keys
+from kvtier.sglang import callers
 from kvtier.sglang import weights as weight_updates
 
 PAGE = 16
@@ -476,6 +480,105 @@ def test_weights_modified_after_start_are_not_shared(engine_hits: Any, tmp_path:
     assert [engine_hits(model_path=str(tmp_path)) for _ in range(2)] == [False, False]
 
 
+@pytest.mark.parametrize("setting", ["model_path", "speculative_draft_model_path", "lora_paths", "kt_weight_path"])
+def test_symlink_that_moves_during_startup_is_not_shared(
+    engine_hits: Any, setting: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: Any
+) -> None:
+    for release in "12":
+        (tmp_path / release).mkdir()
+        (tmp_path / release / "model.safetensors").write_text(release * 10_000)
+    current = tmp_path / "current"
+    current.symlink_to("2")
+    adapters = {"enable_lora": True, "lora_paths": [LoRARef("id", "a", str(current))]}
+    settings = adapters if setting == "lora_paths" else {setting: str(current)}
+    started = clock_tick(tmp_path)
+    monkeypatch.setattr(psutil.Process, "create_time", lambda _: started)
+    assert [engine_hits(**settings) for _ in range(2)] == [False, True]
+
+    current.unlink()
+    current.symlink_to("2")  # the engine may have loaded release 1 in between
+    assert [engine_hits(**settings) for _ in range(2)] == [False, False]
+    assert f"{current} was modified after this engine started" in caplog.text
+
+
+def test_source_of_a_loader_is_in_the_namespace(engine_hits: Any) -> None:
+    seed = {"load_format": "remote_instance", "remote_instance_weight_loader_seed_instance_ip": "10.0.0.1"}
+    settings: list[dict[str, Any]] = [
+        {},
+        seed,
+        seed | {"remote_instance_weight_loader_seed_instance_ip": "10.0.0.2"},
+        seed | {"remote_instance_weight_loader_seed_instance_service_port": 1},
+        seed | {"modelexpress_config": '{"url": "a:1"}'},
+        {"load_format": "pt"},
+        {"load_format": "sharded_state"},
+        {"load_format": "sharded_state", "model_loader_extra_config": '{"pattern": "b-{rank}-{part}"}'},
+        {"load_format": "presharded", "model_loader_extra_config": '{"presharded_path": "/a"}'},
+        {"load_format": "presharded", "model_loader_extra_config": '{"presharded_path": "/b"}'},
+        {"load_format": "of a plugin"},
+        {"speculative_draft_load_format": "dummy"},
+        {"modelopt_checkpoint_restore_path": __file__},
+    ]
+    found = [[engine_hits(model_path="org/loaders", **overrides) for overrides in settings] for _ in range(2)]
+    assert found == [[False] * len(settings), [True] * len(settings)]
+    threads = '{"num_threads": 2}'
+    assert engine_hits(model_path="org/loaders", load_format="safetensors", model_loader_extra_config=threads)
+
+
+@pytest.fixture
+def model(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Give new backends a scheduler with this model."""
+    module = torch.nn.Linear(4, 4).requires_grad_(False)
+    worker = types.SimpleNamespace(weight_update_runners=lambda: [("draft", types.SimpleNamespace(model=module))])
+    manager = types.SimpleNamespace(offload_tags=set())
+    scheduler = types.SimpleNamespace(tp_worker=None, draft_worker=worker, weight_updater=manager)
+    monkeypatch.setattr(callers, "scheduler", lambda: scheduler)
+    return module
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"load_format": "remote_instance", "model_path": __file__},
+        {"weight_cache_mode": "client", "model_path": __file__},
+        {"load_format": "runai_streamer", "model_path": "s3://bucket/model"},
+    ],
+)
+def test_source_that_serves_other_weights_misses(engine_hits: Any, model: Any, settings: Any) -> None:
+    assert [engine_hits(**settings) for _ in range(2)] == [False, True]
+    model.bias[0] += 1
+    assert not engine_hits(**settings)
+
+
+def test_released_weights_are_not_read(backend: Any, engine: Any, model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine()
+    host, hashes = pool("page_first"), keys(1, seed=55)
+    storage = backend(host, model_name="released")
+    assert storage.batch_set_v1(hashes, indices([0])) == [True]
+
+    released = callers.scheduler().weight_updater.offload_tags
+    released.add("weights")
+    with monkeypatch.context() as patch:
+        patch.setattr(model, "named_parameters", lambda: pytest.fail("read unmapped memory"))
+        host.clear()
+        PauseState().resume()
+    released.clear()
+    PauseState().resume()
+    assert storage.batch_exists(hashes) == 1
+
+
+def test_update_that_flushes_before_it_ends_keeps_caching(backend: Any, engine: Any, model: Any) -> None:
+    engine()
+    host, hashes = pool("page_first"), keys(1, seed=56)
+    storage = backend(host, model_name="flushed early")
+    WeightUpdater.begin_weight_update(fake_updater())
+    model.bias[0] += 1
+    host.clear()
+    WeightUpdater.end_weight_update(fake_updater(), run_post_load=False)
+    PauseState().resume()
+    assert storage.batch_set_v1(hashes, indices([0])) == [True]
+
+
+@pytest.mark.usefixtures("started_later")
 def test_settings_that_change_pages_are_in_the_namespace(
     engine_hits: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -525,7 +628,7 @@ def test_variables_that_change_pages_are_in_the_namespace(engine: Any, monkeypat
     assert sglang_keys.identify("") != before
 
 
-def test_hub_weights_are_read_from_hub_cache(engine_hits: Any, tmp_path: Path) -> None:
+def test_hub_weights_are_read_from_hub_cache(engine_hits: Any, tmp_path: Path, monkeypatch: Any) -> None:
     cache = tmp_path / "models--org--model"
     (cache / "refs").mkdir(parents=True)
     for commit, revision in enumerate(("main", "v2")):
@@ -536,6 +639,11 @@ def test_hub_weights_are_read_from_hub_cache(engine_hits: Any, tmp_path: Path) -
     assert [engine_hits(**model), engine_hits(**model), engine_hits(**model, revision="v2")] == [False, True, False]
     (cache / "refs" / "main").write_text(f"{1:040x}")
     assert engine_hits(**model), "the branch now points to v2"
+
+    # The branch moves again, after SGLang has loaded its old commit.
+    (cache / "snapshots" / f"{0:040x}" / "model.safetensors").write_bytes(b"2" * 10_000)
+    monkeypatch.setitem(loader._checkpoint_files, ("org/model", None), (str(cache / "snapshots" / f"{0:040x}"), ()))
+    assert not engine_hits(**model)
 
 
 @pytest.mark.usefixtures("started_later")

@@ -19,6 +19,7 @@ from typing import Any
 import engine_models
 import pytest
 import safetensors.torch
+import sglang_writer
 import torch
 from conftest import ROOT, Node, eventually, local_client
 from servers import (
@@ -49,7 +50,9 @@ class SGLang(HTTPServer):
     def __init__(self, directory: Path, flags: list[str]) -> None:
         program = [sys.executable, str(Path(__file__).with_name("sglang_cpu.py"))]
         names = ["--model-path", MODEL, "--served-model-name", SERVED_NAME, "--admin-api-key", ADMIN_KEY]
-        super().__init__([*program, *names, *flags, *CPU_FLAGS], os.environ, directory / "log")
+        sglang_writer.install(directory / "site")
+        env = os.environ | {"PYTHONPATH": os.pathsep.join([str(directory / "site"), os.environ.get("PYTHONPATH", "")])}
+        super().__init__([*program, *names, *flags, *CPU_FLAGS], env, directory / "log")
         self.headers["Authorization"] = f"Bearer {ADMIN_KEY}"
 
     def generate(self, prompt: list[int], new: int = 16, **fields: Any) -> tuple[list[int], int]:
@@ -114,8 +117,87 @@ class PurgeChecks(AdapterChecks):
         assert engine.generate(prompt) == (output, CACHED_TOKENS)
 
 
-class UpdateChecks:
+def save_adapter(directory: Path, seed: int) -> None:
+    """Write a LoRA adapter for MODEL with random weights."""
+    (checkpoint,) = Path(os.environ["HF_HUB_CACHE"]).glob("*/snapshots/*/*.safetensors")
+    torch.manual_seed(seed)
+    tensors = {}
+    for name, weight in safetensors.torch.load_file(checkpoint).items():
+        if name.endswith("o_proj.weight"):
+            prefix = f"base_model.model.{name.removesuffix('.weight')}"
+            tensors[f"{prefix}.lora_A.weight"] = torch.randn(8, weight.shape[1])
+            tensors[f"{prefix}.lora_B.weight"] = torch.randn(weight.shape[0], 8)
+    directory.mkdir(exist_ok=True)
+    safetensors.torch.save_file(tensors, directory / "adapter_model.safetensors")
+    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": ["o_proj"]}
+    (directory / "adapter_config.json").write_text(json.dumps(config))
+
+
+def adapter_path() -> Path:
+    return Path(os.environ["HF_HUB_CACHE"]).with_name("adapter")
+
+
+def adapter_flags() -> list[str]:
+    """Serve an adapter named "a". SGLang keeps only two, and reads one again after evicting it."""
+    save_adapter(adapter_path(), seed=0)
+    return [
+        f"--lora-paths=a={adapter_path()}",
+        "--lora-backend=torch_native",
+        "--max-host-loras=2",
+        "--max-device-loras=2",
+    ]
+
+
+class WriteChecks:
+    """A plugin writes the weights. The engine then shares no pages, so these tests must come late."""
+
+    @pytest.mark.parametrize("operation", ["flush", "continue", "resume"])
+    def test_unannounced_write(self, engine: SGLang, node: Node, operation: str) -> None:
+        def run_operation(write: bool) -> None:
+            if operation == "continue":
+                engine.request("/pause_generation", {"mode": "in_place"})
+            elif operation == "resume":
+                engine.request("/release_memory_occupation", {"tags": ["kv_cache"]})
+            if write:
+                engine.request("/slow_down", {"forward_sleep_time": None})
+            if operation == "continue":
+                engine.request("/continue_generation", {})
+            elif operation == "resume":
+                engine.request("/resume_memory_occupation", {"tags": ["kv_cache"]})
+            else:
+                engine.forget()
+
+        prompt, output = AdapterChecks().store(engine, node)
+        run_operation(write=False)
+        assert engine.generate(prompt) == (output, CACHED_TOKENS)
+
+        engine.forget()
+        warnings = engine.log().count("the weights have changed")
+        run_operation(write=True)
+        new_output, cached = engine.generate(prompt)
+        assert (cached, new_output != output) == (0, True)
+        assert engine.log().count("the weights have changed") == warnings + 1
+
+
+class UpdateChecks(WriteChecks):
     """Each class of tests has an engine of its own, because an update stops token queries from matching."""
+
+    @pytest.mark.parametrize("removal", ["unload", "eviction"])
+    def test_adapter_that_is_replaced(self, engine: SGLang, node: Node, removal: str) -> None:
+        prompt = new_prompt()
+        before = stored_blocks(node)
+        output, _ = engine.generate(prompt, lora_path="a")
+        eventually("the pages to be stored", lambda: stored_blocks(node) >= before + CACHED_TOKENS // BLOCK_TOKENS)
+        engine.forget()
+        assert engine.generate(prompt, lora_path="a") == (output, CACHED_TOKENS)
+
+        save_adapter(adapter_path(), seed=len(removal))
+        if removal == "unload":
+            engine.request("/unload_lora_adapter", {"lora_name": "a"})
+        for name in "a" if removal == "unload" else "bc":
+            engine.request("/load_lora_adapter", {"lora_name": name, "lora_path": str(adapter_path())})
+        new_output, cached = engine.generate(prompt, lora_path="a")
+        assert (cached, new_output != output) == (0, True)
 
     def test_update_without_a_version_or_a_flush(self, engine: SGLang, node: Node) -> None:
         prompt, output = AdapterChecks().store(engine, node)
@@ -189,6 +271,8 @@ class TestTwoRanks(AdapterChecks):
     def flags() -> list[str]:
         return [*TestLinkerServer.flags(), "--tp-size=2"]
 
+    test_unannounced_write_on_one_rank = WriteChecks.test_unannounced_write
+
 
 class TestLatentAttention:
     def test_two_ranks_share_one_copy(self, node: Node, tmp_path: Path) -> None:
@@ -212,8 +296,12 @@ class TestStorageServer(PurgeChecks):
 
 
 class TestLinkerUpdate(UpdateChecks):
-    flags = staticmethod(TestLinkerServer.flags)
+    @staticmethod
+    def flags() -> list[str]:
+        return [*TestLinkerServer.flags(), *adapter_flags()]
 
 
 class TestStorageUpdate(UpdateChecks):
-    flags = staticmethod(TestStorageServer.flags)
+    @staticmethod
+    def flags() -> list[str]:
+        return [*TestStorageServer.flags(), *adapter_flags()]

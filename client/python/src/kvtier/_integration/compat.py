@@ -31,6 +31,7 @@ SGLANG: Requirements = {
         *("speculative_draft_model_path", "speculative_draft_model_revision"),
         *("speculative_draft_kv_cache_dtype", "speculative_draft_model_quantization"),
     ),
+    "sglang.srt.model_loader.loader:loaded_checkpoint_files": (),
     "sglang.srt.plugins.hook_registry:HookRegistry": ("register", "apply_hooks"),
     "sglang.srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager": ("_observe_weight_load",),
     "sglang.srt.managers.scheduler_components.weight_updater:_import_static_state": (),

@@ -3,7 +3,7 @@
 SGLang passes a linker only the keys of the pages to transfer. But the node evicts by a block's
 position in its chain, a session lists a chain from its first block, and a purge stops the requests
 that began before it. The calling frames have all three. Nothing is modified, and nothing read here
-selects a page: without it, pages are still cached.
+selects a page: without it, pages are still cached. The frames also lead to the model's weights.
 """
 
 from __future__ import annotations
@@ -57,6 +57,12 @@ def offload_chain(keys: list[str], session: str | None) -> Chain:
 def is_attaching_at_runtime() -> bool:
     """Return whether SGLang is creating a storage backend after it has started to serve."""
     return _locals("scheduler", "attach_hicache_storage_wrapped") is not None
+
+
+def scheduler() -> Any:
+    """Return the scheduler that is creating an adapter, or None outside an engine."""
+    found = _locals("scheduler", "__init__") or _locals("scheduler", "attach_hicache_storage_wrapped")
+    return found["self"] if found else None
 
 
 def _after_node(caller: dict[str, Any], node: Any, keys: list[str], request: Any) -> Chain:

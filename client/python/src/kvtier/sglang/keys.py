@@ -18,7 +18,7 @@ import numpy as np
 import psutil
 import torch
 
-from kvtier._integration.checkpoint import checkpoint_digest, file_stamps, media_suffix, model_aliases
+from kvtier._integration.checkpoint import changed_since, checkpoint_digest, file_stamps, media_suffix, model_aliases
 from kvtier.errors import InvalidError
 from kvtier.hashing import SGLANG
 from kvtier.sglang import weights
@@ -37,6 +37,19 @@ _CHECKPOINTS = {
     "model_path": "revision",
     "speculative_draft_model_path": "speculative_draft_model_revision",
 }
+# Further files that SGLang loads into the model.
+_FILE_SETTINGS = (
+    *("quantization_param_path", "uno_lora_path", "kt_weight_path", "modelopt_checkpoint_restore_path"),
+    *("decrypted_config_file", "decrypted_draft_config_file"),
+)
+# Loaders that read the same files of the named checkpoint, and those that may choose others there.
+_PLAIN_LOADERS = {"auto", "safetensors", "fastsafetensors", "instanttensor", "runai_streamer", "layered"}
+_CHECKPOINT_LOADERS = _PLAIN_LOADERS | {"pt", "mistral", "gguf", "bitsandbytes", "sharded_state"}
+# Settings that tell the other loaders where to read.
+_SOURCE_SETTINGS = (
+    *("load_format", "speculative_draft_load_format", "model_loader_extra_config", "modelexpress_config"),
+    *("remote_instance_weight_loader_seed_instance_ip", "remote_instance_weight_loader_seed_instance_service_port"),
+)
 
 # Process-wide, so that a re-created backend does not find cleared pages again.
 _clear_count = 0  # number of clear() calls
@@ -139,6 +152,11 @@ def identify(revision: str, storage_name: str = "") -> Engine:
     # Elastic expert parallelism adds its current size to every key, so token queries must fail.
     algorithm = f"{SGLANG}/elastic-ep" if args["elastic_ep_backend"] else SGLANG
 
+    if args["elastic_ep_backend"]:
+        log.warning(
+            "kvtier: cannot observe elastic expert parallelism reloading experts: keep the checkpoint unchanged"
+        )
+
     # SGLang replaces the name on its command line with a path for ModelScope and GGUF models.
     model = args["model_path"]
     return Engine(
@@ -155,16 +173,16 @@ def _fingerprint(args: dict[str, Any], storage_name: str) -> str:
     inputs: dict[str, Any] = {name: value for name, value in args.items() if _SETTING_PATTERN.search(name)}
     for path_setting, revision_setting in _CHECKPOINTS.items():
         inputs[path_setting] = _weights_digest(args[path_setting], args[revision_setting], args["download_dir"])
-
-    # If the weights come from a remote loader, only the served name may tell two models apart.
+    inputs |= {setting: _weights_digest(args[setting]) for setting in _FILE_SETTINGS}
+    inputs["source"] = _source(args)
     inputs["names"] = [args["served_model_name"], storage_name]
-    inputs["scales"] = checkpoint_digest(args["quantization_param_path"] or "")
-    inputs["random"] = args["load_format"] == "dummy"
     inputs["environment"] = {name: value for name, value in os.environ.items() if _ENV_PATTERN.match(name)}
-    # SGLang's keys cover a startup adapter's name and path, but not its weights.
+    # SGLang's keys cover a startup adapter's name and path, but not its weights. Every later load,
+    # even of the same adapter after its eviction, gets random keys.
     adapters = args["lora_paths"] if args["enable_lora"] else None
     inputs["adapters"] = sorted(
-        (adapter["lora_id"], _weights_digest(adapter["lora_path"])) for adapter in adapters or ()
+        (adapter["lora_id"], _weights_digest(adapter["lora_path"], None, args["download_dir"]))
+        for adapter in adapters or ()
     )
 
     # Some RoPE variants make the keys depend on the context length.
@@ -172,6 +190,19 @@ def _fingerprint(args: dict[str, Any], storage_name: str) -> str:
     if b"longrope" in config_text or b"dynamic" in config_text:
         inputs["context_length"] = args["context_length"]
     return blake3.blake3(json.dumps(inputs, sort_keys=True, default=str).encode()).hexdigest(16)
+
+
+def _source(args: dict[str, Any]) -> dict[str, Any]:
+    """Describe where the loaders read, unless that is simply the named checkpoints."""
+    loaders = {args["load_format"], args["speculative_draft_load_format"] or "auto"}
+    source = {} if loaders <= _PLAIN_LOADERS else {name: args[name] for name in _SOURCE_SETTINGS}
+
+    # A peer, a daemon or a bucket may serve other weights tomorrow under the same address.
+    paths = [_resolve_path(args[p], args[r], args["download_dir"]) for p, r in _CHECKPOINTS.items() if args[p]]
+    reads_files = loaders <= _CHECKPOINT_LOADERS and args["weight_cache_mode"] != "client"
+    if not reads_files or not all(map(file_stamps, paths)):
+        source["loaded"] = weights.loaded_digests()
+    return source
 
 
 def _config_text(args: dict[str, Any]) -> bytes:
@@ -184,21 +215,33 @@ def _weights_digest(path: str | None, revision: str | None = None, cache_dir: st
     """Hash a checkpoint. A remote one is identified by name and revision only."""
     if not path:
         return ""
-    digest = checkpoint_digest(_resolve_path(path, revision, cache_dir)) or f"{path}@{revision}"
-    # If a file changed after startup, the engine may have loaded the old version, so it must not
-    # share pages. Files in the hub cache are immutable and are not checked.
-    last_change_ns = max(file_stamps(path), default=(0,))[0]
-    if last_change_ns / 1e9 <= psutil.Process().create_time():
-        return digest
-    log.warning("%s was modified after this engine started, so its pages are not shared with other engines", path)
-    return f"{digest} {_engine_id()}"
+    local_path = _resolve_path(path, revision, cache_dir)
+    digest = checkpoint_digest(local_path) or f"{path}@{revision}"
+
+    # SGLang creates an adapter only after it has loaded the weights, so it may have loaded an older
+    # version. Snapshots in the hub's cache are immutable, and this engine may have downloaded them.
+    is_local = os.path.exists(path) or os.path.isabs(path) or _loaded_folder(path, revision) == path
+    if is_local and changed_since(path, psutil.Process().create_time()):
+        weights.stop_sharing(f"{path} was modified after this engine started")
+    return digest
 
 
 def _resolve_path(path: str, revision: str | None, cache_dir: str | None) -> str:
     """Return a checkpoint's local path, looking in the hub cache if necessary."""
-    if not os.path.exists(path):
-        with contextlib.suppress(ImportError, OSError, ValueError):
-            from huggingface_hub import snapshot_download
+    if os.path.exists(path):
+        return path
+    if folder := _loaded_folder(path, revision):  # the branch may have moved since
+        return folder
+    with contextlib.suppress(ImportError, OSError, ValueError):
+        from huggingface_hub import snapshot_download
 
-            return str(snapshot_download(path, revision=revision, cache_dir=cache_dir, local_files_only=True))
+        return str(snapshot_download(path, revision=revision, cache_dir=cache_dir, local_files_only=True))
     return path
+
+
+def _loaded_folder(path: str, revision: str | None) -> str:
+    """Return the directory from which SGLang's default loader has read a checkpoint, or ""."""
+    from sglang.srt.model_loader.loader import loaded_checkpoint_files
+
+    loaded = loaded_checkpoint_files(path, revision)
+    return str(loaded[0]) if loaded else ""

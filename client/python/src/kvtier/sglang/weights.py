@@ -2,23 +2,36 @@
 
 An update counts from before its first write, because one that fails may leave the weights changed.
 All ranks of a tensor-parallel group count the same updates. The state is process-wide, like the weights.
+
+A plugin may also write the weights directly. So each rank digests them at startup, and again whenever
+SGLang flushes its cache, resumes its memory or continues after a pause. One rank's weights affect the
+pages of all, so it counts such a change in the store that the ranks share. A collective would not do:
+pipeline stages and data-parallel groups flush at different times.
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import weakref
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any
 
+import torch
+
+from kvtier._integration.weights import model_tensors, tensor_digest
 from kvtier.client import Client
 from kvtier.errors import UnavailableError
+from kvtier.sglang import callers
 from kvtier.sglang.hooks import observe
 
 log = logging.getLogger("kvtier")
 
 _MANAGER = "managers.scheduler_components.weight_updater"
 _UPDATER = "model_executor.model_runner_components.weight_updater.WeightUpdater"
+_CHANGES_KEY = "kvtier/changes"
+_RANK_TIMEOUT = timedelta(seconds=120)  # for the other ranks to digest their weights at startup
 
 
 @dataclass
@@ -26,6 +39,12 @@ class _State:
     observed: int = 0  # updates that the hooks have seen
     flushed_at: int | None = 0  # SGLang's own cache has only pages of the weights after this many updates
     is_open: bool = False  # between begin_weight_update and end_weight_update, when a peer may write by RDMA
+
+    scheduler: Any = None
+    digest: bytes | None = None  # of the weights that computed SGLang's own cache, if known
+    store: Any = field(default_factory=torch.distributed.HashStore)  # replaced if there are other ranks
+    changes: int | None = None  # the count in the store, once read
+    is_polling: bool = False  # another rank may have compared its weights since startup
 
 
 _state = _State()
@@ -40,6 +59,41 @@ def watch() -> None:
     observe(f"{_UPDATER}.end_weight_update", _on_end, after=True)
     observe(f"{_MANAGER}._import_static_state", _on_resume)
     observe("model_executor.weight_checker.WeightChecker._reset_tensors", _on_update)
+    observe(f"{_MANAGER}.SchedulerWeightUpdaterManager.resume_memory_occupation", _on_continue, after=True)
+    observe("managers.scheduler_components.pause_state.PauseState.resume", _on_continue, after=True)
+
+    if _state.scheduler is not None:  # the adapter was detached, and may have missed a flush
+        _on_continue()
+        return
+    if torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1:
+        _state.store = torch.distributed.distributed_c10d._get_default_store()
+    _state.scheduler = callers.scheduler()
+    if _state.scheduler is None:
+        log.warning("kvtier: cannot find SGLang's weights: announce changes outside its API with a new weight_version")
+    elif _are_readable():
+        _state.digest = _digest()
+
+
+def loaded_digests() -> list[str]:
+    """Return the digest of each rank's weights at startup. If one is missing, the engine stops sharing."""
+    if _state.digest is None or callers.is_attaching_at_runtime():
+        return []
+    distributed = torch.distributed
+    rank, ranks = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
+    names = [f"kvtier/loaded/{number}" for number in range(ranks)]
+    try:
+        _state.store.compare_set(names[rank], "", _state.digest.hex())
+        _state.store.wait(names, _RANK_TIMEOUT)
+        return [bytes(digest).decode() for digest in _state.store.multi_get(names)]
+    except RuntimeError as e:
+        stop_sharing(f"not every rank has identified its weights ({e})")
+        return []
+
+
+def stop_sharing(reason: str) -> None:
+    """Make all ranks ignore the pages stored so far, and keep further ones to this engine."""
+    log.warning("kvtier: %s, so this engine shares no pages until it restarts", reason)
+    _state.store.add(_CHANGES_KEY, 1)
 
 
 def report_updates_to(client: Client) -> None:
@@ -61,17 +115,58 @@ def update_count() -> int:
     """
     if _state.is_open:
         _state.flushed_at = None  # a request is running on unfinished weights
+    if _state.changes is None or _state.is_polling:
+        _state.changes = _state.store.add(_CHANGES_KEY, 0)
     count = _count()
-    _report(count)
+    _report(count + _state.changes)
     if count != _state.flushed_at:
         raise UnavailableError("SGLang has not flushed its cache since its weights were updated: call /flush_cache")
-    return count
+    return count + _state.changes
 
 
 def record_flush() -> None:
     """Note that SGLang's own cache is empty."""
+    _compare_weights()
     _state.flushed_at = _count()
     _report(_state.flushed_at)
+
+
+def _on_continue(*_: Any, **__: Any) -> None:
+    if _compare_weights():
+        # Other ranks go on saving what they computed earlier, so the next flush must count again.
+        _state.flushed_at = _state.digest = None
+
+
+def _compare_weights() -> bool:
+    """Digest the weights if they can be read. Counts a change, and returns whether there was one."""
+    if not _are_readable():
+        return False
+    _state.is_polling = True
+    previous, _state.digest = _state.digest, _digest()
+    if previous == _state.digest:
+        return False
+    stop_sharing("the weights have changed")
+    _report(1)
+    return True
+
+
+def _are_readable() -> bool:
+    """Return whether the weights are mapped and no update is open."""
+    if _state.scheduler is None or _state.is_open:
+        return False
+    manager = getattr(_state.scheduler, "weight_updater", None)  # created after the adapter
+    return manager is None or "weights" not in manager.offload_tags
+
+
+def _digest() -> bytes:
+    """Digest the model and its drafts. After a failure, the result equals no other."""
+    try:
+        workers = filter(None, (_state.scheduler.tp_worker, _state.scheduler.draft_worker))
+        models = [runner.model for worker in workers for _, runner in worker.weight_update_runners()]
+        return tensor_digest(tensor for model in models for tensor in model_tensors(model))
+    except Exception as e:
+        log.warning("kvtier: cannot digest the weights, so the next flush counts as an update: %s", e)
+        return os.urandom(16)
 
 
 def _count() -> int:
@@ -95,6 +190,8 @@ def _on_begin(*_: Any, **__: Any) -> None:
 
 def _on_end(*_: Any, **__: Any) -> None:
     _state.is_open = False
+    if _are_readable():  # the update may have flushed already, and no other flush need follow
+        _state.digest = _digest()
 
 
 def _on_resume(*_: Any, **__: Any) -> None:
