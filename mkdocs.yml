@@ -71,4 +71,5 @@ nav:
       - design/failures.md
       - design/locking.md
       - design/vllm-connector.md
+      - design/engine-interfaces.md
       - Decision records: adr/index.md
