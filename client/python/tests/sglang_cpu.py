@@ -58,6 +58,18 @@ def _replace_host_pool_copies() -> None:
     mha.MHATokenToKVPoolHost.backup_from_device_all_layer = backup
 
 
+def _replace_pinned_memory() -> None:
+    """Give SGLang's LoRA code ordinary memory, where it asks for memory that is registered with a GPU."""
+
+    def unpinned(create: Any) -> Any:
+        return lambda *args, pin_memory=False, **kwargs: create(*args, **kwargs)
+
+    torch.tensor, torch.zeros = unpinned(torch.tensor), unpinned(torch.zeros)
+    torch.Tensor.pin_memory = lambda self: self
+
+
+if "--lora-backend=torch_native" in sys.argv:
+    _replace_pinned_memory()
 if "--enable-hierarchical-cache" in sys.argv:
     _replace_host_pool_copies()
 if __name__ == "__main__":

@@ -1,9 +1,10 @@
-"""Check that this process can connect to a kvtier node, write a page and read it back."""
+"""Check that the installed engines are supported, and that this process can write to a kvtier node and read back."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import importlib.metadata
 import os
 import re
 import resource
@@ -14,6 +15,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from kvtier._integration import releases
 from kvtier._memory.extents import ByteArray
 from kvtier._transport.target import cluster_tls, default_socket
 from kvtier.client import Client
@@ -66,7 +68,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     args = parser.parse_args(argv)
 
-    # Check this machine's limits first, then the node.
+    # Check the engines and this machine's limits first, then the node.
+    unsupported = _check_engines()
     steps = _Steps()
     _check_file_limit()
     if args.host_pool:
@@ -102,8 +105,34 @@ def main(argv: Sequence[str] | None = None) -> int:
     finally:
         for client in clients:
             client.close()
-    print(f"kvtier check failed at step: {steps.failed[0]}" if steps.failed else "kvtier is ready to use")
-    return 1 if steps.failed else 0
+    failed = unsupported + steps.failed
+    print(f"kvtier check failed at step: {', '.join(failed)}" if failed else "kvtier is ready to use")
+    return 1 if failed else 0
+
+
+def _check_engines() -> list[str]:
+    """Print the installed engines, without importing them. Returns the names of the unsupported ones."""
+    installed = []
+    for engine in releases.ALL:
+        for distribution in engine.distributions:
+            with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+                installed.append((engine, distribution, importlib.metadata.version(distribution)))
+    if not installed:
+        print("      engines: none is installed in this Python environment")
+
+    unsupported = []
+    has_server = any(engine in (releases.VLLM, releases.SGLANG) for engine, _, _ in installed)
+    for engine, distribution, version in installed:
+        found = f"{engine.engine}: {distribution} {version}"
+        if engine.includes(version):
+            print(f"ok    {found}")
+        elif engine is releases.TRANSFORMERS and has_server:  # the server chooses its version
+            print(f"WARN  {found}: kvtier.transformers works with {engine}; the other adapters are not affected")
+        else:
+            remedy = f"run pip install '{distribution}{engine.specifier}', or upgrade kvtier"
+            print(f"FAIL  {found} is not supported; kvtier works with {engine}: {remedy}")
+            unsupported.append(engine.engine)
+    return unsupported
 
 
 def host_pool(size: str, path: str = "/dev/shm") -> str:

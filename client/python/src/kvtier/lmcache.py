@@ -25,6 +25,7 @@ from typing import Any
 import blake3
 import numpy as np
 
+from kvtier._integration import releases
 from kvtier._integration.checkpoint import checkpoint_digest, model_aliases
 from kvtier._integration.compat import LMCACHE, check_engine
 from kvtier._integration.logs import log_failure
@@ -37,7 +38,7 @@ from kvtier.types import ItemOutcome, Layout, Mode, Namespace, Part, Tier, Write
 
 log = logging.getLogger("kvtier")
 
-SUPPORTED_VERSIONS = "LMCache 0.5.7"
+SUPPORTED_VERSIONS = str(releases.LMCACHE)
 
 # The extra attributes that `kvtier.vllm_lmcache` gives each key. An engine's users can set only those
 # that start with "lmcache.".

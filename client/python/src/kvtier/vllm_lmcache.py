@@ -25,7 +25,7 @@ from kvtier.client import Client
 from kvtier.errors import InvalidError
 from kvtier.lmcache import BEGAN_AFTER, MODEL_NAMES, SUPPORTED_VERSIONS
 from kvtier.types import EngineInstance
-from kvtier.vllm import compat, identity
+from kvtier.vllm import compat, identity, requirements
 from kvtier.vllm.weights import WeightTracker
 
 
@@ -34,7 +34,7 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any = None) -> None:
         check_engine(type(self), LMCACHE_CONNECTOR, SUPPORTED_VERSIONS)
-        compat.check_interface(type(self), compat.WEIGHTS)
+        compat.check_interface(type(self), requirements.IDENTITY)
         extra_config = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
         options = Options(extra_config, "kv_connector_extra_config", prefix="kvtier.")
         settings = CommonSettings.parse(options)

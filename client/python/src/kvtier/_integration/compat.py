@@ -6,20 +6,28 @@ would share pages if the salt were missing from their keys.
 
 from __future__ import annotations
 
-import dataclasses
+import dis
 import importlib
 import inspect
 import logging
+import pkgutil
+import re
 from collections.abc import Sequence
+from typing import Any
 
+from kvtier._integration.releases import Version, parse_version
 from kvtier.errors import IncompatibleError
 
 log = logging.getLogger("kvtier")
 
-Requirements = dict[str, tuple[str, ...]]  # "module:class" to the attributes used
+# Maps "module:class", or "module:" for the module itself, to the attributes used. A class or attribute
+# that only some releases have ends with its bounds, as in "name>=0.35<0.36".
+# test_engine_interfaces.py keeps the tables complete.
+Requirements = dict[str, tuple[str, ...]]
 
 SGLANG: Requirements = {
-    "sglang.srt.runtime_context:get_context": (),
+    "sglang.srt.runtime_context:": ("get_context", "get_parallel", "get_exec"),
+    "sglang.srt.runtime_context:ParallelContext": ("dp_rank",),
     "sglang.srt.runtime_context:RuntimeContext": ("overrides_log", "resolved_server_args_dict", "server_args"),
     "sglang.srt.speculative.spec_info:SpeculativeAlgorithm": ("from_string", "is_eagle"),
     "sglang.srt.server_args:ServerArgs": (
@@ -30,19 +38,56 @@ SGLANG: Requirements = {
         *("elastic_ep_backend", "enable_memory_saver", "enable_weights_cpu_backup"),
         *("speculative_draft_model_path", "speculative_draft_model_revision"),
         *("speculative_draft_kv_cache_dtype", "speculative_draft_model_quantization"),
+        *("speculative_draft_load_format", "model_loader_extra_config", "modelexpress_config", "weight_cache_mode"),
+        *("remote_instance_weight_loader_seed_instance_ip", "remote_instance_weight_loader_seed_instance_service_port"),
+        *("uno_lora_path", "kt_weight_path", "modelopt_checkpoint_restore_path"),
+        *("decrypted_config_file", "decrypted_draft_config_file"),
     ),
     "sglang.srt.model_loader.loader:loaded_checkpoint_files": (),
     "sglang.srt.plugins.hook_registry:HookRegistry": ("register", "apply_hooks"),
-    "sglang.srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager": ("_observe_weight_load",),
+    "sglang.srt.plugins.hook_registry:HookType": ("BEFORE", "AFTER"),
+    "sglang.srt.managers.scheduler:Scheduler": (
+        *("tp_worker", "draft_worker", "weight_updater", "attach_hicache_storage_wrapped"),
+    ),
+    "sglang.srt.managers.tp_worker:TpModelWorker": ("weight_update_runners",),
+    "sglang.srt.model_executor.model_runner:ModelRunner": ("model",),
+    "sglang.srt.managers.scheduler_components.pause_state:PauseState": ("resume",),
+    "sglang.srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager": (
+        *("_observe_weight_load", "resume_memory_occupation", "offload_tags"),
+    ),
     "sglang.srt.managers.scheduler_components.weight_updater:_import_static_state": (),
     "sglang.srt.model_executor.model_runner_components.weight_updater:WeightUpdater": (
         *("begin_weight_update", "end_weight_update"),
     ),
     "sglang.srt.model_executor.weight_checker:WeightChecker": ("_reset_tensors",),
-    "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache": ("_checkpoint_into_tree",),
+    "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache": ("_checkpoint_into_tree", "tree_core", "page_size"),
+    "sglang.srt.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore": (
+        *("get_prefix_hash_values", "get_hash_values", "is_eagle"),
+    ),
+    "sglang.srt.mem_cache.radix_cache:RadixKey": ("from_req", "page_aligned"),
+    "sglang.srt.mem_cache.utils:get_storage_hash_str": (),
+    "sglang.srt.managers.req:Req": (
+        *("full_untruncated_fill_ids", "last_node", "session_id", "sampling_params", "time_stats"),
+    ),
+    "sglang.srt.sampling.sampling_params:SamplingParams": ("custom_params",),
 }
 SGLANG_LINKER: Requirements = {
     "sglang.srt.arg_groups.model_override_base:model_config_of": (),
+    "sglang.srt.configs.model_config:ModelConfig": ("hf_config", "get_total_num_kv_heads"),
+    "sglang.srt.runtime_context:ParallelContext": ("dcp_enabled",),
+    "sglang.srt.mem_cache.kv.plan:TreeSlot": ("component", "window"),
+    "sglang.srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator": ("get_kvcache", "state"),
+    "sglang.srt.mem_cache.hicache_storage:PoolName": ("KV", "SWA"),
+    "sglang.srt.mem_cache.memory_pool:KVCache": (
+        *("dtype", "page_size", "layer_num", "start_layer", "follows_target_swa_ids"),
+    ),
+    "sglang.srt.mem_cache.memory_pool:MHATokenToKVPool": ("head_num", "head_dim", "kv_cache_layout"),
+    "sglang.srt.mem_cache.memory_pool:MLATokenToKVPool": ("kv_buffer",),
+    "sglang.srt.mem_cache.memory_pool:HybridLinearKVPool": ("full_kv_pool",),
+    "sglang.srt.mem_cache.swa_memory_pool:SWAKVPool": ("full_kv_pool", "swa_kv_pool"),
+    "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:DevicePoolGroup": ("entries", "rank_replicated"),
+    "sglang.srt.mem_cache.unified_cache.unified_cache_linker:TransferReady": ("synchronize_indices",),
+    "sglang.srt.mem_cache.unified_cache.unified_cache_linker:_ExternalCachePrefetch": ("anchor_node_id", "req"),
     "sglang.srt.mem_cache.cache_init_params:CacheInitParams": (
         *("token_to_kv_pool_allocator", "page_size", "is_eagle", "tree_slots"),
         *("tp_cache_group", "attn_tp_cache_group", "attn_cp_size"),
@@ -57,7 +102,9 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:resolve_hybrid_device_pool_group": (),
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinker": (
         *("load_mode", "prefetch_async_lookup", "record_transfer_ready"),
-        *("submit_lookup", "select_prefetch_path", "prefetch"),
+        *("submit_lookup", "select_prefetch_path", "prefetch", "lookup", "load", "offload", "reset", "close"),
+        *("start_layer_wise_loading", "finish_layer_wise_loading", "cancel_queued_load"),
+        *("num_completed_offloads", "pop_completed_offload"),
     ),
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinkerWrapper": (
         *("cache", "prefetch", "_start_prefetch_load", "_offload_node"),
@@ -66,7 +113,12 @@ SGLANG_LINKER: Requirements = {
 }
 SGLANG_STORAGE: Requirements = {
     "sglang.srt.disaggregation.decode_kvcache_offload_manager:DecodeKVCacheOffloadManager": ("_compute_prefix_hash",),
-    "sglang.srt.managers.req:Req": ("full_untruncated_fill_ids",),
+    "sglang.srt.mem_cache.hicache_storage:HiCacheStorage": (
+        *("mem_pool_host", "register_mem_pool_host", "register_mem_host_pool_v2", "clear", "get", "set", "exists"),
+        *("batch_exists", "batch_get", "batch_set", "batch_get_v1", "batch_set_v1"),
+        *("batch_exists_v2", "batch_get_v2", "batch_set_v2"),
+    ),
+    "sglang.srt.mem_cache.hicache_storage:HiCacheStorageExtraInfo": ("prefix_keys",),
     "sglang.srt.mem_cache.hicache_storage:HiCacheStorageConfig": (
         *("model_name", "extra_config", "is_mla_model", "is_rank_replicated", "is_storage_writer"),
         *("unified_suffixes", "unified_pool_plans"),
@@ -83,22 +135,40 @@ SGLANG_STORAGE: Requirements = {
         *("clear", "stores_page_envelope", "storage_format_tag", "layout", "dtype", "page_size", "size_per_token"),
         *("start_layer", "get_data_page", "get_dummy_flat_data_page", "set_from_flat_data_page"),
     ),
-    "sglang.srt.mem_cache.pool_host.mha:MHATokenToKVPoolHost": ("get_page_buffer_meta",),
+    "sglang.srt.mem_cache.pool_host.mha:MHATokenToKVPoolHost": (
+        "get_page_buffer_meta",
+        "head_num",
+        "head_dim",
+        "layer_num",
+    ),
+    "sglang.srt.mem_cache.pool_host.mamba:MambaPoolHost": ("num_mamba_layers",),
 }
 LMCACHE: Requirements = {
     "lmcache.v1.distributed.api:ObjectKey": (
         *("chunk_hash", "model_name", "kv_rank", "object_group_id", "cache_salt", "extra_attributes"),
     ),
     "lmcache.v1.distributed.api:MemoryLayoutDesc": ("shapes", "dtypes"),
+    "lmcache.v1.distributed.api:MemoryResidency": ("REMOTE",),
+    "lmcache.v1.distributed.api:MemorySegment": ("STORAGE",),
+    "lmcache.v1.distributed.api:MemoryTags": (),
+    "lmcache.v1.distributed.internal_api:L2StoreResult": (),
+    "lmcache.v1.platform.event_notifier:create_event_notifier": (),
+    "lmcache.v1.platform.event_notifier:EventNotifier": ("fileno", "notify", "close"),
+    "lmcache.lmcache_native:Bitmap": ("set", "test"),
     "lmcache.v1.memory_management:MemoryObj": ("get_shapes", "get_dtypes", "get_size", "byte_array"),
     "lmcache.v1.distributed.l2_adapters.base:L2AdapterInterface": (
-        "_notify_keys_stored",
-        "_notify_keys_accessed",
-        "_notify_keys_deleted",
+        *("_notify_keys_stored", "_notify_keys_accessed", "_notify_keys_deleted", "get_memory_tags", "report_status"),
+        *("submit_store_task", "pop_completed_store_tasks", "get_store_event_fd", "delete", "close"),
+        *("submit_lookup_and_lock_task", "query_lookup_and_lock_result", "get_lookup_and_lock_event_fd"),
+        *("submit_load_task", "query_load_result", "get_load_event_fd", "submit_unlock"),
     ),
 }
 LMCACHE_CONNECTOR: Requirements = {
-    "lmcache.integration.vllm.lmcache_mp_connector:LMCacheMPConnector": ("_get_or_create_request_tracker",),
+    "lmcache.integration.vllm.lmcache_mp_connector:LMCacheMPConnector": (
+        "_get_or_create_request_tracker",
+        "on_new_request",
+        "shutdown",
+    ),
     "lmcache.integration.vllm.lmcache_mp_metadata:LMCacheMPRequestTracker": ("request_configs",),
 }
 
@@ -112,7 +182,7 @@ def check_engine(adapter: type, required: Requirements, supported: str, other_pr
     unimplemented = [f"{name} is not implemented" for name in sorted(getattr(adapter, "__abstractmethods__", ()))]
     problems = [*unimplemented, *_find_missing(required), *other_problems]
     if problems:
-        version = importlib.import_module(next(iter(required)).partition(".")[0]).__version__
+        version = _engine_version(next(iter(required)))
         raise IncompatibleError(
             f"{supported.split()[0]} {version} is incompatible with {adapter.__name__}: "
             f"{', '.join(problems)}; this adapter works with {supported}"
@@ -126,25 +196,63 @@ def run_without_cache(reason: str, fatal: bool) -> None:
     log.error("running WITHOUT the cache: %s", reason)
 
 
+def merge(*tables: Requirements) -> Requirements:
+    merged: Requirements = {}
+    for table in tables:
+        for path, attributes in table.items():
+            merged[path] = merged.get(path, ()) + attributes
+    return merged
+
+
+def _engine_version(path: str) -> str:
+    return str(importlib.import_module(re.split("[.:]", path)[0]).__version__)
+
+
 def _find_missing(required: Requirements) -> list[str]:
     """Describe each required class or attribute that the installed engine lacks."""
     missing = []
-    for path, attributes in required.items():
-        module, _, name = path.partition(":")
-        try:
-            cls = getattr(importlib.import_module(module), name)
-        except (ImportError, AttributeError):
-            missing.append(f"no {module}.{name}")
+    for entry, attributes in required.items():
+        version = parse_version(_engine_version(entry))
+        if not (path := _name_in_release(entry, version)):
             continue
-        missing += [f"no {field} in {name}" for field in attributes if not _has_attribute(cls, field)]
+        try:
+            owner = pkgutil.resolve_name(path)
+        except (ImportError, AttributeError):
+            missing.append(f"no {path.rstrip(':').replace(':', '.')}")
+            continue
+        names = filter(None, (_name_in_release(attribute, version) for attribute in attributes))
+        label = path.rstrip(":").rpartition(":")[2]
+        missing += [f"no {name} in {label}" for name in names if not _has_attribute(owner, name)]
     return missing
 
 
-def _has_attribute(cls: type, name: str) -> bool:
-    """Return whether name is a class attribute, a dataclass field or a name that __init__ uses."""
-    if hasattr(cls, name):
+def _name_in_release(entry: str, version: Version) -> str:
+    """Return an entry without its bounds, or "" if they exclude this version."""
+    name, *bounds = re.split("(>=|<)", entry)
+    for operator, bound in zip(bounds[::2], bounds[1::2], strict=True):
+        if (version >= parse_version(bound)) != (operator == ">="):
+            return ""
+    return name
+
+
+def _has_attribute(owner: Any, name: str) -> bool:
+    """Return whether an object has an attribute, or a class or function gives it to objects."""
+    if hasattr(owner, name):
         return True
-    if dataclasses.is_dataclass(cls):
-        return name in {field.name for field in dataclasses.fields(cls)}
-    code = getattr(inspect.unwrap(cls.__init__), "__code__", None)  # type: ignore[misc]
-    return code is not None and name in code.co_names  # assigned in __init__
+    if inspect.isfunction(owner):
+        return _sets_attribute(owner, name)
+    return any(
+        name in inspect.get_annotations(cls) or any(_sets_attribute(member, name) for member in vars(cls).values())
+        for cls in getattr(owner, "__mro__", ())
+    )
+
+
+def _sets_attribute(function: Any, name: str) -> bool:
+    """Return whether a function assigns an attribute, or registers it as a PyTorch buffer."""
+    if not inspect.isfunction(function):
+        return False
+    code = inspect.unwrap(function).__code__
+    if "register_buffer" in code.co_names and name in code.co_consts:
+        return True
+    steps = dis.get_instructions(code) if name in code.co_names else ()  # disassembling is slow
+    return any(step.opname == "STORE_ATTR" and step.argval == name for step in steps)

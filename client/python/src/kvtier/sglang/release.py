@@ -8,11 +8,12 @@ from typing import Any
 
 import sglang
 
-from kvtier._integration.compat import SGLANG, Requirements, check_engine, run_without_cache
+from kvtier._integration import releases
+from kvtier._integration.compat import SGLANG, Requirements, check_engine, merge, run_without_cache
 from kvtier._integration.settings import Options
 from kvtier.errors import IncompatibleError
 
-TESTED_RELEASE = "1.0"
+TESTED_RELEASE = releases.format_version(releases.SGLANG.newest)
 
 
 @dataclass(frozen=True)
@@ -33,7 +34,7 @@ class Release:
     def name() -> str:
         """Return the release's part of a namespace. An untested one shares pages with no other version."""
         version = str(sglang.__version__)
-        return TESTED_RELEASE if version.startswith(f"{TESTED_RELEASE}.") else f"untested-{version}"
+        return TESTED_RELEASE if releases.SGLANG.includes(version) else f"untested-{version}"
 
     def is_usable(self, adapter: type, requirements: Requirements) -> bool:
         """Return whether the adapter may cache, and otherwise log why not.
@@ -45,7 +46,7 @@ class Release:
         if self.name() != TESTED_RELEASE and not self.allow_untested:
             problems.append("this release is untested (set allow_untested_version to try it)")
         try:
-            check_engine(adapter, SGLANG | requirements, f"SGLang {TESTED_RELEASE}", problems)
+            check_engine(adapter, merge(SGLANG, requirements), str(releases.SGLANG), problems)
         except IncompatibleError as e:
             run_without_cache(str(e), self.fatal)
             _disabled_gauge().set(1)

@@ -26,6 +26,7 @@ import torch
 import transformers
 from transformers import cache_utils
 
+from kvtier._integration import releases
 from kvtier._integration.checkpoint import model_aliases
 from kvtier._integration.logs import log_failure
 from kvtier._memory.extents import ByteArray
@@ -36,7 +37,7 @@ from kvtier.lease import Lease
 from kvtier.transformers.fingerprint import ChangeDetector, fingerprint, has_custom_hooks, max_cacheable_tokens
 from kvtier.types import Layout, Namespace, Part, Retention, Tier
 
-SUPPORTED_VERSIONS = "transformers 5.16 to 5.27"
+SUPPORTED_VERSIONS = str(releases.TRANSFORMERS)
 
 # Newer releases deprecate past_key_values in favor of cache.
 _INPUT_NAMES = inspect.signature(transformers.GenerationMixin.prepare_inputs_for_generation).parameters

@@ -8,68 +8,16 @@ from typing import Any
 from vllm.v1 import kv_cache_interface
 
 from kvtier._integration.compat import Requirements, check_engine
+from kvtier.vllm import requirements
 from kvtier.vllm.release import SUPPORTED_VERSIONS
 
-# What `weights` and `loaded` use, in every adapter that runs inside vLLM.
-WEIGHTS: Requirements = {
-    "vllm.v1.engine.core:EngineCore": (
-        *("_initialize_kv_caches", "vllm_config", "model_executor", "scheduler", "collective_rpc"),
-        *("reset_prefix_cache", "reset_encoder_cache", "resume_scheduler", "wake_up", "set_weight_version"),
-        *("add_lora", "remove_lora"),
-    ),
-    "vllm.v1.executor.abstract:Executor": ("collective_rpc", "is_sleeping"),
-    "vllm.v1.worker.worker_base:WorkerWrapperBase": ("init_device",),
-    "vllm.v1.worker.worker_base:WorkerBase": ("get_model", "add_lora", "model_runner"),
-    "vllm.v1.core.sched.scheduler:Scheduler": ("requests",),
-    "vllm.lora.request:LoRARequest": ("lora_int_id", "lora_name", "lora_path", "load_inplace"),
-    "vllm.lora.model_manager:LoRAModelManager": ("list_adapters",),
-    "vllm.lora.lora_model:LoRAModel": ("loras",),
-    "vllm.lora.lora_weights:LoRALayerWeights": ("lora_a", "lora_b", "scaling"),
-}
-CONNECTOR: Requirements = {
-    "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1": (
-        *("bind_kv_cache_manager", "on_new_request", "has_pending_block_frees", "has_pending_push_work"),
-        *("get_mem_pool_context", "get_transfer_results", "build_connector_worker_meta"),
-        "get_block_ids_with_load_errors",
-    ),
-    "vllm.v1.core.sched.output:SchedulerOutput": (
-        "num_scheduled_tokens",
-        "kv_connector_block_state",
-        "preempted_req_ids",
-        "has_sync_kv_loads",
-    ),
-    "vllm.v1.core.sched.output:KVConnectorBlockState": ("boundary_state_offloads",),
-    "vllm.v1.outputs:KVConnectorOutput": ("finished_recving", "failed_recving", "kv_connector_worker_meta"),
-    "vllm.v1.request:Request": (
-        *("request_id", "num_tokens", "num_prompt_tokens", "num_computed_tokens", "num_in_flight_tokens"),
-        *("block_hashes", "kv_transfer_params", "lora_request", "mm_features", "session_id"),
-        "num_output_tokens",
-    ),
-    "vllm.v1.core.kv_cache_manager:KVCacheManager": ("get_blocks", "block_pool", "coordinator", "reset_prefix_cache"),
-    "vllm.v1.core.single_type_kv_cache_manager:SingleTypeKVCacheManager": ("req_to_blocks",),
-    "vllm.v1.core.block_pool:BlockPool": ("blocks", "num_gpu_blocks", "touch", "free_blocks", "evict_blocks"),
-    "vllm.v1.core.kv_cache_utils:KVCacheBlock": ("block_id", "ref_cnt", "block_hash_num_tokens"),
-    "vllm.v1.kv_cache_interface:KVCacheConfig": (
-        *("kv_cache_groups", "prefix_cacheable_group_ids", "hash_block_size", "kv_cache_layout", "num_blocks"),
-    ),
-}
-TIER: Requirements = {
-    "vllm.v1.kv_offload.tiering.base:TransferJob": ("job_id", "keys", "chunk_ids", "is_promotion"),
-    "vllm.v1.kv_offload.tiering.base:JobResult": ("successful_keys", "transfer_time", "transfer_bytes"),
-    "vllm.v1.kv_offload.tiering.base:SecondaryTierManager": ("_primary_kv_view",),
-    "vllm.v1.kv_offload.base:ReqContext": ("req_id",),
-    "vllm.v1.kv_offload.base:LookupResult": ("HIT", "MISS", "RETRY"),
-    "vllm.v1.kv_offload.base:Medium": ("STORAGE",),
-    "vllm.v1.kv_offload.base:OffloadingEvent": (
-        *("keys", "medium", "removed", "locality", "ownership", "removal_expected"),
-    ),
-    "vllm.v1.kv_offload.base:RequestOffloadingContext": (),
-}
+CONNECTOR = requirements.CONNECTOR
+TIER = requirements.TIER
 
 
 def check_interface(adapter: type, required: Requirements) -> None:
     """Raise IncompatibleError if the installed vLLM lacks something that the adapter uses."""
-    check_engine(adapter, WEIGHTS | required, SUPPORTED_VERSIONS)
+    check_engine(adapter, required, SUPPORTED_VERSIONS)
 
 
 @dataclass(frozen=True)

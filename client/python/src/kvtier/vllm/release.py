@@ -12,9 +12,10 @@ from dataclasses import dataclass
 
 import vllm
 
-OLDEST = (0, 32)
-NEWEST = (0, 36)
-SUPPORTED_VERSIONS = "vLLM {}.{} to {}.{}".format(*OLDEST, *NEWEST)
+from kvtier._integration.releases import VLLM
+
+OLDEST, NEWEST = VLLM.oldest, VLLM.newest
+SUPPORTED_VERSIONS = str(VLLM)
 
 
 @dataclass(frozen=True)

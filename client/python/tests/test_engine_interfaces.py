@@ -1,0 +1,206 @@
+"""The adapters' startup checks must list everything that they use of an engine.
+
+Without site packages, mypy gives every object of an engine the type Any. So each attribute of such an
+object must be in the adapter's tables, or be listed here as another library's. The engine tests, which
+run the startup checks, then show that each entry exists in the class under which it is listed.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pytest
+from mypy import build, nodes, types
+from mypy.modulefinder import BuildSource
+from mypy.options import Options
+from mypy.server.subexpr import get_subexpressions
+from test_imports import MODULES, SRC, imported_modules
+
+from kvtier._integration import compat
+from kvtier.vllm import requirements
+
+ENGINES = ("vllm", "sglang", "lmcache")
+# The modules that each adapter starts from, and the tables that it checks.
+ADAPTERS = {
+    "connector": (["vllm.connector", "vllm.untested", "vllm.plugin", "vllm.inplace.plugin"], [requirements.CONNECTOR]),
+    "tier": (["vllm_tier"], [requirements.TIER]),
+    "LMCache connector": (["vllm_lmcache"], [compat.LMCACHE_CONNECTOR, compat.LMCACHE, requirements.IDENTITY]),
+    "LMCache": (["lmcache"], [compat.LMCACHE]),
+    "SGLang linker": (["sglang.linker"], [compat.SGLANG, compat.SGLANG_LINKER]),
+    "SGLang storage": (["sglang.storage"], [compat.SGLANG, compat.SGLANG_STORAGE]),
+}
+# Names in shared modules that only another adapter uses.
+ONLY_TIER = {
+    "RequestOffloadingContext",
+    "SecondaryTierRequestContext",
+    "_offload_key_positions",
+    "get_prefix_keys",
+    "materialize",
+}
+UNUSED = {
+    "connector": ONLY_TIER,
+    "LMCache connector": ONLY_TIER,
+    "SGLang linker": {"_compute_prefix_hash"},
+    "SGLang storage": {
+        "prefetch",
+        "_start_prefetch_load",
+        "_offload_node",
+        "cache",
+        "anchor_node_id",
+        "scheduler_recv_time",
+    },
+}
+
+OTHER_LIBRARIES = {"torch", "distributed", "np", "blake3", "psutil", "msgspec", "yaml"}
+NOT_CHECKED = {
+    *(name for kind in (dict, list, set, str, bytes, np.ndarray) for name in dir(kind)),
+    *("__name__", "__version__", "name", "value"),  # of classes, packages and enums
+    # PyTorch's tensors, devices, process groups and stores.
+    *("as_strided", "clone", "contiguous", "copy_", "data_ptr", "device", "element_size", "index_copy_", "int"),
+    *("is_contiguous", "new_zeros", "numel", "numpy", "pin_memory", "stride", "to", "type", "unflatten", "zero_"),
+    *("synchronize", "rank", "compare_set", "multi_get", "wait"),
+    *("digest", "hexdigest", "labels", "inc", "set"),  # blake3 and Prometheus
+    *("to_dict", "architectures", "_commit_hash", "resolved"),  # Hugging Face's, and optional if private
+    *("page_table", "read_through"),  # kvtier's own, on an engine's attention layers
+    "block_table",  # importing each attention backend to check it would need its kernels
+    "close",  # SGLang calls it on a storage backend that has it
+    "features",  # SGLang computes it, and its attributes are those of ServerArgs
+}
+
+
+def analyze(changed: dict[str, str]) -> Any:
+    """Infer the types in all modules, with the source of some replaced."""
+    options = Options()
+    options.incremental, options.cache_dir = False, os.devnull
+    options.python_executable, options.mypy_path = None, [str(SRC)]
+    options.export_types = options.preserve_asts = options.ignore_missing_imports = True
+    wanted = [name for name in MODULES if is_adapter(name)]
+    return build.build([BuildSource(str(MODULES[name]), name, changed.get(name)) for name in wanted], options)
+
+
+def is_adapter(module: str) -> bool:
+    return module.startswith(tuple(f"kvtier.{engine}" for engine in ENGINES))
+
+
+def reachable(module: str) -> set[str]:
+    """Return a module and the adapters' modules that it imports, directly or not."""
+    imported = {name for name in imported_modules(MODULES[module]) if is_adapter(name)}
+    return {module}.union(*map(reachable, imported))
+
+
+def untyped_attributes(result: Any, module: str) -> Iterator[str]:
+    """Yield the attributes that a module uses of objects that mypy knows nothing about."""
+    for node in get_subexpressions(result.files[module]):
+        if not isinstance(node, nodes.MemberExpr) or root_name(node) in OTHER_LIBRARIES:
+            continue
+        owner = types.get_proper_type(result.types.get(node.expr))
+        for option in map(types.get_proper_type, owner.items if isinstance(owner, types.UnionType) else [owner]):
+            has_engine_base = isinstance(option, types.Instance) and option.type.fallback_to_any
+            if isinstance(option, types.AnyType) or (has_engine_base and not option.type.get(node.name)):
+                yield node.name
+
+
+def root_name(node: Any) -> str:
+    """Return "a" for a.b().c."""
+    while isinstance(node, nodes.MemberExpr | nodes.CallExpr):
+        node = node.expr if isinstance(node, nodes.MemberExpr) else node.callee
+    return node.name if isinstance(node, nodes.NameExpr) else ""
+
+
+def named_in_other_ways(source: str) -> Iterator[str]:
+    """Yield the names in strings, late imports and overrides. A missing import at the top fails by itself."""
+    tree = ast.parse(source)
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(ast.Name("getattr" | "hasattr" | "setattr" | "_locals"), [owner, ast.Constant(name), *_]):
+                if ast.unparse(owner).partition(".")[0] not in OTHER_LIBRARIES:
+                    yield name
+            case ast.Call(ast.Name("observe" | "_wrapper_locals"), [target, *_]):  # SGLang's functions
+                yield re.findall(r"\w+", ast.unparse(target))[-1]
+            case ast.Subscript(ast.Name("args"), ast.Constant(str(name))):  # SGLang's settings
+                yield name
+            case ast.Assign([ast.Name(name)], ast.Tuple() as value) if name.endswith("_SETTINGS"):
+                yield from (item.value for item in ast.walk(value) if isinstance(item, ast.Constant))
+            case ast.ImportFrom(module, names) if module.partition(".")[0] in ENGINES and node not in tree.body:
+                yield from (alias.name for alias in names)
+            case ast.ClassDef(bases=[base, *_]) if is_engine_class(tree, base):
+                methods = (item.name for item in node.body if isinstance(item, ast.FunctionDef))
+                yield from (name for name in methods if not name.startswith("_"))
+
+
+def is_engine_class(tree: ast.Module, base: ast.expr) -> bool:
+    imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
+    names = {a.asname or a.name for node in imports if node.module.partition(".")[0] in ENGINES for a in node.names}
+    return ast.unparse(base).partition(".")[0] in names
+
+
+def unlisted(result: Any, adapter: str, changed: dict[str, str]) -> set[str]:
+    """Return "module: name" for everything that an adapter uses and its tables lack."""
+    roots, tables = ADAPTERS[adapter]
+    listed = NOT_CHECKED | UNUSED.get(adapter, set()) | set(re.findall(r"\w+", repr(tables)))
+    found = set()
+    for module in set().union(*(reachable(f"kvtier.{root}") for root in roots)):
+        source = changed.get(module) or MODULES[module].read_text()
+        used = {*untyped_attributes(result, module), *named_in_other_ways(source)}
+        found |= {f"{module}: {name}" for name in used - listed}
+    return found
+
+
+# Added to the analysis as a negative control. mypy runs only once, because it takes seconds.
+PLANTED = """
+def planted(group: Any, known: CacheGroup) -> Any:
+    from vllm.v1.core import late_import
+    for spec in known.specs.values():
+        return group.new_field, spec.manager, getattr(group, "by_string", None), known.keeps_states
+"""
+PLANTED_NAMES = {f"kvtier.vllm.compat: {name}" for name in ("late_import", "new_field", "manager", "by_string")}
+CHANGED = {"kvtier.vllm.compat": MODULES["kvtier.vllm.compat"].read_text() + PLANTED}
+
+
+@pytest.fixture(scope="module")
+def result() -> Any:
+    return analyze(CHANGED)
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS)
+def test_tables_are_complete(result: Any, adapter: str) -> None:
+    uses_vllm = ADAPTERS[adapter][0][0].startswith("vllm")
+    differences = unlisted(result, adapter, CHANGED) ^ (PLANTED_NAMES if uses_vllm else set())
+    assert not differences, "add these to the tables:\n" + "\n".join(sorted(differences))
+
+
+class Example:
+    annotated: int
+
+    def load(self, other: Any) -> None:
+        self.assigned = other.only_read
+
+
+class Child(Example):
+    pass
+
+
+__version__ = "0.35.1+cpu"  # this module stands for an engine
+
+
+@pytest.mark.parametrize(
+    ("entry", "attribute", "problem"),
+    [
+        ("Child", "annotated", ""),
+        ("Child", "assigned", ""),
+        ("Child", "only_read", "no only_read in Child"),
+        ("Child", "gone>=0.35<0.36", "no gone in Child"),
+        ("Child", "gone>=0.36", ""),
+        ("Child", "gone<0.35", ""),
+        ("Gone<0.35", "load", ""),
+        ("Gone>=0.35", "load", f"no {__name__}.Gone"),
+        ("", "gone", f"no gone in {__name__}"),
+    ],
+)
+def test_startup_check(entry: str, attribute: str, problem: str) -> None:
+    assert "".join(compat._find_missing({f"{__name__}:{entry}": (attribute,)})) == problem
