@@ -22,9 +22,11 @@ from sglang.srt import runtime_context
 from sglang.srt.disaggregation.decode_kvcache_offload_manager import DecodeKVCacheOffloadManager
 from sglang.srt.lora.lora_registry import LoRARef
 from sglang.srt.managers.cache_controller import HiCacheController
+from sglang.srt.managers.io_struct import FlushCacheReqInput
 from sglang.srt.managers.req import Req
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components import weight_updater
+from sglang.srt.managers.scheduler_components.flush_wrapper import SchedulerFlushWrapper
 from sglang.srt.managers.scheduler_components.pause_state import PauseState
 from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
@@ -564,6 +566,17 @@ def test_released_weights_are_not_read(backend: Any, engine: Any, model: Any, mo
     released.clear()
     PauseState().resume()
     assert storage.batch_exists(hashes) == 1
+
+
+def test_decode_offload_notices_a_write_at_a_flush(backend: Any, engine: Any, model: Any) -> None:
+    """SGLang does not clear the host pool of a decode engine's offloading."""
+    engine(disaggregation_decode_enable_offload_kvcache=True)
+    storage = backend(pool("page_first"), model_name="decode writes")
+    flushes = SchedulerFlushWrapper(flush_cache=lambda: True, is_fully_idle=lambda: True, send_output=print)
+    for is_written in (False, True):
+        model.bias[0] += is_written
+        assert flushes.handle(FlushCacheReqInput()).success
+        assert storage.batch_set_v1(keys(1, seed=57), indices([0])) == [not is_written]
 
 
 def test_update_that_flushes_before_it_ends_keeps_caching(backend: Any, engine: Any, model: Any) -> None:

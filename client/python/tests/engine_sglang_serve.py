@@ -184,8 +184,8 @@ class UpdateChecks(WriteChecks):
 
     @pytest.mark.parametrize("removal", ["unload", "eviction"])
     def test_adapter_that_is_replaced(self, engine: SGLang, node: Node, removal: str) -> None:
-        prompt = new_prompt()
-        before = stored_blocks(node)
+        engine.forget()
+        prompt, before = new_prompt(), stored_blocks(node)
         output, _ = engine.generate(prompt, lora_path="a")
         eventually("the pages to be stored", lambda: stored_blocks(node) >= before + CACHED_TOKENS // BLOCK_TOKENS)
         engine.forget()

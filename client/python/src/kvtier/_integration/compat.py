@@ -41,7 +41,7 @@ SGLANG: Requirements = {
         *("speculative_draft_load_format", "model_loader_extra_config", "modelexpress_config", "weight_cache_mode"),
         *("remote_instance_weight_loader_seed_instance_ip", "remote_instance_weight_loader_seed_instance_service_port"),
         *("uno_lora_path", "kt_weight_path", "modelopt_checkpoint_restore_path"),
-        *("decrypted_config_file", "decrypted_draft_config_file"),
+        *("decrypted_config_file", "decrypted_draft_config_file", "disaggregation_decode_enable_offload_kvcache"),
     ),
     "sglang.srt.model_loader.loader:loaded_checkpoint_files": (),
     "sglang.srt.plugins.hook_registry:HookRegistry": ("register", "apply_hooks"),
@@ -52,6 +52,7 @@ SGLANG: Requirements = {
     "sglang.srt.managers.tp_worker:TpModelWorker": ("weight_update_runners",),
     "sglang.srt.model_executor.model_runner:ModelRunner": ("model",),
     "sglang.srt.managers.scheduler_components.pause_state:PauseState": ("resume",),
+    "sglang.srt.managers.scheduler_components.flush_wrapper:SchedulerFlushWrapper": ("handle",),
     "sglang.srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager": (
         *("_observe_weight_load", "resume_memory_occupation", "offload_tags"),
     ),

@@ -152,6 +152,8 @@ def identify(revision: str, storage_name: str = "") -> Engine:
     # Elastic expert parallelism adds its current size to every key, so token queries must fail.
     algorithm = f"{SGLANG}/elastic-ep" if args["elastic_ep_backend"] else SGLANG
 
+    if args["disaggregation_decode_enable_offload_kvcache"]:
+        weights.watch_flush_requests()
     if args["elastic_ep_backend"]:
         log.warning(
             "kvtier: cannot observe elastic expert parallelism reloading experts: keep the checkpoint unchanged"

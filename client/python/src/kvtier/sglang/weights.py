@@ -44,7 +44,7 @@ class _State:
     digest: bytes | None = None  # of the weights that computed SGLang's own cache, if known
     store: Any = field(default_factory=torch.distributed.HashStore)  # replaced if there are other ranks
     changes: int | None = None  # the count in the store, once read
-    is_polling: bool = False  # another rank may have compared its weights since startup
+    is_polling: bool = False  # the count may have changed since startup
 
 
 _state = _State()
@@ -74,6 +74,11 @@ def watch() -> None:
         _state.digest = _digest()
 
 
+def watch_flush_requests() -> None:
+    """Compare the weights at a flush that does not reach the adapter, as with a decode engine's offloading."""
+    observe("managers.scheduler_components.flush_wrapper.SchedulerFlushWrapper.handle", _on_continue)
+
+
 def loaded_digests() -> list[str]:
     """Return the digest of each rank's weights at startup. If one is missing, the engine stops sharing."""
     if _state.digest is None or callers.is_attaching_at_runtime():
@@ -94,6 +99,7 @@ def stop_sharing(reason: str) -> None:
     """Make all ranks ignore the pages stored so far, and keep further ones to this engine."""
     log.warning("kvtier: %s, so this engine shares no pages until it restarts", reason)
     _state.store.add(_CHANGES_KEY, 1)
+    _state.is_polling = True
 
 
 def report_updates_to(client: Client) -> None:
@@ -115,13 +121,14 @@ def update_count() -> int:
     """
     if _state.is_open:
         _state.flushed_at = None  # a request is running on unfinished weights
-    if _state.changes is None or _state.is_polling:
-        _state.changes = _state.store.add(_CHANGES_KEY, 0)
+    changes = _state.changes
+    if changes is None or _state.is_polling:
+        changes = _state.changes = int(_state.store.add(_CHANGES_KEY, 0))
     count = _count()
-    _report(count + _state.changes)
+    _report(count + changes)
     if count != _state.flushed_at:
         raise UnavailableError("SGLang has not flushed its cache since its weights were updated: call /flush_cache")
-    return count + _state.changes
+    return count + changes
 
 
 def record_flush() -> None:
