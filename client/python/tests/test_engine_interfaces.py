@@ -63,10 +63,10 @@ NOT_CHECKED = {
     # PyTorch's tensors, devices, process groups and stores.
     *("as_strided", "clone", "contiguous", "copy_", "data_ptr", "device", "element_size", "index_copy_", "int"),
     *("is_contiguous", "new_zeros", "numel", "numpy", "pin_memory", "stride", "to", "type", "unflatten", "zero_"),
-    *("synchronize", "rank", "compare_set", "multi_get", "wait"),
+    *("synchronize", "rank", "compare_set", "multi_get", "wait", "dim", "named_modules", "named_parameters", "weight"),
     *("digest", "hexdigest", "labels", "inc", "set"),  # blake3 and Prometheus
     *("to_dict", "architectures", "_commit_hash", "resolved"),  # Hugging Face's, and optional if private
-    *("page_table", "read_through"),  # kvtier's own, on an engine's attention layers
+    *("page_table", "read_through", "files", "problem", "weights", "prepare_step"),  # kvtier's own, passed through vLLM
     "block_table",  # importing each attention backend to check it would need its kernels
     "close",  # SGLang calls it on a storage backend that has it
     "features",  # SGLang computes it, and its attributes are those of ServerArgs
@@ -117,11 +117,15 @@ def named_in_other_ways(source: str) -> Iterator[str]:
     tree = ast.parse(source)
     for node in ast.walk(tree):
         match node:
-            case ast.Call(ast.Name("getattr" | "hasattr" | "setattr" | "_locals"), [owner, ast.Constant(name), *_]):
+            case ast.Call(
+                ast.Name("getattr" | "hasattr" | "setattr" | "_locals" | "_observe"), [owner, ast.Constant(name), *_]
+            ):
                 if ast.unparse(owner).partition(".")[0] not in OTHER_LIBRARIES:
                     yield name
             case ast.Call(ast.Name("observe" | "_wrapper_locals"), [target, *_]):  # SGLang's functions
                 yield re.findall(r"\w+", ast.unparse(target))[-1]
+            case ast.For(iter=ast.Tuple(items)) if re.search(r"(attr|_observe)\(", ast.unparse(node)):
+                yield from (item.value for item in items if isinstance(item, ast.Constant))
             case ast.Subscript(ast.Name("args"), ast.Constant(str(name))):  # SGLang's settings
                 yield name
             case ast.Assign([ast.Name(name)], ast.Tuple() as value) if name.endswith("_SETTINGS"):

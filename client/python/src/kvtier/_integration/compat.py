@@ -12,6 +12,7 @@ import inspect
 import logging
 import pkgutil
 import re
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -166,11 +167,10 @@ LMCACHE: Requirements = {
 }
 LMCACHE_CONNECTOR: Requirements = {
     "lmcache.integration.vllm.lmcache_mp_connector:LMCacheMPConnector": (
-        "_get_or_create_request_tracker",
-        "on_new_request",
-        "shutdown",
+        *("_get_or_create_request_tracker", "request_trackers", "on_new_request", "get_num_new_matched_tokens"),
+        *("build_connector_meta", "shutdown"),
     ),
-    "lmcache.integration.vllm.lmcache_mp_metadata:LMCacheMPRequestTracker": ("request_configs",),
+    "lmcache.integration.vllm.lmcache_mp_metadata:LMCacheMPRequestTracker": ("request_configs", "cache_salt"),
 }
 
 
@@ -214,6 +214,8 @@ def _find_missing(required: Requirements) -> list[str]:
     missing = []
     for entry, attributes in required.items():
         version = parse_version(_engine_version(entry))
+        if version < (0, 2):  # a build from source without tags, which is taken to be recent
+            version = (sys.maxsize,)
         if not (path := _name_in_release(entry, version)):
             continue
         try:

@@ -13,23 +13,25 @@ _CONFIG: Requirements = {
     "vllm.config:VllmConfig": (
         *("model_config", "cache_config", "parallel_config", "load_config", "lora_config", "attention_config"),
         *("speculative_config", "kv_transfer_config", "num_hash_lookahead_tokens>=0.33"),
+        *("device_config", "ec_transfer_config", "instance_id"),
     ),
     "vllm.config:ModelConfig": (
         *("model", "model_weights", "served_model_name", "revision", "seed", "architectures", "hf_config", "dtype"),
         *("quantization", "quantization_config", "model_class_overrides", "multimodal_config"),
         *("max_model_len", "original_max_model_len", "get_and_verify_max_len", "is_prefix_caching_supported"),
-        *("try_get_generation_config", "override_generation_config"),
+        *("try_get_generation_config", "override_generation_config", "is_moe"),
     ),
     "vllm.config:CacheConfig": ("enable_prefix_caching", "enable_extensible_kv_cache>=0.34"),
-    "vllm.config:ParallelConfig": ("data_parallel_index",),
-    "vllm.config:LoadConfig": ("load_format",),
-    "vllm.config:LoRAConfig": ("lora_dtype", "target_modules"),
+    "vllm.config:ParallelConfig": ("data_parallel_index", "data_parallel_size", "enable_eplb"),
+    "vllm.config:LoadConfig": ("load_format", "model_loader_extra_config"),
+    "vllm.config:DeviceConfig": ("device_type",),
+    "vllm.config:LoRAConfig": ("lora_dtype", "target_modules", "enable_tower_connector_lora"),
     "vllm.config:MultiModalConfig": ("mm_processor_cache_gb",),
-    "vllm.config:SpeculativeConfig": ("method", "draft_model_config", "kv_cache_dtype"),
+    "vllm.config:SpeculativeConfig": ("method", "draft_model_config", "draft_load_config", "kv_cache_dtype"),
     "vllm.config:KVTransferConfig": ("kv_connector_extra_config",),
     "vllm.platforms:current_platform": ("device_name", "get_device_capability"),
     f"{_BASE}:KVConnectorRole": ("SCHEDULER",),
-    "vllm.v1.request:Request": ("lora_request", "mm_features"),
+    "vllm.v1.request:Request": ("request_id", "cache_salt", "lora_request", "mm_features"),
     # The KV cache's groups, which 0.35 has reorganized.
     f"{_SPECS}:KVCacheConfig": ("kv_cache_groups",),
     f"{_SPECS}:KVCacheSpec": ("block_size", "dcp_sharded"),
@@ -60,6 +62,13 @@ _WEIGHTS: Requirements = {
     "vllm.v1.executor.abstract:Executor": ("collective_rpc", "is_sleeping"),
     "vllm.v1.worker.worker_base:WorkerWrapperBase": ("init_device",),
     "vllm.v1.worker.worker_base:WorkerBase": ("get_model", "add_lora", "model_runner"),
+    "vllm.v1.worker.gpu_worker:Worker": ("get_draft_model",),
+    "vllm.v1.worker.lora_model_runner_mixin:LoRAModelRunnerMixin": ("lora_manager",),
+    "vllm.lora.worker_manager:WorkerLoRAManager": ("_adapter_manager",),
+    "vllm.model_executor.layers.utils:": ("dispatch_cpu_unquantized_gemm",),
+    "vllm.model_executor.layers.linear:LinearBase": ("quant_method",),
+    "vllm.model_executor.parameter:SharedWeightParameter": ("partitions",),
+    "vllm.v1.core.sched.output:SchedulerOutput": ("num_scheduled_tokens",),
     "vllm.v1.core.sched.scheduler:Scheduler": ("requests",),
     "vllm.lora.request:LoRARequest": ("lora_int_id", "lora_name", "lora_path", "load_inplace"),
     "vllm.lora.model_manager:LoRAModelManager": ("list_adapters",),
@@ -86,13 +95,13 @@ _CONNECTOR: Requirements = {
         *("update_connector_output", "has_pending_block_frees", "has_pending_push_work", "take_events"),
         *("request_finished", "get_mem_pool_context", "register_kv_caches", "start_load_kv", "wait_for_layer_load"),
         *("save_kv_layer", "wait_for_save", "get_transfer_results", "build_connector_worker_meta"),
-        "get_block_ids_with_load_errors",
+        *("get_block_ids_with_load_errors", "unregister_kv_caches>=0.33"),
     ),
     f"{_BASE}:SupportsHMA": ("request_finished_all_groups",),
     "vllm.v1.metrics.cache_hit_source:CacheHitSource": ("HOST", "DISK", "P2P"),
     # Configuration.
     "vllm.config:": ("get_current_vllm_config_or_none",),
-    "vllm.config:VllmConfig": ("device_config", "scheduler_config", "compilation_config", "kv_events_config"),
+    "vllm.config:VllmConfig": ("scheduler_config", "compilation_config", "kv_events_config"),
     "vllm.config:ModelConfig": (
         *("runner_type", "hf_text_config", "model_arch_config", "get_total_num_kv_heads", "attention_chunk_size"),
         *("enable_sleep_mode", "is_attention_free", "is_hybrid", "use_mla"),
@@ -104,7 +113,6 @@ _CONNECTOR: Requirements = {
         "use_ubatching",
     ),
     "vllm.config:SpeculativeConfig": ("draft_tensor_parallel_size",),
-    "vllm.config:DeviceConfig": ("device_type",),
     "vllm.config:SchedulerConfig": ("max_num_seqs",),
     "vllm.config:CompilationConfig": ("static_forward_context", "max_cudagraph_capture_size"),
     "vllm.config:KVEventsConfig": ("enable_kv_cache_events",),
@@ -115,13 +123,12 @@ _CONNECTOR: Requirements = {
     "vllm.distributed.parallel_state:GroupCoordinator": ("rank_in_group",),
     # Scheduling.
     "vllm.v1.core.sched.output:SchedulerOutput": (
-        *("scheduled_new_reqs", "num_scheduled_tokens", "kv_connector_block_state", "preempted_req_ids"),
-        "has_sync_kv_loads",
+        *("scheduled_new_reqs", "kv_connector_block_state", "preempted_req_ids", "has_sync_kv_loads"),
     ),
     "vllm.v1.core.sched.output:KVConnectorBlockState": ("boundary_state_offloads",),
     "vllm.v1.outputs:KVConnectorOutput": ("finished_recving", "failed_recving", "kv_connector_worker_meta"),
     "vllm.v1.request:Request": (
-        *("request_id", "num_tokens", "num_prompt_tokens", "num_computed_tokens", "num_in_flight_tokens"),
+        *("num_tokens", "num_prompt_tokens", "num_computed_tokens", "num_in_flight_tokens"),
         *("num_output_tokens", "num_preemptions", "max_tokens", "all_token_ids", "block_hashes"),
         *("kv_transfer_params", "session_id", "kv_hints"),
     ),
@@ -163,7 +170,9 @@ _CONNECTOR: Requirements = {
 }
 
 _TIER: Requirements = {
-    "vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector:OffloadingConnector": ("build_prom_metrics",),
+    "vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector:OffloadingConnector": (
+        *("build_prom_metrics", "build_connector_meta", "get_num_new_matched_tokens"),
+    ),
     "vllm.v1.kv_offload.tiering.base:": ("RequestOffloadingContext", "SecondaryTierRequestContext>=0.35"),
     "vllm.v1.kv_offload.tiering.base:SecondaryTierManager": (
         *("on_new_request", "on_request_finished", "on_schedule_end", "lookup", "submit_load", "submit_store"),
