@@ -11,6 +11,8 @@ import logging
 import weakref
 from typing import Any
 
+from kvtier.vllm.inplace.plugin import register_backends
+
 log = logging.getLogger("kvtier")
 
 _cores: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()  # by VllmConfig.instance_id
@@ -19,6 +21,7 @@ _cores: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()  #
 @functools.cache
 def register() -> None:
     """Install the hooks. If vLLM does not allow that, the adapters share no pages, and say so."""
+    register_backends()
     try:
         from vllm.v1.engine.core import EngineCore
         from vllm.v1.worker.worker_base import WorkerWrapperBase

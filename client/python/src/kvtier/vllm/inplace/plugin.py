@@ -1,21 +1,20 @@
-"""The entry point that vLLM loads in each of its processes, before it has a configuration.
+"""The attention backends that the plugin registers, before vLLM has a configuration.
 
-The backends are therefore registered as attributes of this module, which are resolved when vLLM
-builds a model. An engine that does not read in place gets vLLM's own classes.
+They are therefore attributes of this module, which are resolved when vLLM builds a model. An engine
+that does not read in place gets vLLM's own classes.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from kvtier.vllm import plugin, release
+from kvtier.vllm import release
 
 _BACKENDS = ("CPU_ATTN", "TRITON_ATTN")
 
 
-def register() -> None:
+def register_backends() -> None:
     """Register the backends, unless another plugin has replaced them."""
-    plugin.register()
     if not release.is_tested():
         return
 
