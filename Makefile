@@ -167,9 +167,10 @@ test-wheel: build
 
 # Each engine group runs in its own process, because vLLM allows one connector per process and some
 # groups have private packages in $(ENGINES)/GROUP.
-ENGINE_GROUPS      := scheduling vllm inplace models transformers tier lmcache sglang examples sessions events latest
+ENGINE_GROUPS      := scheduling vllm inplace audit models transformers tier lmcache sglang examples sessions events latest
 tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py engine_vllm_parallel.py engine_vllm_identity.py \
-	engine_vllm_weights.py engine_vllm_usage.py
+	engine_vllm_weights.py engine_vllm_usage.py engine_vllm_audit.py
+tests-audit        := engine_vllm_audit_model.py
 tests-inplace      := engine_vllm_inplace.py
 tests-models       := engine_vllm_models.py
 tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py engine_vllm_serve_weights.py

@@ -76,6 +76,7 @@ var allowedCallers = map[string]roles{
 	"PagesService.Attach.abort":          engines,
 	"PagesService.Attach.lookups":        engines,
 	"PagesService.Attach.private_hashes": engines | noReply,
+	"PagesService.Attach.audit_failure":  engines | noReply,
 	"PagesService.RegisterNamespace":     engines,
 	"PagesService.Lookup":                engines,
 	"PagesService.ListSlots":             engines,

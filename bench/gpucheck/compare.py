@@ -63,7 +63,10 @@ def start_engine(args):
             "kv_connector_module_path": "kvtier.vllm",
             "kv_role": "kv_both",
             "kv_load_failure_policy": "recompute",
-            "kv_connector_extra_config": {"kvtier.load_mode": "copy"},  # the default on a GPU
+            "kv_connector_extra_config": {
+                "kvtier.load_mode": "copy",  # the default on a GPU
+                "kvtier.audit": "off",  # the first hits would be a block short
+            },
         }
     if current_platform.is_cpu():
         options["enforce_eager"] = True

@@ -25,6 +25,7 @@ def start_engine(directory, mode, **overrides):
     transformers.LlamaForCausalLM(config).save_pretrained(directory)
 
     settings = {"load_mode": mode, "in_place_tier": "hbm", "stall_timeout": 20, "fetch_timeout": 20}
+    settings["audit"] = "off"  # both runs must compute the same tokens
     options = {
         "skip_tokenizer_init": True,
         "attention_backend": "TRITON_ATTN",

@@ -154,6 +154,20 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'kvtier_cache_failed_audits{job="kvtier", instance="a", tenant="t", action="stopped"}'
+        values: _x30 1x60
+    alert_rule_test:
+      - {alertname: KvtierAuditFailed, eval_time: 29m}
+      - alertname: KvtierAuditFailed
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvtier, instance: a, tenant: t, action: stopped}
+            exp_annotations:
+              summary: "An engine of tenant t on a found wrong pages and stopped: check the model's weights, purge it and restart its engines."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditfailed
+
+  - interval: 1m
+    input_series:
       - series: 'kvtier_cache_missed_tokens_total{job="kvtier", instance="a", tenant="t", model="m", reason="timeout"}'
         values: 0x29 0+20x60
       - series: 'kvtier_cache_missed_tokens_total{job="kvtier", instance="a", tenant="t", model="m", reason="not_found"}'

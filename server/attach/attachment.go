@@ -66,6 +66,8 @@ type Attachment struct {
 	wantsPresence bool                     // the engine maps its tenant's presence table
 	privateHashes atomic.Bool              // see SetPrivateHashes
 
+	auditFailure atomic.Pointer[kvtierv1.AuditFailure] // nil unless the engine has reported one
+
 	ended  chan struct{}   // closed when the node ends the stream
 	ctx    context.Context // cancelled when the attachment is gone or the manager closes
 	cancel context.CancelFunc

@@ -115,7 +115,7 @@ def test_vllm(node: Node) -> None:
     output = run_script([str(EXAMPLES / "vllm_prefix.py"), f"--socket={node.socket}"])
     (first_hit, length, answer), second = parse_answers(output)
     assert first_hit == 0
-    cached_tokens = (length - 1) // 128 * 128
+    cached_tokens = (length - 1) // 128 * 128 - 128  # the last block is audited
     if second[0] != cached_tokens:
         second = run_until_hit("vllm_prefix.py", node, cached_tokens)[-1]
     assert second == (cached_tokens, length, answer)

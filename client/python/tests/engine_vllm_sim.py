@@ -393,6 +393,7 @@ class SimulatedWorker(_Weights):
         # Each expected word depends on the token's prefix, the layer, the head and its own position in the entry.
         offsets = (heads[:, None, None] * words.shape[3] + np.arange(words.shape[3])).astype(np.uint32)
         want = (np.array(digests, np.uint32) ^ np.uint32(zlib.crc32(name.encode())))[None, :, None] + offsets
+        want = (want * want * np.uint32(0x9E3779B1)) & 0x807FFFFF | 0x3F800000  # unrelated floats of magnitude 1 to 2
 
         def split_by_block(start: int, stop: int) -> Any:
             """Yield the block index, the slots in that block and the expected values for a range of tokens."""

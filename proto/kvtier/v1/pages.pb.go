@@ -324,6 +324,7 @@ type AttachRequest struct {
 	//	*AttachRequest_Abort
 	//	*AttachRequest_Lookups
 	//	*AttachRequest_PrivateHashes
+	//	*AttachRequest_AuditFailure
 	Message       isAttachRequest_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -445,6 +446,15 @@ func (x *AttachRequest) GetPrivateHashes() *PrivateHashes {
 	return nil
 }
 
+func (x *AttachRequest) GetAuditFailure() *AuditFailure {
+	if x != nil {
+		if x, ok := x.Message.(*AttachRequest_AuditFailure); ok {
+			return x.AuditFailure
+		}
+	}
+	return nil
+}
+
 type isAttachRequest_Message interface {
 	isAttachRequest_Message()
 }
@@ -491,6 +501,11 @@ type AttachRequest_PrivateHashes struct {
 	PrivateHashes *PrivateHashes `protobuf:"bytes,10,opt,name=private_hashes,json=privateHashes,proto3,oneof"`
 }
 
+type AttachRequest_AuditFailure struct {
+	// The engine's audits have found wrong pages. There is no response.
+	AuditFailure *AuditFailure `protobuf:"bytes,11,opt,name=audit_failure,json=auditFailure,proto3,oneof"`
+}
+
 func (*AttachRequest_Hello) isAttachRequest_Message() {}
 
 func (*AttachRequest_Fetch) isAttachRequest_Message() {}
@@ -506,6 +521,8 @@ func (*AttachRequest_Abort) isAttachRequest_Message() {}
 func (*AttachRequest_Lookups) isAttachRequest_Message() {}
 
 func (*AttachRequest_PrivateHashes) isAttachRequest_Message() {}
+
+func (*AttachRequest_AuditFailure) isAttachRequest_Message() {}
 
 // PrivateHashes says that the engine salts its block hashes with a value of its own, as it does after
 // a weight update. Until the stream ends, token queries fail for its namespaces on this node.
@@ -543,6 +560,53 @@ func (x *PrivateHashes) ProtoReflect() protoreflect.Message {
 // Deprecated: Use PrivateHashes.ProtoReflect.Descriptor instead.
 func (*PrivateHashes) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{1}
+}
+
+// AuditFailure says that the engine has recomputed several stored pages and got other values. The
+// node's status and metrics report it until the stream ends.
+type AuditFailure struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The engine no longer loads or saves. False: it only reports.
+	Stopped       bool `protobuf:"varint,1,opt,name=stopped,proto3" json:"stopped,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AuditFailure) Reset() {
+	*x = AuditFailure{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AuditFailure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AuditFailure) ProtoMessage() {}
+
+func (x *AuditFailure) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AuditFailure.ProtoReflect.Descriptor instead.
+func (*AuditFailure) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *AuditFailure) GetStopped() bool {
+	if x != nil {
+		return x.Stopped
+	}
+	return false
 }
 
 // Hello identifies the attaching engine.
@@ -583,7 +647,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[2]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -595,7 +659,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[2]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -608,7 +672,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Hello) GetProtocolVersion() uint32 {
@@ -717,7 +781,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[3]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -729,7 +793,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[3]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -742,7 +806,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Fence) GetSlot() uint32 {
@@ -785,7 +849,7 @@ type AttachResponse struct {
 
 func (x *AttachResponse) Reset() {
 	*x = AttachResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -797,7 +861,7 @@ func (x *AttachResponse) String() string {
 func (*AttachResponse) ProtoMessage() {}
 
 func (x *AttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -810,7 +874,7 @@ func (x *AttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachResponse.ProtoReflect.Descriptor instead.
 func (*AttachResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{4}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *AttachResponse) GetRequestId() uint64 {
@@ -1024,7 +1088,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1036,7 +1100,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1049,7 +1113,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{5}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Welcome) GetAttachment() []byte {
@@ -1140,7 +1204,7 @@ type Purged struct {
 
 func (x *Purged) Reset() {
 	*x = Purged{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1152,7 +1216,7 @@ func (x *Purged) String() string {
 func (*Purged) ProtoMessage() {}
 
 func (x *Purged) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1165,7 +1229,7 @@ func (x *Purged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Purged.ProtoReflect.Descriptor instead.
 func (*Purged) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{6}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Purged) GetLatestPurge() uint64 {
@@ -1197,7 +1261,7 @@ type Arena struct {
 
 func (x *Arena) Reset() {
 	*x = Arena{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1209,7 +1273,7 @@ func (x *Arena) String() string {
 func (*Arena) ProtoMessage() {}
 
 func (x *Arena) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1222,7 +1286,7 @@ func (x *Arena) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arena.ProtoReflect.Descriptor instead.
 func (*Arena) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Arena) GetTier() Tier {
@@ -1278,7 +1342,7 @@ type Revocation struct {
 
 func (x *Revocation) Reset() {
 	*x = Revocation{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1290,7 +1354,7 @@ func (x *Revocation) String() string {
 func (*Revocation) ProtoMessage() {}
 
 func (x *Revocation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1303,7 +1367,7 @@ func (x *Revocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
 func (*Revocation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Revocation) GetLeaseIds() []uint64 {
@@ -1324,7 +1388,7 @@ type Revoked struct {
 
 func (x *Revoked) Reset() {
 	*x = Revoked{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1400,7 @@ func (x *Revoked) String() string {
 func (*Revoked) ProtoMessage() {}
 
 func (x *Revoked) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1413,7 @@ func (x *Revoked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoked.ProtoReflect.Descriptor instead.
 func (*Revoked) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Revoked) GetLeaseIds() []uint64 {
@@ -1370,7 +1434,7 @@ type Stopping struct {
 
 func (x *Stopping) Reset() {
 	*x = Stopping{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1446,7 @@ func (x *Stopping) String() string {
 func (*Stopping) ProtoMessage() {}
 
 func (x *Stopping) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1459,7 @@ func (x *Stopping) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stopping.ProtoReflect.Descriptor instead.
 func (*Stopping) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Stopping) GetTimeout() *durationpb.Duration {
@@ -1414,7 +1478,7 @@ type PingRequest struct {
 
 func (x *PingRequest) Reset() {
 	*x = PingRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1426,7 +1490,7 @@ func (x *PingRequest) String() string {
 func (*PingRequest) ProtoMessage() {}
 
 func (x *PingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1439,7 +1503,7 @@ func (x *PingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingRequest.ProtoReflect.Descriptor instead.
 func (*PingRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{12}
 }
 
 // PingResponse is the response of Ping.
@@ -1453,7 +1517,7 @@ type PingResponse struct {
 
 func (x *PingResponse) Reset() {
 	*x = PingResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1465,7 +1529,7 @@ func (x *PingResponse) String() string {
 func (*PingResponse) ProtoMessage() {}
 
 func (x *PingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1478,7 +1542,7 @@ func (x *PingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingResponse.ProtoReflect.Descriptor instead.
 func (*PingResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PingResponse) GetLatestPurge() uint64 {
@@ -1511,7 +1575,7 @@ type RegisterNamespaceRequest struct {
 
 func (x *RegisterNamespaceRequest) Reset() {
 	*x = RegisterNamespaceRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1523,7 +1587,7 @@ func (x *RegisterNamespaceRequest) String() string {
 func (*RegisterNamespaceRequest) ProtoMessage() {}
 
 func (x *RegisterNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1536,7 +1600,7 @@ func (x *RegisterNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*RegisterNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RegisterNamespaceRequest) GetLayout() *Layout {
@@ -1589,7 +1653,7 @@ type RegisterNamespaceResponse struct {
 
 func (x *RegisterNamespaceResponse) Reset() {
 	*x = RegisterNamespaceResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1601,7 +1665,7 @@ func (x *RegisterNamespaceResponse) String() string {
 func (*RegisterNamespaceResponse) ProtoMessage() {}
 
 func (x *RegisterNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1614,7 +1678,7 @@ func (x *RegisterNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*RegisterNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RegisterNamespaceResponse) GetNamespaceId() []byte {
@@ -1662,7 +1726,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1674,7 +1738,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1687,7 +1751,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LookupRequest) GetNamespaceId() []byte {
@@ -1754,7 +1818,7 @@ type LookupResponse struct {
 
 func (x *LookupResponse) Reset() {
 	*x = LookupResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1766,7 +1830,7 @@ func (x *LookupResponse) String() string {
 func (*LookupResponse) ProtoMessage() {}
 
 func (x *LookupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1779,7 +1843,7 @@ func (x *LookupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupResponse.ProtoReflect.Descriptor instead.
 func (*LookupResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LookupResponse) GetUsableBlocks() uint32 {
@@ -1814,7 +1878,7 @@ type LookupReports struct {
 
 func (x *LookupReports) Reset() {
 	*x = LookupReports{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1826,7 +1890,7 @@ func (x *LookupReports) String() string {
 func (*LookupReports) ProtoMessage() {}
 
 func (x *LookupReports) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1839,7 +1903,7 @@ func (x *LookupReports) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReports.ProtoReflect.Descriptor instead.
 func (*LookupReports) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LookupReports) GetReports() []*LookupReport {
@@ -1867,7 +1931,7 @@ type LookupReport struct {
 
 func (x *LookupReport) Reset() {
 	*x = LookupReport{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1879,7 +1943,7 @@ func (x *LookupReport) String() string {
 func (*LookupReport) ProtoMessage() {}
 
 func (x *LookupReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1892,7 +1956,7 @@ func (x *LookupReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReport.ProtoReflect.Descriptor instead.
 func (*LookupReport) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LookupReport) GetRequest() *LookupRequest {
@@ -1957,7 +2021,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1969,7 +2033,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1982,7 +2046,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FetchRequest) GetNamespaceId() []byte {
@@ -2090,7 +2154,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2102,7 +2166,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2115,7 +2179,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FetchResponse) GetLeaseId() uint64 {
@@ -2196,7 +2260,7 @@ type MissRange struct {
 
 func (x *MissRange) Reset() {
 	*x = MissRange{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2208,7 +2272,7 @@ func (x *MissRange) String() string {
 func (*MissRange) ProtoMessage() {}
 
 func (x *MissRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2221,7 +2285,7 @@ func (x *MissRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MissRange.ProtoReflect.Descriptor instead.
 func (*MissRange) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MissRange) GetBlock() uint32 {
@@ -2260,7 +2324,7 @@ type ListSlotsRequest struct {
 
 func (x *ListSlotsRequest) Reset() {
 	*x = ListSlotsRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2272,7 +2336,7 @@ func (x *ListSlotsRequest) String() string {
 func (*ListSlotsRequest) ProtoMessage() {}
 
 func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2285,7 +2349,7 @@ func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsRequest.ProtoReflect.Descriptor instead.
 func (*ListSlotsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListSlotsRequest) GetAttachment() []byte {
@@ -2320,7 +2384,7 @@ type ListSlotsResponse struct {
 
 func (x *ListSlotsResponse) Reset() {
 	*x = ListSlotsResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2332,7 +2396,7 @@ func (x *ListSlotsResponse) String() string {
 func (*ListSlotsResponse) ProtoMessage() {}
 
 func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2345,7 +2409,7 @@ func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsResponse.ProtoReflect.Descriptor instead.
 func (*ListSlotsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListSlotsResponse) GetSlots() []byte {
@@ -2366,7 +2430,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2378,7 +2442,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2391,7 +2455,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ReleaseRequest) GetLeaseIds() []uint64 {
@@ -2413,7 +2477,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2425,7 +2489,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2438,7 +2502,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReleaseResponse) GetLost() []uint64 {
@@ -2461,7 +2525,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2473,7 +2537,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2486,7 +2550,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RenewRequest) GetLeaseIds() []uint64 {
@@ -2514,7 +2578,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2526,7 +2590,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2539,7 +2603,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RenewResponse) GetUnknown() []uint64 {
@@ -2593,7 +2657,7 @@ type ReserveRequest struct {
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2605,7 +2669,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2618,7 +2682,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReserveRequest) GetAttachment() []byte {
@@ -2741,7 +2805,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2753,7 +2817,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2766,7 +2830,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReserveResponse) GetReservation() []byte {
@@ -2835,7 +2899,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2847,7 +2911,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2860,7 +2924,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CommitRequest) GetAttachment() []byte {
@@ -2916,7 +2980,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2928,7 +2992,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2941,7 +3005,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CommitResponse) GetOutcomes() []byte {
@@ -2964,7 +3028,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2976,7 +3040,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2989,7 +3053,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AbortRequest) GetAttachment() []byte {
@@ -3015,7 +3079,7 @@ type AbortResponse struct {
 
 func (x *AbortResponse) Reset() {
 	*x = AbortResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3027,7 +3091,7 @@ func (x *AbortResponse) String() string {
 func (*AbortResponse) ProtoMessage() {}
 
 func (x *AbortResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3040,7 +3104,7 @@ func (x *AbortResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortResponse.ProtoReflect.Descriptor instead.
 func (*AbortResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
 }
 
 // PrefetchRequest is the request for Prefetch.
@@ -3069,7 +3133,7 @@ type PrefetchRequest struct {
 
 func (x *PrefetchRequest) Reset() {
 	*x = PrefetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3081,7 +3145,7 @@ func (x *PrefetchRequest) String() string {
 func (*PrefetchRequest) ProtoMessage() {}
 
 func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3094,7 +3158,7 @@ func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchRequest.ProtoReflect.Descriptor instead.
 func (*PrefetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PrefetchRequest) GetAttachment() []byte {
@@ -3168,7 +3232,7 @@ type PrefetchResponse struct {
 
 func (x *PrefetchResponse) Reset() {
 	*x = PrefetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3180,7 +3244,7 @@ func (x *PrefetchResponse) String() string {
 func (*PrefetchResponse) ProtoMessage() {}
 
 func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3193,7 +3257,7 @@ func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchResponse.ProtoReflect.Descriptor instead.
 func (*PrefetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PrefetchResponse) GetTicket() uint64 {
@@ -3235,7 +3299,7 @@ type PrefetchProgress struct {
 
 func (x *PrefetchProgress) Reset() {
 	*x = PrefetchProgress{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3247,7 +3311,7 @@ func (x *PrefetchProgress) String() string {
 func (*PrefetchProgress) ProtoMessage() {}
 
 func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3260,7 +3324,7 @@ func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchProgress.ProtoReflect.Descriptor instead.
 func (*PrefetchProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PrefetchProgress) GetTicket() uint64 {
@@ -3304,7 +3368,7 @@ type CancelRequest struct {
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3316,7 +3380,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3329,7 +3393,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *CancelRequest) GetAttachment() []byte {
@@ -3355,7 +3419,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3367,7 +3431,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3380,7 +3444,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
 }
 
 // Retention is an eviction priority with an optional expiry.
@@ -3401,7 +3465,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3413,7 +3477,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3426,7 +3490,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Retention) GetPriority() uint32 {
@@ -3474,7 +3538,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3486,7 +3550,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3499,7 +3563,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RetainRequest) GetNamespaceId() []byte {
@@ -3541,7 +3605,7 @@ type RetainResponse struct {
 
 func (x *RetainResponse) Reset() {
 	*x = RetainResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3553,7 +3617,7 @@ func (x *RetainResponse) String() string {
 func (*RetainResponse) ProtoMessage() {}
 
 func (x *RetainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3566,7 +3630,7 @@ func (x *RetainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainResponse.ProtoReflect.Descriptor instead.
 func (*RetainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RetainResponse) GetOutcomes() []byte {
@@ -3591,7 +3655,7 @@ type DemoteRequest struct {
 
 func (x *DemoteRequest) Reset() {
 	*x = DemoteRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3603,7 +3667,7 @@ func (x *DemoteRequest) String() string {
 func (*DemoteRequest) ProtoMessage() {}
 
 func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3616,7 +3680,7 @@ func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteRequest.ProtoReflect.Descriptor instead.
 func (*DemoteRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DemoteRequest) GetNamespaceId() []byte {
@@ -3651,7 +3715,7 @@ type DemoteResponse struct {
 
 func (x *DemoteResponse) Reset() {
 	*x = DemoteResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3663,7 +3727,7 @@ func (x *DemoteResponse) String() string {
 func (*DemoteResponse) ProtoMessage() {}
 
 func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3676,7 +3740,7 @@ func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteResponse.ProtoReflect.Descriptor instead.
 func (*DemoteResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DemoteResponse) GetOutcomes() []byte {
@@ -3699,7 +3763,7 @@ type DropRequest struct {
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3711,7 +3775,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3724,7 +3788,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DropRequest) GetNamespaceId() []byte {
@@ -3752,7 +3816,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3764,7 +3828,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3777,7 +3841,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DropResponse) GetOutcomes() []byte {
@@ -3802,7 +3866,7 @@ type PinRequest struct {
 
 func (x *PinRequest) Reset() {
 	*x = PinRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3814,7 +3878,7 @@ func (x *PinRequest) String() string {
 func (*PinRequest) ProtoMessage() {}
 
 func (x *PinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3827,7 +3891,7 @@ func (x *PinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinRequest.ProtoReflect.Descriptor instead.
 func (*PinRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PinRequest) GetNamespaceId() []byte {
@@ -3862,7 +3926,7 @@ type PinResponse struct {
 
 func (x *PinResponse) Reset() {
 	*x = PinResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3874,7 +3938,7 @@ func (x *PinResponse) String() string {
 func (*PinResponse) ProtoMessage() {}
 
 func (x *PinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3887,7 +3951,7 @@ func (x *PinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinResponse.ProtoReflect.Descriptor instead.
 func (*PinResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PinResponse) GetOutcomes() []byte {
@@ -3921,7 +3985,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3933,7 +3997,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3946,7 +4010,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -4014,7 +4078,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4026,7 +4090,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4039,7 +4103,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -4104,7 +4168,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4116,7 +4180,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4129,7 +4193,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -4188,7 +4252,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4200,7 +4264,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4213,7 +4277,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -4274,7 +4338,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4286,7 +4350,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4299,7 +4363,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -4372,7 +4436,7 @@ type WritePagesHeader struct {
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4384,7 +4448,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4397,7 +4461,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -4474,7 +4538,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4486,7 +4550,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4499,7 +4563,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -4528,7 +4592,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4540,7 +4604,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4553,7 +4617,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -4606,7 +4670,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4618,7 +4682,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4631,7 +4695,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -4666,7 +4730,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4678,7 +4742,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4691,7 +4755,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -4705,7 +4769,7 @@ var File_kvtier_v1_pages_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\n" +
-	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\xd6\x03\n" +
+	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\x96\x04\n" +
 	"\rAttachRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12(\n" +
@@ -4717,9 +4781,12 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05abort\x18\b \x01(\v2\x17.kvtier.v1.AbortRequestH\x00R\x05abort\x124\n" +
 	"\alookups\x18\t \x01(\v2\x18.kvtier.v1.LookupReportsH\x00R\alookups\x12A\n" +
 	"\x0eprivate_hashes\x18\n" +
-	" \x01(\v2\x18.kvtier.v1.PrivateHashesH\x00R\rprivateHashesB\t\n" +
+	" \x01(\v2\x18.kvtier.v1.PrivateHashesH\x00R\rprivateHashes\x12>\n" +
+	"\raudit_failure\x18\v \x01(\v2\x17.kvtier.v1.AuditFailureH\x00R\fauditFailureB\t\n" +
 	"\amessage\"\x0f\n" +
-	"\rPrivateHashes\"\xbf\x03\n" +
+	"\rPrivateHashes\"(\n" +
+	"\fAuditFailure\x12\x18\n" +
+	"\astopped\x18\x01 \x01(\bR\astopped\"\xbf\x03\n" +
 	"\x05Hello\x12)\n" +
 	"\x10protocol_version\x18\x01 \x01(\rR\x0fprotocolVersion\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12%\n" +
@@ -5106,7 +5173,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(FetchMode)(0),                    // 0: kvtier.v1.FetchMode
 	(WriteOutcome)(0),                 // 1: kvtier.v1.WriteOutcome
@@ -5114,165 +5181,167 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(ItemOutcome)(0),                  // 3: kvtier.v1.ItemOutcome
 	(*AttachRequest)(nil),             // 4: kvtier.v1.AttachRequest
 	(*PrivateHashes)(nil),             // 5: kvtier.v1.PrivateHashes
-	(*Hello)(nil),                     // 6: kvtier.v1.Hello
-	(*Fence)(nil),                     // 7: kvtier.v1.Fence
-	(*AttachResponse)(nil),            // 8: kvtier.v1.AttachResponse
-	(*Welcome)(nil),                   // 9: kvtier.v1.Welcome
-	(*Purged)(nil),                    // 10: kvtier.v1.Purged
-	(*Arena)(nil),                     // 11: kvtier.v1.Arena
-	(*Revocation)(nil),                // 12: kvtier.v1.Revocation
-	(*Revoked)(nil),                   // 13: kvtier.v1.Revoked
-	(*Stopping)(nil),                  // 14: kvtier.v1.Stopping
-	(*PingRequest)(nil),               // 15: kvtier.v1.PingRequest
-	(*PingResponse)(nil),              // 16: kvtier.v1.PingResponse
-	(*RegisterNamespaceRequest)(nil),  // 17: kvtier.v1.RegisterNamespaceRequest
-	(*RegisterNamespaceResponse)(nil), // 18: kvtier.v1.RegisterNamespaceResponse
-	(*LookupRequest)(nil),             // 19: kvtier.v1.LookupRequest
-	(*LookupResponse)(nil),            // 20: kvtier.v1.LookupResponse
-	(*LookupReports)(nil),             // 21: kvtier.v1.LookupReports
-	(*LookupReport)(nil),              // 22: kvtier.v1.LookupReport
-	(*FetchRequest)(nil),              // 23: kvtier.v1.FetchRequest
-	(*FetchResponse)(nil),             // 24: kvtier.v1.FetchResponse
-	(*MissRange)(nil),                 // 25: kvtier.v1.MissRange
-	(*ListSlotsRequest)(nil),          // 26: kvtier.v1.ListSlotsRequest
-	(*ListSlotsResponse)(nil),         // 27: kvtier.v1.ListSlotsResponse
-	(*ReleaseRequest)(nil),            // 28: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 29: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 30: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 31: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 32: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 33: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 34: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 35: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 36: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 37: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 38: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 39: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 40: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 41: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 42: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 43: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 44: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 45: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 46: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 47: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 48: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 49: kvtier.v1.DropResponse
-	(*PinRequest)(nil),                // 50: kvtier.v1.PinRequest
-	(*PinResponse)(nil),               // 51: kvtier.v1.PinResponse
-	(*ReadPagesRequest)(nil),          // 52: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 53: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 54: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 55: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 56: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 57: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 58: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 59: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 60: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 61: kvtier.v1.RegisterRegionResponse
-	(*EngineInstance)(nil),            // 62: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 63: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 64: google.protobuf.Duration
-	(Tier)(0),                         // 65: kvtier.v1.Tier
-	(*Layout)(nil),                    // 66: kvtier.v1.Layout
-	(Reason)(0),                       // 67: kvtier.v1.Reason
+	(*AuditFailure)(nil),              // 6: kvtier.v1.AuditFailure
+	(*Hello)(nil),                     // 7: kvtier.v1.Hello
+	(*Fence)(nil),                     // 8: kvtier.v1.Fence
+	(*AttachResponse)(nil),            // 9: kvtier.v1.AttachResponse
+	(*Welcome)(nil),                   // 10: kvtier.v1.Welcome
+	(*Purged)(nil),                    // 11: kvtier.v1.Purged
+	(*Arena)(nil),                     // 12: kvtier.v1.Arena
+	(*Revocation)(nil),                // 13: kvtier.v1.Revocation
+	(*Revoked)(nil),                   // 14: kvtier.v1.Revoked
+	(*Stopping)(nil),                  // 15: kvtier.v1.Stopping
+	(*PingRequest)(nil),               // 16: kvtier.v1.PingRequest
+	(*PingResponse)(nil),              // 17: kvtier.v1.PingResponse
+	(*RegisterNamespaceRequest)(nil),  // 18: kvtier.v1.RegisterNamespaceRequest
+	(*RegisterNamespaceResponse)(nil), // 19: kvtier.v1.RegisterNamespaceResponse
+	(*LookupRequest)(nil),             // 20: kvtier.v1.LookupRequest
+	(*LookupResponse)(nil),            // 21: kvtier.v1.LookupResponse
+	(*LookupReports)(nil),             // 22: kvtier.v1.LookupReports
+	(*LookupReport)(nil),              // 23: kvtier.v1.LookupReport
+	(*FetchRequest)(nil),              // 24: kvtier.v1.FetchRequest
+	(*FetchResponse)(nil),             // 25: kvtier.v1.FetchResponse
+	(*MissRange)(nil),                 // 26: kvtier.v1.MissRange
+	(*ListSlotsRequest)(nil),          // 27: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 28: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 29: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 30: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 31: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 32: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 33: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 34: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 35: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 36: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 37: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 38: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 39: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 40: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 41: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 42: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 43: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 44: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 45: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 46: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 47: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 48: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 49: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 50: kvtier.v1.DropResponse
+	(*PinRequest)(nil),                // 51: kvtier.v1.PinRequest
+	(*PinResponse)(nil),               // 52: kvtier.v1.PinResponse
+	(*ReadPagesRequest)(nil),          // 53: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 54: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 55: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 56: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 57: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 58: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 59: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 60: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 61: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 62: kvtier.v1.RegisterRegionResponse
+	(*EngineInstance)(nil),            // 63: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 64: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 65: google.protobuf.Duration
+	(Tier)(0),                         // 66: kvtier.v1.Tier
+	(*Layout)(nil),                    // 67: kvtier.v1.Layout
+	(Reason)(0),                       // 68: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
-	6,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
-	23, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
-	28, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	30, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
-	13, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	36, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	21, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
+	7,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
+	24, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
+	29, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	31, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	14, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
+	37, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	22, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
 	5,  // 7: kvtier.v1.AttachRequest.private_hashes:type_name -> kvtier.v1.PrivateHashes
-	62, // 8: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	9,  // 9: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	24, // 10: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	29, // 11: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	31, // 12: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	63, // 13: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	12, // 14: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	40, // 15: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	14, // 16: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	37, // 17: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	10, // 18: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
-	11, // 19: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	64, // 20: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	65, // 21: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	64, // 22: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	66, // 23: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	0,  // 24: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	22, // 25: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
-	19, // 26: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
-	0,  // 27: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	65, // 28: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	64, // 29: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	64, // 30: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	25, // 31: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	64, // 32: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	67, // 33: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	64, // 34: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	64, // 35: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	64, // 36: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	64, // 37: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	43, // 38: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	7,  // 39: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	65, // 40: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	64, // 41: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	67, // 42: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	64, // 43: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	43, // 44: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	2,  // 45: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
-	65, // 46: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	64, // 47: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 48: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	54, // 49: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	55, // 50: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	25, // 51: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	57, // 52: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	55, // 53: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	43, // 54: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	60, // 55: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	4,  // 56: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	15, // 57: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	17, // 58: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	19, // 59: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	26, // 60: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	32, // 61: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	34, // 62: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	36, // 63: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	38, // 64: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	41, // 65: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	44, // 66: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	46, // 67: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	48, // 68: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	50, // 69: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	52, // 70: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	56, // 71: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	59, // 72: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	8,  // 73: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	16, // 74: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	18, // 75: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	20, // 76: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	27, // 77: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	33, // 78: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	35, // 79: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	37, // 80: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	39, // 81: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	42, // 82: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	45, // 83: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	47, // 84: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	49, // 85: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	51, // 86: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	53, // 87: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	58, // 88: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	61, // 89: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	73, // [73:90] is the sub-list for method output_type
-	56, // [56:73] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	6,  // 8: kvtier.v1.AttachRequest.audit_failure:type_name -> kvtier.v1.AuditFailure
+	63, // 9: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	10, // 10: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	25, // 11: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	30, // 12: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	32, // 13: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	64, // 14: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	13, // 15: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	41, // 16: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	15, // 17: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	38, // 18: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	11, // 19: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
+	12, // 20: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	65, // 21: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	66, // 22: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	65, // 23: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	67, // 24: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	0,  // 25: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	23, // 26: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
+	20, // 27: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
+	0,  // 28: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	66, // 29: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	65, // 30: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	65, // 31: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	26, // 32: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	65, // 33: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	68, // 34: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	65, // 35: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	65, // 36: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	65, // 37: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	65, // 38: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	44, // 39: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	8,  // 40: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	66, // 41: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	65, // 42: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	68, // 43: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	65, // 44: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	44, // 45: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	2,  // 46: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
+	66, // 47: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	65, // 48: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	0,  // 49: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	55, // 50: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	56, // 51: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	26, // 52: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	58, // 53: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	56, // 54: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	44, // 55: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	61, // 56: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	4,  // 57: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	16, // 58: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	18, // 59: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	20, // 60: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	27, // 61: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	33, // 62: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	35, // 63: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	37, // 64: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	39, // 65: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	42, // 66: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	45, // 67: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	47, // 68: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	49, // 69: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	51, // 70: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	53, // 71: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	57, // 72: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	60, // 73: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	9,  // 74: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	17, // 75: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	19, // 76: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	21, // 77: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	28, // 78: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	34, // 79: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	36, // 80: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	38, // 81: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	40, // 82: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	43, // 83: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	46, // 84: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	48, // 85: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	50, // 86: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	52, // 87: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	54, // 88: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	59, // 89: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	62, // 90: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	74, // [74:91] is the sub-list for method output_type
+	57, // [57:74] is the sub-list for method input_type
+	57, // [57:57] is the sub-list for extension type_name
+	57, // [57:57] is the sub-list for extension extendee
+	0,  // [0:57] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -5290,8 +5359,9 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachRequest_Abort)(nil),
 		(*AttachRequest_Lookups)(nil),
 		(*AttachRequest_PrivateHashes)(nil),
+		(*AttachRequest_AuditFailure)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[4].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[5].OneofWrappers = []any{
 		(*AttachResponse_Welcome)(nil),
 		(*AttachResponse_Fetch)(nil),
 		(*AttachResponse_Release)(nil),
@@ -5303,23 +5373,23 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Abort)(nil),
 		(*AttachResponse_Purged)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[28].OneofWrappers = []any{}
-	file_kvtier_v1_pages_proto_msgTypes[49].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[29].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[50].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[52].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[53].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[53].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[54].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   58,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

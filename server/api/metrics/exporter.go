@@ -207,6 +207,9 @@ var (
 	misconfigured = newFamily("cache_misconfigured",
 		"1 while kvtier status warns that a model does not benefit from the cache. cause is the likely reason.",
 		"tenant", "model", "cause")
+	failedAudits = newFamily("cache_failed_audits",
+		"Engines whose audits found wrong pages, by action: stopped or reported. kvtier status gives the remedy.",
+		"tenant", "action")
 )
 
 // collectHealth exports the node's identity, state and findings.
@@ -226,6 +229,19 @@ func (m *Monitor) collectHealth(emit emitFunc) {
 
 	for _, f := range m.Findings() {
 		emit(misconfigured, 1, f.Tenant, f.Model, f.Cause)
+	}
+
+	type labels struct{ tenant, action string }
+	engines := map[labels]float64{}
+	for _, f := range m.Attachments.FailedAudits() {
+		action := "reported"
+		if f.Stopped {
+			action = "stopped"
+		}
+		engines[labels{f.Tenant, action}]++
+	}
+	for l, count := range engines {
+		emit(failedAudits, count, l.tenant, l.action)
 	}
 }
 

@@ -55,8 +55,12 @@ func (m *Monitor) Tick(now time.Time) {
 	}
 }
 
-// Warnings returns the findings as text, and a warning for each tenant that has too many models.
+// Warnings returns the failed audits and the findings as text, and a warning for each tenant that has
+// too many models.
 func (m *Monitor) Warnings() (warnings []string) {
+	for _, failed := range m.Attachments.FailedAudits() {
+		warnings = append(warnings, failed.String())
+	}
 	for _, finding := range m.Findings() {
 		warnings = append(warnings, finding.String())
 	}

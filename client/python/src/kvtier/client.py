@@ -379,7 +379,18 @@ class Client:
         Call it when a weight update changes their salt. Routers' token queries then report an error
         for the engine. It never waits or fails, and lasts until the client is closed.
         """
-        self._reconnector.declare_private_hashes()
+        self._reconnector.declare(pb.AttachRequest(private_hashes=pb.PrivateHashes()))
+
+    def declare_audit_failure(self, stopped: bool) -> None:
+        """Tell the node that stored pages differ from what this engine computes.
+
+        `kvtier status` and the node's metrics then report it until the client is closed. It never
+        waits or fails. A remote client sends nothing.
+
+        Args:
+            stopped: The engine no longer loads or saves.
+        """
+        self._reconnector.declare(pb.AttachRequest(audit_failure=pb.AuditFailure(stopped=stopped)))
 
     def sibling_sizes(self, ns: Namespace) -> tuple[tuple[int, ...], tuple[bytes, int]]:
         """Ask the node for the tensor-parallel sizes of a namespace's siblings in the cluster.

@@ -81,6 +81,14 @@ groups:
           summary: "Model {{ $labels.model }} of tenant {{ $labels.tenant }} gets no benefit from the cache: {{ $labels.cause }}."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierenginemisconfigured
 
+      - alert: KvtierAuditFailed
+        expr: kvtier_cache_failed_audits > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "An engine of tenant {{ $labels.tenant }} on {{ $labels.instance }} found wrong pages and {{ $labels.action }}: check the model's weights, purge it and restart its engines."
+          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditfailed
+
       - alert: KvtierStoredBlocksMiss
         expr: |-
           sum by (job, instance) (rate(kvtier_cache_missed_tokens_total{reason!~"not_found|in_flight|part_missing"}[5m]))

@@ -40,12 +40,16 @@ class Load:
         counts: Increments of the connector's counters.
     """
 
-    def __init__(self, job: LoadJob, shards: Sequence[Shard], writable: Any) -> None:
+    def __init__(
+        self, job: LoadJob, targets: Mapping[Shard, Blocks], writable: Any, report: Callable[[Load], None]
+    ) -> None:
         self.job = job
+        self.targets = targets  # what the job's block IDs refer to
+        self.report = report
         self.writable = writable  # device event after which the blocks may be written
         self.deadline = time.monotonic() + job.timeout
         ids = job.virtual_blocks if job.mapping_id else job.blocks
-        self.missing = {shard: np.array(ids[shard.group], np.int64) for shard in shards}
+        self.missing = {shard: np.array(ids[shard.group], np.int64) for shard in targets}
         self.pages: list[tuple[Int64Array, Int64Array]] = []
         self.lease: Lease | None = None
         self.counts: list[tuple[str, float]] = []
@@ -96,9 +100,18 @@ class Loader:
         self._resident_threads = start_pool(len(copiers), "kvtier-load")
         self._waiting_threads = start_pool(_WAITING_THREADS, "kvtier-fetch")
 
-    def submit(self, job: LoadJob, writable: Any) -> None:
-        """Queue a job without blocking. Copying waits for `writable`, a device event."""
-        load = Load(job, list(self._shards), writable)
+    def submit(
+        self,
+        job: LoadJob,
+        writable: Any,
+        targets: Mapping[Shard, Blocks] | None = None,
+        report: Callable[[Load], None] | None = None,
+    ) -> None:
+        """Queue a job without blocking. Copying waits for `writable`, a device event.
+
+        targets and report replace the engine's blocks and the loader's callback for this job.
+        """
+        load = Load(job, targets or self._shards, writable, report or self._report)
         if not job.mapping_id:
             self._resident_threads.submit(self._run, self._copy_resident, load)
         elif job.in_memory and self._in_place_tier is Tier.RAM:
@@ -113,7 +126,7 @@ class Loader:
                 return
         except Exception as e:  # the engine must always learn that the load has finished
             log_failure("reading in place" if load.job.mapping_id else "load", e)
-        self._report(load)
+        load.report(load)
 
     def _copy_resident(self, load: Load) -> bool:
         """Copy what the node can serve without waiting, and pass the load on if that is not all."""
@@ -175,7 +188,7 @@ class Loader:
             pages = {shard: self._locate_pages(load, shard, row, lease) for shard in shards}
             for shard, (rows, addresses) in pages.items():
                 if len(rows):
-                    copier.load(self._shards[shard], load.missing[shard][rows], addresses, on_device=tier is Tier.HBM)
+                    copier.load(load.targets[shard], load.missing[shard][rows], addresses, on_device=tier is Tier.HBM)
         finally:
             self._idle_copiers.put(copier)
             lease.release(device_idle=True)  # raises LostError if a slot was reused during the copy
@@ -201,7 +214,7 @@ class Loader:
         copier = self._idle_copiers.get()
         try:
             for part, heads in slices.items() if len(ids) else ():
-                copier.load_heads(self._shards[shard], ids, lease.addresses(part)[: len(ids)], heads)
+                copier.load_heads(load.targets[shard], ids, lease.addresses(part)[: len(ids)], heads)
         finally:
             self._idle_copiers.put(copier)
             lease.release(device_idle=True)  # raises LostError if a slot was reused during the copy

@@ -59,7 +59,7 @@ class Reconnector:
         self._connecting: Connection | None = None  # still being set up
         self._last_error: KvtierError = UnavailableError("not attached yet")
         self._closing = threading.Event()
-        self._has_private_hashes = False
+        self._declared: dict[str, pb.AttachRequest] = {}  # by kind; repeated on every connection
         self._thread: threading.Thread | None = None
 
     @shielded
@@ -157,19 +157,21 @@ class Reconnector:
             if error is not None:  # set before conn, because connection() reads both without the lock
                 self._last_error = _unavailable(error)
             self.conn = conn
-            self._send_private_hashes_locked()
+            for request in self._declared.values():
+                self._send_locked(request)
             self._changed.notify_all()
 
-    def declare_private_hashes(self) -> None:
-        """Send PrivateHashes on the current connection and on all later ones."""
+    def declare(self, request: pb.AttachRequest) -> None:
+        """Send a message on the current connection and on all later ones. It replaces one of the same kind."""
+        kind = str(request.WhichOneof("message"))
         with self._changed:
-            if not self._has_private_hashes:
-                self._has_private_hashes = True
-                self._send_private_hashes_locked()
+            if self._declared.get(kind) != request:
+                self._declared[kind] = request
+                self._send_locked(request)
 
-    def _send_private_hashes_locked(self) -> None:
-        if self._has_private_hashes and self.conn is not None and not self.conn.streamed:
-            self.conn.mux.send(pb.AttachRequest(private_hashes=pb.PrivateHashes()), want_response=False)
+    def _send_locked(self, request: pb.AttachRequest) -> None:
+        if self.conn is not None and not self.conn.streamed:
+            self.conn.mux.send(request, want_response=False)
 
     def _notify(self) -> None:
         with self._changed:

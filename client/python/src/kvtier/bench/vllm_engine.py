@@ -127,6 +127,7 @@ def _serve(pipe: Connection, model: str, tokens: int, socket: str) -> None:
             "kvtier.endpoint": f"unix://{socket}",
             "kvtier.stall_timeout": 2,
             "kvtier.load_mode": "in_place",
+            "kvtier.audit": "off",  # the first hits would be a block short
         },
     }
     llm = LLM(

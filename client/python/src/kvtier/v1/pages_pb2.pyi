@@ -78,7 +78,7 @@ ITEM_OUTCOME_REJECTED: ItemOutcome
 ITEM_OUTCOME_MISSING: ItemOutcome
 
 class AttachRequest(_message.Message):
-    __slots__ = ("request_id", "hello", "fetch", "release", "renew", "revoked", "abort", "lookups", "private_hashes")
+    __slots__ = ("request_id", "hello", "fetch", "release", "renew", "revoked", "abort", "lookups", "private_hashes", "audit_failure")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     FETCH_FIELD_NUMBER: _ClassVar[int]
@@ -88,6 +88,7 @@ class AttachRequest(_message.Message):
     ABORT_FIELD_NUMBER: _ClassVar[int]
     LOOKUPS_FIELD_NUMBER: _ClassVar[int]
     PRIVATE_HASHES_FIELD_NUMBER: _ClassVar[int]
+    AUDIT_FAILURE_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     hello: Hello
     fetch: FetchRequest
@@ -97,11 +98,18 @@ class AttachRequest(_message.Message):
     abort: AbortRequest
     lookups: LookupReports
     private_hashes: PrivateHashes
-    def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ..., lookups: _Optional[_Union[LookupReports, _Mapping]] = ..., private_hashes: _Optional[_Union[PrivateHashes, _Mapping]] = ...) -> None: ...
+    audit_failure: AuditFailure
+    def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ..., lookups: _Optional[_Union[LookupReports, _Mapping]] = ..., private_hashes: _Optional[_Union[PrivateHashes, _Mapping]] = ..., audit_failure: _Optional[_Union[AuditFailure, _Mapping]] = ...) -> None: ...
 
 class PrivateHashes(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class AuditFailure(_message.Message):
+    __slots__ = ("stopped",)
+    STOPPED_FIELD_NUMBER: _ClassVar[int]
+    stopped: bool
+    def __init__(self, stopped: bool = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "presence", "fences", "device", "instance")

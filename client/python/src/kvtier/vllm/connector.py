@@ -135,7 +135,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         # vLLM's sleep mode resets, then unmaps the KV cache. An engine that runs in the caller's
         # process does not wait for pending saves before that, so wait for them here.
         for worker in _workers_in_process:
-            worker.saver.wait_for_jobs()
+            worker.wait_for_jobs()
         self.scheduler.reset()
         return True
 
@@ -170,7 +170,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
 
     def unregister_kv_caches(self) -> None:
         """Finish the saves, because sleep mode is about to unmap their blocks."""
-        self.worker.saver.wait_for_jobs()
+        self.worker.wait_for_jobs()
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         self.worker.start_loads(self._get_connector_metadata())

@@ -153,6 +153,11 @@ class Matcher:
         found = self._peek(hashes(), 0, counted=False) if self._siblings[1] else None
         return found.usable_blocks if isinstance(found, MixedPrefix) else 0
 
+    def has_prefix(self, match: Match, end: int) -> bool:
+        """Return whether the index shows that a match's first `end` blocks can be loaded. Never asks the node."""
+        found = self._peek(match.block_hashes[:end], match.first, counted=False)
+        return found is not None and match.first + found.usable_blocks == end
+
     def poll(self, match: Match) -> bool:
         """Advance a match that has no result, and return whether it now has one. A failure makes it a miss."""
         now = time.monotonic()

@@ -23,6 +23,7 @@ class WorkerInfo:
     max_virtual_blocks: int  # 0 if it cannot read in place
     problem: str = ""  # why it cannot use the cache, on an untested release
     connectors: tuple[str, ...] = ()  # the names of all of the engine's connectors
+    audit_obstacle: str = ""  # why it cannot compare pages
 
 
 @dataclass
@@ -33,6 +34,7 @@ class StepPlan(base.KVConnectorMetadata):  # type: ignore[misc]
     layout: Layout | None = None  # sent once, before or with the first job
     loads: list[LoadJob] = field(default_factory=list)
     saves: list[SaveJob] = field(default_factory=list)
+    audits: list[LoadJob] = field(default_factory=list)  # pages to compare with blocks that this step completes
     freed_mappings: list[int] = field(default_factory=list)  # no request reads these any more
 
 
@@ -45,6 +47,7 @@ class StepReport(base.KVConnectorWorkerMetadata):  # type: ignore[misc]
     short_loads: list[tuple[str, int]] = field(default_factory=list)  # request, and blocks before the missing one
     mapped: list[tuple[str, bool]] = field(default_factory=list)  # request, and whether its pages were mapped
     revoked_mappings: list[int] = field(default_factory=list)  # their leases were revoked or disconnected
+    audits: list[tuple[str, float | None]] = field(default_factory=list)  # request, and relative error if compared
     counts: list[tuple[str, float]] = field(default_factory=list)  # increments of metrics.COUNTERS
 
     def __bool__(self) -> bool:

@@ -25,6 +25,10 @@ COUNTERS = {
     "failed_fetches": "Lookups that became misses because the node was unavailable or slow.",
     "failed_loads": "Loads that a worker could not complete.",
     "failed_handovers": "Prefill handovers that did not arrive completely.",
+    "audits": "Stored pages that were compared with a block that vLLM computed.",
+    "audit_mismatches": "Audits that found a relative error above 0.1, or NaN.",
+    "audit_tokens": "Stored tokens that vLLM computed for audits instead of loading them.",
+    "skipped_audits": "Audits that ended without a comparison, for example after an abort or an eviction.",
 }
 GAUGES = {
     "attached": "1 if the scheduler is connected to a responsive kvtier node.",
@@ -33,6 +37,10 @@ GAUGES = {
     "borrowed_blocks": "Blocks that are read in place from kvtier's memory.",
     "prefill_tokens_per_second": "Prefill rate of one request, from which load timeouts are derived.",
     "pending_saves": "Saves that the workers have not finished.",
+    "auditing": "1 if hits are audited; 0 if audits are off or the KV cache layout cannot be compared.",
+    "audit_max_error": "The largest relative error that an audit has found.",
+    "audit_failed": "1 after mismatches on three pages: check the weights, purge the model and restart its engines.",
+    "audit_stopped": "1 if the engine no longer loads or saves for that reason; see audit_failed.",
 }
 
 

@@ -141,6 +141,10 @@ class HashSalts:
         elif not self.is_private and self.base != previous:
             log.info("sharing pages with the engines that have %s weights", "the same new" if self.base else "original")
 
+    def is_shared(self, salt: bytes) -> bool:
+        """Return whether a current result of `for_request` names the weights, instead of being private."""
+        return not salt.startswith(self._private)
+
     def clear_blocks(self) -> None:
         """Note that the prefix cache is empty. Call `set_weights` before it is used again."""
         self._blocks.digests.clear()

@@ -19,6 +19,7 @@ from kvtier._integration.sessions import SessionParams, SessionTracker, low_valu
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.types import EngineInstance, Tier
 from kvtier.vllm import compat, handover, hints, identity
+from kvtier.vllm.audit import Audit, Auditor
 from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.inplace.virtual_blocks import VirtualBlockPool
 from kvtier.vllm.layout import layout_builder, stored_groups
@@ -48,6 +49,7 @@ class _Request:
     has_params: bool = False  # see _apply_params
     prefetched: bool = False
     match: Match | None = None  # until vLLM allocates blocks
+    audit: Audit | None = None  # proposed for the match
     matched_at: float = 0.0  # monotonic time at which the latest match got its result
     rematches: int = 0
     num_cached_blocks: int = 0  # in vLLM's own cache, as of the last match_tokens call
@@ -71,6 +73,7 @@ class _Load:
     tiers: tuple[Tier, ...]  # where the job's blocks were when they were matched
     blocks: int  # of the job, before the first one that some worker could not load
     started: float
+    audited: int  # stored blocks after the job's, which vLLM computes for an audit
     mapped: list[bool] = field(default_factory=list)  # the workers' results so far, if the job is a mapping
 
 
@@ -106,7 +109,7 @@ class Scheduler:
         parallel = vllm_config.parallel_config
         self._worker_count = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
         self._workers: list[WorkerInfo] = []
-        self._disabled = False  # the workers' KV caches cannot be stored
+        self._disabled = False  # the workers' KV caches cannot be stored, or audits have found wrong pages
 
         instance = None
         if settings.engine_url:
@@ -142,6 +145,9 @@ class Scheduler:
             self.metrics,
             self.event_publisher,
             self.link.client.latest_purge,
+        )
+        self._auditor = Auditor(
+            vllm_config, settings.audit, self._groups, self._block_tokens, manager, self.link.client, self.metrics
         )
         self._virtual_blocks = VirtualBlockPool(manager)
         self._drop_backlogs_on_reset()
@@ -261,6 +267,7 @@ class Scheduler:
         self._weights.identify(request)
         self._update_salt(tracked)
         first = tracked.num_cached_blocks = computed // self._block_tokens
+        tracked.audit = None
 
         # Start over if vLLM has evicted blocks that the match assumed to be cached. The node
         # evicts too, so a request that waits long for admission is matched again.
@@ -286,7 +293,12 @@ class Scheduler:
                 return None
             tracked.matched_at = now
             tracked.handover = None
-        return max(tracked.match.end - first, 0) * self._block_tokens
+
+        # Pages under a private salt may mix several weights, as vLLM's own cache then does.
+        if not tracked.has_stale_blocks and self._weights.is_shared(tracked.save_state.salt):
+            tracked.audit = self._auditor.propose(tracked.save_state, tracked.match, first, self._matcher.has_prefix)
+        end = tracked.match.end if tracked.audit is None else tracked.audit.first
+        return max(end - first, 0) * self._block_tokens
 
     def _must_yield(self, tracked: _Request) -> bool:
         """Return whether a request whose load has failed must let other loaded requests run first.
@@ -312,9 +324,13 @@ class Scheduler:
         tracked.computed_tokens = 0
         tracked.has_stale_blocks &= request.num_computed_tokens > 0
         match, tracked.match = tracked.match, None
-        self._report_engine_hit(tracked, loads=external_tokens > 0)
+        audited = self._begin_audit(tracked, match, external_tokens) if match is not None else 0
+        self._report_engine_hit(tracked, loads=external_tokens + audited > 0)
         if not external_tokens:
             self._skip_saves_of_other_sizes(tracked)
+            if audited and not tracked.has_stale_blocks:  # it counts as stored, as in _on_load_finished
+                end = tracked.num_cached_blocks + audited
+                self._saves.on_loaded(tracked.save_state, tracked.save_state.hashes(0, end), end)
             return
 
         assert match is not None
@@ -344,9 +360,19 @@ class Scheduler:
             job.mapping_id, job.virtual_blocks = self._virtual_blocks.reserve(request.request_id, first, end)
 
         self._plan.loads.append(job)
-        self._loads[request.request_id] = _Load(tracked, job, match.block_hashes, tiers, end - first, time.monotonic())
+        load = _Load(tracked, job, match.block_hashes, tiers, end - first, time.monotonic(), audited)
+        self._loads[request.request_id] = load
         tracked.loads += 1
         tracked.has_unused_load = True
+
+    def _begin_audit(self, tracked: _Request, match: Match, external_tokens: int) -> int:
+        """Begin the proposed audit if vLLM has accepted the blocks before it, and return its length in blocks."""
+        audit, tracked.audit = tracked.audit, None
+        if audit is not None and external_tokens != (audit.first - tracked.num_cached_blocks) * self._block_tokens:
+            audit = None
+        if audit is not None or external_tokens:
+            self._auditor.on_hit(tracked.save_state, match, audit)
+        return len(audit.hashes) if audit is not None else 0
 
     def _report_engine_hit(self, tracked: _Request, loads: bool) -> None:
         """Refresh the node's copy of the prefix in vLLM's own cache, unless the request's saves will offer it."""
@@ -402,6 +428,8 @@ class Scheduler:
         if tracked.save_state.salt is not None and not tracked.has_stale_blocks:
             # Events do not announce resharded blocks, because their removal would go unnoticed.
             end = load.job.first + loaded_blocks
+            if loaded_blocks == len(load.job.hashes):
+                end += load.audited  # saving the computed block could make the audit compare it with itself
             self._saves.on_loaded(tracked.save_state, load.hashes[:end], end if load.job.sources else load.job.first)
 
     def _record_prefill(self, tracked: _Request) -> None:
@@ -417,6 +445,7 @@ class Scheduler:
         tracked = self._requests.pop(request.request_id)
         self._queued.pop(request.request_id, None)
         tracked.has_unused_load = False  # no request may keep yielding to it
+        self._auditor.cancel(request.request_id)
         self._record_prefill(tracked)
         if self._may_save(tracked):
             # vLLM's count includes unfinished loads, and computed_tokens includes rejected
@@ -504,6 +533,8 @@ class Scheduler:
 
             tracked.has_unused_load = False
             tracked.computed_tokens = request.num_computed_tokens + tokens
+            if (audit := self._auditor.on_scheduled(tracked.save_state, tokens)) is not None:
+                self._plan.audits.append(audit)
             if self._may_save(tracked):
                 self._saves.save_blocks(tracked.save_state, tracked.computed_tokens)
                 saving.append(tracked)
@@ -556,12 +587,30 @@ class Scheduler:
                     output.finished_recving = {request_id, *(output.finished_recving or ())}  # vLLM reads it next
             for mapping_id in report.revoked_mappings:
                 self._virtual_blocks.evict_from_prefix_cache(mapping_id)
+            for request_id, error in report.audits:
+                if self._auditor.on_report(request_id, error):
+                    self._stop_after_audits()
             for counter, amount in report.counts:
                 self.metrics.add(counter, amount)
 
         for request_id in output.finished_recving or ():
             if (load := self._loads.pop(request_id, None)) is not None:  # else it is another connector's
                 self._on_load_finished(load, request_id in output.failed_recving)
+
+    def _disable(self) -> None:
+        """Make all requests bypass the cache from now on."""
+        self._disabled = True
+        self._queued.clear()
+        for tracked in self._requests.values():
+            tracked.save_state.salt = None
+
+    def _stop_after_audits(self) -> None:
+        """Stop loading and saving, and keep new requests from finding loaded blocks in vLLM's own cache."""
+        self._disable()
+        self._saves.reset()
+        self._manager.block_pool.evict_blocks(set(range(len(self._manager.block_pool.blocks))))
+        if self.event_publisher is not None:
+            self.event_publisher.clear()
 
     def _add_worker(self, worker: WorkerInfo) -> None:
         """Record a worker's description. Once all workers have reported, build the layout."""
@@ -575,9 +624,7 @@ class Scheduler:
             layout = self._build_layout([shard for info in self._workers for shard in info.shards])
         except IncompatibleError as e:  # the engine is already serving
             run_without_cache(str(e), fatal=False)
-            self._disabled = True
-            for tracked in self._requests.values():
-                tracked.save_state.salt = None
+            self._disable()
             return
 
         self.link.layout = self._plan.layout = layout
@@ -586,12 +633,14 @@ class Scheduler:
         log.info("caching %s in blocks of %d tokens and %d parts", layout.model, self._block_tokens, len(layout.parts))
         if layout.reshard_obstacle:
             log.info("engines of other tensor-parallel sizes share no pages, because %s", layout.reshard_obstacle)
+        self._auditor.start([info.audit_obstacle for info in self._workers])
 
     def needs_step(self) -> bool:
         """Return whether an idle engine must step to exchange messages with its workers."""
         has_events = self.event_publisher is not None and self.event_publisher.pending()
         is_starting = self.link.layout is None and not self._disabled
-        return is_starting or len(self._saves) > 0 or has_events or self._virtual_blocks.has_unused()
+        awaits_workers = len(self._saves) > 0 or self._auditor.awaits_workers
+        return is_starting or awaits_workers or has_events or self._virtual_blocks.has_unused()
 
     def will_free_blocks(self) -> bool:
         """Return whether waiting for saves frees blocks, so that vLLM need not preempt a request."""

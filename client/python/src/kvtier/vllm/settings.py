@@ -21,6 +21,7 @@ class Settings:
     max_borrowed_bytes: int  # per worker
     register_memory: bool
     reshard: bool
+    audit: str
     allow_untested_version: bool
     fail_on_untested_version: bool
     engine_url: str  # empty if the engine does not register for routing
@@ -42,6 +43,7 @@ class Settings:
             max_borrowed_bytes=int(options.number("max_borrowed_bytes", 4 << 30)),
             register_memory=options.choice("register_memory", (True, False)),
             reshard=options.choice("reshard", (True, False)),
+            audit=options.choice("audit", ("enforce", "report", "off")),
             allow_untested_version=options.choice("allow_untested_version", (False, True)),
             fail_on_untested_version=options.choice("fail_on_untested_version", (False, True)),
             engine_url=options.engine_url(),

@@ -134,6 +134,10 @@ class WeightTracker:
         """Whether the engine shares no pages."""
         return self._salts.is_private
 
+    def is_shared(self, salt: bytes) -> bool:
+        """Return whether a current result of `salt` names the weights, instead of being private."""
+        return self._salts.is_shared(salt)
+
     def is_identified(self, request: Any) -> bool:
         """Return whether `salt` is up to date for a request that is not running."""
         lora = request.lora_request

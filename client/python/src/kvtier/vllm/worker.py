@@ -23,6 +23,7 @@ from kvtier.errors import IncompatibleError, InvalidError, KvtierError
 from kvtier.lease import Lease
 from kvtier.types import Tier
 from kvtier.vllm import release
+from kvtier.vllm.compare import Comparer
 from kvtier.vllm.inplace import support
 from kvtier.vllm.inplace.table import PageTable
 from kvtier.vllm.layout import Group, WorkerShard
@@ -143,6 +144,8 @@ class Worker:
             device_kind="host" if self._device.type == "cpu" else self._device.type,
             in_place_tier=self._in_place_tier,
         )
+        described = {shard: self._shards[shard] for shard in self._described}
+        self.comparer = Comparer(vllm_config, groups, described, caches, self._loader, self._report_audit)
         self._short_loads: dict[str, int] = {}  # by request, the ID of the first missing block
         self._short_loads_reported: set[str] = set()  # vLLM knows their missing blocks
 
@@ -176,10 +179,10 @@ class Worker:
 
     def start_loads(self, plan: StepPlan) -> None:
         """Begin a step: apply the scheduler's plan and queue its loads."""
-        self.finish_step()  # with speculative decoding, vLLM skips wait_for_save on early pipeline stages
+        self.finish_step(late=True)  # with speculative decoding, vLLM skips wait_for_save on early pipeline stages
         self._plan = plan
         if plan.describe:
-            info = WorkerInfo(self._described, self._max_virtual_blocks(), self._problem, self._connectors)
+            info = WorkerInfo(self._described, self._max_virtual_blocks(), self._problem, self._connectors, self.comparer.obstacle)
             self._reports.put(StepReport(workers=[info]))
         if plan.layout is not None:
             self.link.layout = plan.layout
@@ -200,11 +203,11 @@ class Worker:
                 return min(self._table.capacity, pool.max_extents * (pool.extent_bytes // slot_bytes))
         return self._table.capacity
 
-    def finish_step(self) -> None:
-        """Queue the step's saves and remove the mappings that the scheduler has freed. Idempotent.
+    def finish_step(self, late: bool = False) -> None:
+        """Queue the step's saves and audits, and remove the mappings that the scheduler has freed. Idempotent.
 
         Called once the step's computation is queued on the device. It also reports the mappings
-        whose leases have ended.
+        whose leases have ended. late means that the next step has begun.
         """
         plan = self._plan
         self._plan = None
@@ -215,6 +218,12 @@ class Worker:
             computed = blocks.record_event(self._device)
             for job in plan.saves:
                 self.saver.submit(job, computed)
+
+        for audit in plan.audits:
+            if late:  # an audit holds no reference, so vLLM may have reused its block
+                self._report_audit(audit.request, None)
+            else:
+                self.comparer.submit(audit)
 
         if self._table is not None:
             if revoked := self._table.check_leases():
@@ -276,6 +285,9 @@ class Worker:
     def _report_save(self, job_id: int, failed_mask: int, written_bytes: int) -> None:
         self._reports.put(StepReport(saves=[(job_id, failed_mask)], counts=[("saved_bytes", written_bytes)]))
 
+    def _report_audit(self, request: str, error: float | None) -> None:
+        self._reports.put(StepReport(audits=[(request, error)]))
+
     def _count_buffered(self, size: int) -> None:
         self._reports.put(StepReport(counts=[("buffered_bytes", size)]))
 
@@ -286,7 +298,13 @@ class Worker:
             report = report.aggregate(self._reports.get())
         return report or None
 
+    def wait_for_jobs(self) -> None:
+        """Wait for the saves and audits so far, which use memory that sleep mode unmaps."""
+        self.saver.wait_for_jobs()
+        self.comparer.wait_for_jobs()
+
     def close(self) -> None:
+        self.comparer.close()
         self._loader.close()
         self.saver.close()
         if self._table is not None:

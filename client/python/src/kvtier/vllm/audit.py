@@ -1,0 +1,271 @@
+"""Chooses the hits to audit, and judges the results.
+
+A checksum cannot see a wrong layout, a missed stream wait or wrong weights. So an audited hit loads
+one block fewer, vLLM computes that block, and each worker compares it with the stored page (see
+`compare`). Its deeper layers depend on the whole loaded prefix.
+
+If the groups' block sizes differ, the audited "block" is the shortest run of hash blocks that is whole
+in every group.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from kvtier._integration.jobs import LoadJob
+from kvtier._integration.logs import log_failure
+from kvtier.client import Client
+from kvtier.vllm import identity
+from kvtier.vllm.layout import Group
+from kvtier.vllm.matcher import Match, MixedPrefix
+from kvtier.vllm.metrics import Metrics
+from kvtier.vllm.saves import RequestSaveState
+
+log = logging.getLogger("kvtier")
+
+FIRST_PAGES = 8  # audited in each namespace before sampling begins, and again after a mismatch
+SAMPLE_INTERVAL = 16  # hits per audit, at least
+MAX_TOKENS_PER_HIT = 8  # on average; larger blocks are sampled less often
+MAX_ERROR = 0.1  # relative; rounding to bf16 stays well below it
+MAX_GPU_ERROR = 1.0  # the noise of GPUs is unmeasured, but unrelated values differ by about 1.4
+MISMATCH_LIMIT = 3  # distinct pages
+
+_MAX_RUNNING = 8
+_MAX_SAMPLERS = 1024
+_FETCH_TIMEOUT = 10.0  # seconds; no request waits for it
+_REMEDY = (
+    "check that all engines of this model have the same weights, then run `kvtier purge --model` and restart "
+    "them; see KvtierAuditFailed in docs/runbooks/alerts.md"
+)
+
+
+@dataclass
+class _Sampler:
+    """Counts the hits of one namespace and hash salt."""
+
+    first_pages: set[bytes] = field(default_factory=set)  # audited so far, up to FIRST_PAGES
+    unaudited_hits: int = 0  # since the last audit
+
+
+@dataclass(eq=False)
+class Audit:
+    """The last block of a hit, which vLLM computes although it is stored."""
+
+    first: int  # index of hashes[0] in the request's block hashes
+    hashes: list[bytes]
+    sources: tuple[int, ...]  # as in LoadJob
+    salt: bytes | None  # of the request when it was matched
+    next_token: int  # where the request's next step must begin
+    errors: list[float | None] = field(default_factory=list)  # by worker; None if it compared nothing
+
+    @property
+    def end(self) -> int:
+        return self.first + len(self.hashes)
+
+
+def report_only_reason(vllm_config: Any, mode: str) -> str:
+    """Return why mismatches must not stop the cache, or "" if they may. mode is the audit setting."""
+    model = vllm_config.model_config
+    quantizes_activations = model.quantization and not any(name in model.quantization for name in ("awq", "gptq"))
+    reasons = {
+        "kvtier.audit is report": mode == "report",
+        "FP8 adds noise": vllm_config.cache_config.cache_dtype.startswith("fp8"),
+        "quantization adds noise": quantizes_activations,
+        "the noise of latent attention is unknown": model.use_mla,
+        "rounding can change the choice of experts": model.is_moe,
+        "a draft model's entries can depend on the next token": identity.draft_model(vllm_config) is not None,
+    }
+    return next((reason for reason, applies in reasons.items() if applies), "")
+
+
+class Auditor:
+    """Tracks audits from the choice of a hit to the last worker's report. Used only on the scheduler thread."""
+
+    def __init__(
+        self,
+        vllm_config: Any,
+        mode: str,
+        groups: Sequence[Group],
+        block_tokens: int,
+        manager: Any,
+        client: Client,
+        metrics: Metrics,
+    ) -> None:
+        """mode is the audit setting, and manager is vLLM's KVCacheManager."""
+        self._mode = mode
+        self._report_only_reason = report_only_reason(vllm_config, mode)
+        self._stopping_error = MAX_ERROR if vllm_config.device_config.device_type == "cpu" else MAX_GPU_ERROR
+        self._groups = groups
+        self._block_tokens = block_tokens
+        self._blocks = math.lcm(*(group.span for group in groups))
+        self._interval = max(SAMPLE_INTERVAL, self._blocks * block_tokens // MAX_TOKENS_PER_HIT)
+        self._manager = manager
+        self._client = client
+        self._metrics = metrics
+        self._num_workers = 0  # until audits start
+
+        self._samplers: dict[tuple[bytes | None, int], _Sampler] = defaultdict(_Sampler)
+        self._computing: dict[str, Audit] = {}  # by request
+        self._comparing: dict[str, Audit] = {}
+        self._mismatched: set[bytes] = set()  # up to MISMATCH_LIMIT pages
+        self._wrong: set[bytes] = set()  # pages whose error is large enough to stop the cache
+
+    def start(self, obstacles: Sequence[str]) -> None:
+        """Begin auditing if possible. obstacles has each worker's reason why it cannot compare pages, or ""."""
+        if obstacle := "kvtier.audit is off" if self._mode == "off" else next(filter(None, obstacles), ""):
+            log.log(
+                logging.INFO if self._mode == "off" else logging.WARNING, "hits are not audited, because %s", obstacle
+            )
+            return
+
+        self._num_workers = len(obstacles)
+        self._metrics.values["auditing"] = 1
+        if self._report_only_reason:
+            log.info("audits of hits only report mismatches, because %s", self._report_only_reason)
+        else:
+            log.info("audits of hits stop the cache at relative errors above %g", self._stopping_error)
+
+    @property
+    def awaits_workers(self) -> bool:
+        return bool(self._comparing)
+
+    def propose(
+        self, state: RequestSaveState, match: Match, cached: int, is_stored: Callable[[Match, int], bool]
+    ) -> Audit | None:
+        """Return an audit if one is due for a match. It has no effect until it is passed to `on_hit`.
+
+        cached is the number of blocks in vLLM's own cache. is_stored returns whether a shorter prefix
+        of the match can be loaded.
+        """
+        first = match.end - self._blocks
+        is_busy = len(self._computing) + len(self._comparing) >= _MAX_RUNNING
+        if not self._num_workers or first < cached or is_busy or state.request.request_id in self._comparing:
+            return None
+
+        # The audit of a single block turns a hit into a miss, so such hits are normally only sampled.
+        sampler, hashes = self._sampler(state, match), match.block_hashes[first : match.end]
+        is_new = len(sampler.first_pages) < FIRST_PAGES and hashes[-1] not in sampler.first_pages
+        is_due = (is_new and (first > cached or self._mismatched)) or sampler.unaudited_hits + 1 >= self._interval
+        if not is_due:
+            return None
+
+        # A shorter prefix needs an earlier sliding window.
+        if first > cached and any(group.last_blocks for group in self._groups) and not is_stored(match, first):
+            return None
+        source = _last_source(match)
+        return Audit(first, hashes, (source,) if source else (), state.salt, first * self._block_tokens)
+
+    def _sampler(self, state: RequestSaveState, match: Match) -> _Sampler:
+        if len(self._samplers) > _MAX_SAMPLERS:
+            del self._samplers[next(iter(self._samplers))]
+        return self._samplers[state.salt, _last_source(match)]
+
+    def on_hit(self, state: RequestSaveState, match: Match, audit: Audit | None) -> None:
+        """Count a hit that vLLM has accepted, and begin its audit if it has one."""
+        sampler = self._sampler(state, match)
+        sampler.unaudited_hits += 1
+        if audit is None:
+            return
+
+        sampler.unaudited_hits = 0
+        if len(sampler.first_pages) < FIRST_PAGES:
+            sampler.first_pages.add(audit.hashes[-1])
+        self.cancel(state.request.request_id)
+        self._computing[state.request.request_id] = audit
+        self._metrics.add("audit_tokens", self._blocks * self._block_tokens)
+
+    def on_scheduled(self, state: RequestSaveState, tokens: int) -> LoadJob | None:
+        """Record that a step computes a request's next tokens. Returns the workers' job if that completes its block."""
+        request = state.request
+        if (audit := self._computing.get(request.request_id)) is None:
+            return None
+
+        # After a failed load or a preemption, the block may come from elsewhere. Another salt means other weights.
+        if request.num_computed_tokens != audit.next_token or state.salt != audit.salt:
+            self.cancel(request.request_id)
+            return None
+        audit.next_token += tokens
+        if audit.next_token < audit.end * self._block_tokens:
+            return None
+
+        tables = self._manager.get_blocks(request.request_id).blocks
+        blocks = {group.index: group.block_ids(tables[group.index], audit.first, audit.end) for group in self._groups}
+        self._comparing[request.request_id] = self._computing.pop(request.request_id)
+        return LoadJob(
+            request.request_id,
+            audit.first,
+            audit.hashes,
+            blocks,
+            timeout=_FETCH_TIMEOUT,
+            force=True,
+            in_memory=False,
+            keeps_prefix=False,
+            sources=audit.sources,
+        )
+
+    def cancel(self, request_id: str) -> None:
+        """Give up a request's audit, unless its block has been computed."""
+        if self._computing.pop(request_id, None) is not None:
+            self._metrics.add("skipped_audits")
+
+    def on_report(self, request_id: str, error: float | None) -> bool:
+        """Apply one worker's result, and return whether the engine must now stop using the cache."""
+        audit = self._comparing[request_id]
+        audit.errors.append(error)
+        if len(audit.errors) < self._num_workers:
+            return False
+
+        del self._comparing[request_id]
+        worst = max((error for error in audit.errors if error is not None), default=None)
+        if worst is None:
+            self._metrics.add("skipped_audits")
+            return False
+
+        self._metrics.add("audits")
+        self._metrics.values["audit_max_error"] = max(self._metrics.values["audit_max_error"], worst)
+        log.debug("the audit of request %s found a relative error of %.4f", request_id, worst)
+        return worst > MAX_ERROR and self._on_mismatch(audit, worst)
+
+    def _on_mismatch(self, audit: Audit, error: float) -> bool:
+        """Report a mismatch, and return whether it stops the cache."""
+        self._metrics.add("audit_mismatches")
+        if len(self._wrong) == MISMATCH_LIMIT:
+            return False
+
+        page = audit.hashes[-1]
+        finding = (
+            f"block {audit.first} ({page.hex()[:16]}) differs from its stored page by a relative error of {error:.3g}"
+        )
+        is_new = page not in self._mismatched and len(self._mismatched) < MISMATCH_LIMIT
+        if is_new:
+            self._mismatched.add(page)
+        if error > self._stopping_error and not self._report_only_reason and page not in self._wrong:
+            is_new = True
+            self._wrong.add(page)
+        if not is_new:
+            log_failure("an audit", finding)
+            return False
+
+        log.warning("an audit failed: %s", finding)
+        for sampler in self._samplers.values():
+            sampler.first_pages.clear()
+        if len(self._mismatched) < MISMATCH_LIMIT:
+            return False
+
+        stops = len(self._wrong) == MISMATCH_LIMIT
+        reason = self._report_only_reason or f"only errors above {self._stopping_error:g} stop it"
+        action = "has stopped loading and saving" if stops else f"still uses the cache, because {reason}"
+        log.error("audits found %d wrong pages, and this engine %s: %s", MISMATCH_LIMIT, action, _REMEDY)
+        self._metrics.values.update(audit_failed=1, audit_stopped=int(stops))
+        self._client.declare_audit_failure(stops)
+        return stops
+
+
+def _last_source(match: Match) -> int:
+    """Return the tensor-parallel size at which a match's last block is stored, or 0 for the engine's own."""
+    return match.prefix.sources[-1] if isinstance(match.prefix, MixedPrefix) else 0

@@ -1,0 +1,54 @@
+package attach
+
+import (
+	"fmt"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// FailedAudit describes an engine whose audits have found wrong pages. The node cannot verify that
+// claim, so it is a warning and does not degrade the node.
+type FailedAudit struct {
+	Tenant  string
+	Model   string // empty if the engine has not used a namespace since it attached
+	Engine  string
+	PID     int
+	Stopped bool // the engine no longer loads or saves
+}
+
+func (f FailedAudit) String() string {
+	subject, action := "its hits", "still uses the cache"
+	if f.Model != "" {
+		subject = fmt.Sprintf("model %q", f.Model)
+	}
+	if f.Stopped {
+		action = "has stopped loading and saving"
+	}
+	return fmt.Sprintf("engine %q (process %d, tenant %q) found wrong pages in its audits of %s, and %s: "+
+		"see its log, check that all engines of the model have the same weights, "+
+		"then run kvtier purge --model and restart them", f.Engine, f.PID, f.Tenant, subject, action)
+}
+
+// SetAuditFailure records that the engine's audits have found wrong pages. It keeps f.
+func (a *Attachment) SetAuditFailure(f *kvtierv1.AuditFailure) { a.auditFailure.Store(f) }
+
+// FailedAudits returns the attached engines that have reported wrong pages.
+func (m *Manager) FailedAudits() (out []FailedAudit) {
+	for _, a := range m.attachments.all() {
+		if f := a.auditFailure.Load(); f != nil && a.Err() == nil {
+			out = append(out, FailedAudit{a.caller.Tenant, a.model(), a.engine, int(a.caller.PID), f.GetStopped()})
+		}
+	}
+	return out
+}
+
+// model returns the model of a namespace that the attachment has used, or "" if there is none.
+func (a *Attachment) model() string {
+	for _, id := range a.recentNamespaces() {
+		if layout, err := a.resolveLayout(paging.NamespaceID(id)); err == nil {
+			return layout.Model
+		}
+	}
+	return ""
+}
