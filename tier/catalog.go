@@ -388,8 +388,9 @@ func (c *catalog) markDirty(b *block, u urgency) {
 
 	// Urgency only rises here, so a later write cannot delay a block that a durable commit is
 	// waiting for.
-	u = max(u, urgencyOf(b))
-	if cp.dirty >= u || (b.has(lowValue) && u < flushNow) || c.partsMissingBelow(c.ram, b).IsEmpty() {
+	standing := c.index.rank(b)
+	u = max(u, urgencyOf(b, standing))
+	if cp.dirty >= u || (standing.rank == RankLow && u < flushNow) || c.partsMissingBelow(c.ram, b).IsEmpty() {
 		return
 	}
 

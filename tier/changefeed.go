@@ -39,8 +39,9 @@ type BlockState struct {
 	LastUsed uint32           // last use, Unix seconds
 	Position uint32           // position in its chain
 	Tenant   uint32           // tenant number, assigned by this Hierarchy from 0
-	Reused   bool             // it has had a hit
-	Retained bool             // it has a retention priority
+	Rank     Rank
+	Reused   bool // it has had a hit
+	Retained bool // it has a retention priority
 }
 
 // record adds a block to the change feed.
@@ -152,6 +153,7 @@ func (h *Hierarchy) BlockState(id paging.BlockID) BlockState {
 // blockState returns the current state of b.
 func (c *catalog) blockState(b *block) BlockState {
 	n := c.index.namespaceOf(b)
+	standing := c.index.rank(b)
 	state := BlockState{
 		ID:       paging.BlockID{Namespace: n.id, Hash: b.hash},
 		Parts:    c.servedParts(b),
@@ -161,7 +163,8 @@ func (c *catalog) blockState(b *block) BlockState {
 		Position: b.position,
 		Tenant:   uint32(n.tenant.num),
 		Reused:   b.hits > 0,
-		Retained: b.priority > 0,
+		Rank:     standing.rank,
+		Retained: standing.priority > 0,
 	}
 	if parent := c.index.resolve(b.parent); parent != nil {
 		state.Parent = parent.hash

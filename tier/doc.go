@@ -11,9 +11,9 @@
 //
 // The parts of a block are stored as they arrive and evicted together, except that spare
 // sliding-window pages go first. A block whose expected parts do not arrive in time is dropped.
-// Low-value blocks are evicted before all others (lowvalue.go). In a cluster, so are cold
-// duplicates and the blocks that were spilled to a peer (pool.go). Blocks that another
-// engine is about to read go last (handover.go).
+// A block's rank (rank.go) orders it for every eviction and every save. Low-value blocks are evicted
+// before all others (lowvalue.go). In a cluster, so are cold duplicates and the blocks that were
+// spilled to a peer (pool.go). Blocks that another engine is about to read go last (handover.go).
 //
 // # Terms
 //

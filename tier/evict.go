@@ -217,7 +217,7 @@ func (e *evictor) chooseVictimsLocked(
 	share := l.shares[n.tenant.num]
 	victim, parts := l.chooseVictim(share, nil)
 
-	priority := uint8(MaxPriority)
+	limit := RankHandover
 	if victim != nil {
 		// Stranded space is free, but in slots of other sizes. Follow the policy unless its victim
 		// frees no slot of the right size and too much space is stranded.
@@ -227,32 +227,33 @@ func (e *evictor) chooseVictimsLocked(
 		if freesRightSize || !fragmented || reason == paging.ReasonOverQuota {
 			return []*block{victim}, parts
 		}
-		priority = victim.priority
+
+		// Spare window pages say nothing about the rank of the next block. Low-ranked blocks may be too
+		// scattered to ever free a slab.
+		limit = l.rank(victim)
+		if parts != index.namespaceOf(victim).allParts || (limit < 0 && round == maxEvictions) {
+			limit = 0
+		}
 	} else if reason == paging.ReasonOverQuota {
 		return nil, parts
 	}
 
-	// Let the allocator pick a slab of another page size to empty, among the blocks whose priority
-	// is no higher than the victim's.
-	owners, _ := l.arena.Reclaim(n.tenant.name, n.pageBytes[part], func(owner uint32) bool {
-		return owner != 0 && l.evictable(index.at(owner)) && index.at(owner).priority <= priority
+	// Let the allocator pick a slab of another page size to empty, among the blocks that rank no higher
+	// than the victim.
+	victims := l.reclaim(limit, nil, func(evictable func(uint32) bool) ([]uint32, bool) {
+		return l.arena.Reclaim(n.tenant.name, n.pageBytes[part], evictable)
 	})
-	if len(owners) == 0 && victim != nil {
+	if len(victims) == 0 && victim != nil {
 		return []*block{victim}, parts
-	}
-
-	victims := make([]*block, len(owners))
-	for i, owner := range owners {
-		victims[i] = index.at(owner)
 	}
 	return victims, paging.AllParts(paging.MaxParts)
 }
 
 // protectedFromPrefetchLocked reports whether a prefetch of the given priority must not evict b,
-// because b has a higher priority or was used recently.
+// because b has a higher rank or was used recently.
 func (e *evictor) protectedFromPrefetchLocked(b *block, priority uint8) bool {
 	now := nowSeconds()
-	return e.catalog.index.priorityOf(b, now) > priority || b.lastUsed+recentUseSeconds > now
+	return e.catalog.index.rankOf(b, now).rank > Rank(priority) || b.lastUsed+recentUseSeconds > now
 }
 
 // offloadVictimLocked starts moving an HBM victim to RAM. It returns false if the victim should be

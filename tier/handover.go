@@ -9,7 +9,7 @@ import (
 // migrated session. The policy knows nothing of that reader. It may rank such a prompt last, and would then
 // evict each step of it to make space for the next.
 //
-// The policies of RAM and the disks rank such a block above every priority, and none of its pages is spare.
+// Such a block ranks above every priority, and none of its pages is spare.
 // Unlike a pin, that never makes an allocation fail. A hit does not end it, because other ranks and other
 // handovers may need the block too.
 const (
@@ -19,7 +19,7 @@ const (
 	handoverDivisor = 2
 )
 
-// startHandover protects b, which may be nil, or renews its protection. b stops being a low-value block.
+// startHandover protects b, which may be nil, or renews its protection. b stops being low-value or outgoing.
 func (c *catalog) startHandover(b *block) {
 	if b == nil || b.has(dropped) {
 		return
@@ -31,6 +31,7 @@ func (c *catalog) startHandover(b *block) {
 	list.pushBack(b.id, n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)))
 	c.setHandover(b, true)
 	c.restore(b)
+	c.keep(b)
 
 	for i := 0; i < maxHoldCost && list.bytes > cmp.Or(share.capacity, share.limit)/handoverDivisor; i++ {
 		c.endHandover(c.index.at(list.front))

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -234,7 +233,7 @@ func (h *Hierarchy) offloadDevicesLocked(ctx context.Context) {
 			blocks = append(blocks, c.index.at(id))
 		}
 	}
-	slices.SortFunc(blocks, compareHottestFirst)
+	c.index.sortForSaving(blocks)
 
 	// Start one offload per block, then wait until all have finished. A block's record may be freed
 	// or reused during a wait, which is harmless.

@@ -30,7 +30,7 @@ type block struct {
 	child    blockID     // the block that was linked to it last; see index.childOf
 	flags    blockFlags
 	hits     uint8 // saturates at 255
-	priority uint8
+	priority uint8 // read it with index.rank
 }
 
 // blockFlags is a bit set that describes the state of a block.
@@ -305,7 +305,7 @@ func (idx *index) describePage(b *block, part int) Page {
 		ID:       paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: part},
 		Bytes:    n.pageBytes[part],
 		Checksum: idx.sumsOf(b)[part],
-		Meta:     packMeta(b),
+		Meta:     idx.packMeta(b),
 		Parent:   parent,
 
 		Generation: n.generation,
@@ -330,22 +330,6 @@ func (idx *index) setPriority(b *block, priority uint8, ttl priorityTTL) {
 		b.flags &^= hasTTL
 		delete(idx.ttls, b.id)
 	}
-}
-
-// ttlOf returns the TTL of a block's priority, or the zero value if it has none.
-func (idx *index) ttlOf(b *block) priorityTTL {
-	if !b.has(hasTTL) {
-		return priorityTTL{}
-	}
-	return idx.ttls[b.id]
-}
-
-// priorityOf returns a block's priority, or 0 if its TTL has expired.
-func (idx *index) priorityOf(b *block, now uint32) uint8 {
-	if b.has(hasTTL) && idx.ttls[b.id].until <= now {
-		return 0
-	}
-	return b.priority
 }
 
 // memoryBytes returns the memory use of the index's tables.

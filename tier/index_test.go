@@ -106,7 +106,7 @@ func TestMetaRoundTrip(t *testing.T) {
 		{lastUsed: 5, position: 1 << 30, hits: 255, priority: 1},
 	} {
 		var got block
-		got.unpackMeta(packMeta(&b))
+		got.unpackMeta(newIndex().packMeta(&b))
 		want := block{
 			lastUsed: b.lastUsed,
 			usedAt:   preciseTime(100 * b.lastUsed),

@@ -116,6 +116,7 @@ func (q *BlockQuery) matches(c *catalog, b *block) bool {
 // describeBlock returns the BlockInfo of b. now is in Unix seconds.
 func (c *catalog) describeBlock(b *block, now uint32) BlockInfo {
 	n := c.index.namespaceOf(b)
+	standing := c.index.rankOf(b, now)
 	info := BlockInfo{
 		Cursor:   uint64(b.id),
 		ID:       paging.BlockID{Namespace: n.id, Hash: b.hash},
@@ -127,14 +128,14 @@ func (c *catalog) describeBlock(b *block, now uint32) BlockInfo {
 		Bytes:    n.pageBytesOf(c.storedParts(b)),
 		Position: int(b.position),
 		Hits:     int(b.hits),
-		Priority: c.displayPriority(b, now),
+		Priority: int(min(standing.rank, Rank(standing.priority))),
 		Idle:     time.Duration(now-min(now, b.lastUsed)) * time.Second,
 	}
 
 	if cp := c.ram.copyOf(b); cp != nil {
 		info.Leases = int(cp.pins)
 	}
-	if ttl := c.index.ttlOf(b); ttl.until > now {
+	if ttl := standing.ttl; ttl.until > now {
 		info.Retained = time.Duration(ttl.until-now) * time.Second
 	}
 	return info

@@ -358,7 +358,7 @@ func (l *level) freePages(b *block, parts paging.PartSet) (bytes int64) {
 		l.blocks--
 	}
 	l.updateSpare(b)
-	if b.has(lowValue | outgoing) {
+	if l.rank(b) == RankLow {
 		l.updateLowValue(b)
 	}
 	return bytes
@@ -378,7 +378,7 @@ func (l *level) addToPolicy(b *block, a policy.Access) bool {
 	a.Key = policyKey(n, &b.hash)
 	a.Weight = n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)) / paging.UnitBytes
 	a.Position = int32(b.position)
-	a.Priority, a.Expires = l.policyPriority(b)
+	a.Priority, a.Expires = l.index.rank(b).inPolicyTerms()
 	a.Uses = max(a.Uses, b.hits)
 
 	// This node sees no reuse of a spilled block after evicting it, so the policy must not learn from it.
@@ -404,10 +404,8 @@ func policyKey(n *namespace, hash *paging.BlockHash) uint64 {
 // recordHit reports a hit to the eviction policy, if the block has a copy.
 func (l *level) recordHit(h hit) {
 	b := h.block
-	if id := l.copyID(
-		b,
-	); id != 0 &&
-		!l.addToPolicy(b, policy.Access{Length: h.length, Uses: min(b.hits, math.MaxUint8-1) + 1}) {
+	id := l.copyID(b)
+	if id != 0 && !l.addToPolicy(b, policy.Access{Length: h.length, Uses: min(b.hits, math.MaxUint8-1) + 1}) {
 		access := policy.Access{Position: int32(b.position), Length: h.length, Now: int64(h.now)}
 		l.shareOf(b).policy.Hit(policy.ID(id), access)
 	}
@@ -416,17 +414,9 @@ func (l *level) recordHit(h hit) {
 // updatePriority reports a change of b's priority or TTL to the eviction policy.
 func (l *level) updatePriority(b *block) {
 	if c := l.copyOf(b); c != nil && c.has(inPolicy) {
-		priority, expires := l.policyPriority(b)
+		priority, expires := l.index.rank(b).inPolicyTerms()
 		l.shareOf(b).policy.Retain(policy.ID(l.copyID(b)), priority, expires)
 	}
-}
-
-// policyPriority returns b's priority in this level's policy, and its deadline in Unix seconds or 0.
-func (l *level) policyPriority(b *block) (priority uint8, expires int64) {
-	if b.has(inHandover) && l.kind != paging.TierHBM { // RAM takes the victims of HBM
-		return policy.MaxPriority, 0
-	}
-	return b.priority, int64(l.index.ttlOf(b).until)
 }
 
 // makeEvictable returns an unpinned copy to the eviction order. Among skipped copies, the one that
@@ -442,7 +432,7 @@ func (l *level) makeEvictable(b *block, c *blockCopy) {
 	if b.has(interior) {
 		l.updateSpare(b)
 	}
-	if b.has(lowValue | outgoing) {
+	if l.rank(b) == RankLow {
 		l.updateLowValue(b)
 	}
 }
@@ -455,7 +445,7 @@ func (l *level) updateSpare(b *block) {
 		return
 	}
 
-	if spare := n.spareParts(b).Intersect(l.parts(b)); spare.IsEmpty() || b.has(inHandover) {
+	if spare := n.spareParts(b).Intersect(l.parts(b)); spare.IsEmpty() || l.rank(b) == RankHandover {
 		l.shareOf(b).spareWindows.remove(b.id)
 	} else {
 		l.shareOf(b).spareWindows.pushBack(b.id, n.slotBytesOf(spare))

@@ -37,26 +37,18 @@ func (c *catalog) restore(b *block) {
 	}
 }
 
-// displayPriority returns b's current priority, or -1 if it is a low-value block.
-func (c *catalog) displayPriority(b *block, now uint32) int {
-	if b.has(lowValue) {
-		return -1
-	}
-	return int(c.index.priorityOf(b, now))
-}
-
 // updateLowValue keeps the tenant's list of low-value copies up to date for b.
 func (l *level) updateLowValue(b *block) {
 	list := &l.shareOf(b).lowValue
 	c := l.copyOf(b)
-	if c == nil || c.units == 0 || (!b.has(lowValue) && !l.isOutgoing(b)) {
+	if c == nil || c.units == 0 || l.rank(b) != RankLow {
 		list.remove(b.id)
 		return
 	}
 
 	wasListed := list.has(b.id)
 	list.pushBack(b.id, c.bytes())
-	if !wasListed && !b.has(lowValue|keptByPeer) {
+	if !wasListed && !b.has(keptByPeer) && l.index.rank(b).rank != RankLow {
 		list.expedite(b.id)
 	}
 }
@@ -92,7 +84,7 @@ func (h *Hierarchy) LowerChain(
 	c, now, first := h.catalog, nowSeconds(), 0
 	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
 		isShared := b.has(forked) || (i == len(hashes)-1 && b.has(hadChild))
-		if isShared || c.index.priorityOf(b, now) > maxPriority {
+		if isShared || c.index.rankOf(b, now).priority > maxPriority {
 			first = i + 1
 		}
 	})
@@ -103,6 +95,7 @@ func (h *Hierarchy) LowerChain(
 	err = h.forEachBlock(ns, hashes[first:], func(_ int, b *block) {
 		if !c.storedParts(b).IsEmpty() {
 			h.retention.retain(b, paging.Retention{}, now)
+			c.endHandover(b)
 			c.lower(b)
 			h.retention.endPrefetch(c.ram, b, &h.metrics.PrefetchWasted)
 			lowered++

@@ -180,7 +180,7 @@ func (h *Hierarchy) horizonLocked(s *tenantShare, now preciseTime) time.Duration
 			id = 1 + rand.Uint32N(l.copies.last)
 		}
 		if cp := l.copies.at(id); cp.units > 0 {
-			if b := c.index.at(cp.block); l.shareOf(b) == s && c.index.priorityOf(b, nowSeconds()) == 0 {
+			if b := c.index.at(cp.block); l.shareOf(b) == s && c.index.rank(b).priority == 0 {
 				idle = append(idle, b.idleAt(now))
 			}
 		}
@@ -191,7 +191,7 @@ func (h *Hierarchy) horizonLocked(s *tenantShare, now preciseTime) time.Duration
 // mayRelyOnPeer reports whether b may be evicted early because a peer has it too. Every way of treating a
 // block as a duplicate asks here.
 func (c *catalog) mayRelyOnPeer(b *block) bool {
-	return c.index.isVisible(b) && c.index.priorityOf(b, nowSeconds()) == 0 && !b.has(lowValue|incomplete|inHandover)
+	return c.index.isVisible(b) && c.index.rank(b).rank == 0 && !b.has(incomplete)
 }
 
 // ColdBlocks continues the search for duplicates. It returns about as many cold blocks as the reserves
@@ -266,7 +266,7 @@ func (h *Hierarchy) TakeVictims(maxBytes int64, isWanted func(tenant string) boo
 			// A block with a priority must outlast the blocks that are written after it. A full reserve
 			// still takes the rest of a run, which should go to one peer.
 			b := l.policyVictim(s, nil)
-			mustStay := b == nil || c.index.priorityOf(b, nowSeconds()) > 0 || b.has(inHandover)
+			mustStay := b == nil || l.rank(b) > 0
 			if mustStay || (missing <= 0 && b.ref() != restOfRun) {
 				break
 			}

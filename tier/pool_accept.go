@@ -91,7 +91,7 @@ func (h *Hierarchy) PromiseToKeep(o *Offer, takeBack PromiseOptions) (kept []boo
 	for i := range o.Blocks {
 		h.mu.maybeYield((1 + n.numParts) * lookupCost)
 		b := c.index.find(n, &o.Blocks[i].Hash)
-		if b == nil || b.has(lowValue) || l.copyID(b) == 0 || !c.readableParts(b).Contains(o.Parts) {
+		if b == nil || c.index.rank(b).rank == RankLow || l.copyID(b) == 0 || !c.readableParts(b).Contains(o.Parts) {
 			continue
 		}
 		if !takeBack.Outgoing && (b.has(outgoing) || (b.has(offered) && !takeBack.Offered)) {

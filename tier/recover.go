@@ -29,13 +29,13 @@ const (
 )
 
 // packMeta encodes the Page.Meta of b.
-func packMeta(b *block) uint64 {
-	priority := b.priority
-	if b.has(hasTTL) {
-		priority = 0 // the TTL is not stored, so the priority would become permanent
+func (idx *index) packMeta(b *block) uint64 {
+	s := idx.rank(b)
+	if s.ttl.until != 0 {
+		s.priority = 0 // the TTL is not stored, so the priority would become permanent
 	}
 	return uint64(b.lastUsed)<<32 | uint64(min(b.position, metaPositionMax))<<12 |
-		uint64(min(b.hits, metaHitsMax))<<7 | uint64(priority)
+		uint64(min(b.hits, metaHitsMax))<<7 | uint64(s.priority)
 }
 
 // unpackMeta is the inverse of packMeta. It keeps b's last use if that is later.
@@ -197,8 +197,8 @@ func (r *recovery) makeRoomLocked(n *namespace, meta uint64) bool {
 		rank := MetaRank(meta)
 		for range min(evictionSamples, c.index.blocks.last) {
 			b := c.index.at(1 + rand.Uint32N(c.index.blocks.last))
-			if c.disk.evictable(b) && b.ramCopy == 0 && MetaRank(packMeta(b)) < rank {
-				victim, rank = b, MetaRank(packMeta(b))
+			if c.disk.evictable(b) && b.ramCopy == 0 && MetaRank(c.index.packMeta(b)) < rank {
+				victim, rank = b, MetaRank(c.index.packMeta(b))
 			}
 		}
 

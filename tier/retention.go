@@ -54,7 +54,7 @@ func secondsOf(d time.Duration) uint32 {
 // reused, retained or handed over.
 func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 	if want.LowValue {
-		if b.hits == 0 && r.catalog.index.priorityOf(b, now) == 0 && !b.has(inHandover) {
+		if b.hits == 0 && r.catalog.index.rankOf(b, now).rank <= 0 {
 			r.catalog.lower(b)
 		}
 		return
@@ -65,12 +65,12 @@ func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 		ttl = priorityTTL{until: now + seconds, seconds: seconds, refresh: want.RefreshOnHit}
 	}
 
-	before := packMeta(b)
+	before := r.catalog.index.packMeta(b)
 	r.setPriority(b, min(want.Priority, MaxPriority), ttl)
-	if packMeta(b) != before {
+	if r.catalog.index.packMeta(b) != before {
 		r.catalog.persistMeta(b)
 	}
-	if b.priority > 0 {
+	if want.Priority > 0 {
 		r.catalog.keep(b)
 		r.catalog.restore(b)
 		r.catalog.markDirty(b, flushSoon)
@@ -93,13 +93,13 @@ func (r *retention) recordHit(h hit) {
 		r.endPrefetch(r.catalog.ram, b, &r.catalog.metrics.PrefetchUseful)
 	}
 
-	switch ttl := r.catalog.index.ttlOf(b); {
+	switch s := r.catalog.index.rankOf(b, h.now); {
 	case !b.has(hasTTL):
-	case ttl.until <= h.now:
+	case s.ttl.until == 0:
 		r.setPriority(b, 0, priorityTTL{})
-	case ttl.refresh && ttl.until != h.now+ttl.seconds:
-		ttl.until = h.now + ttl.seconds
-		r.setPriority(b, b.priority, ttl)
+	case s.ttl.refresh && s.ttl.until != h.now+s.ttl.seconds:
+		s.ttl.until = h.now + s.ttl.seconds
+		r.setPriority(b, s.priority, s.ttl)
 	}
 }
 

@@ -22,9 +22,11 @@ func (r *retention) settingsOf(b *block, now uint32) (BlockSettings, bool) {
 	remaining := func(until uint32) time.Duration { return time.Duration(until-min(until, now)) * time.Second }
 
 	s := BlockSettings{Hash: b.hash}
-	if priority := r.catalog.index.priorityOf(b, now); priority > 0 {
-		ttl := r.catalog.index.ttlOf(b)
-		s.Retention = paging.Retention{Priority: priority, TTL: remaining(ttl.until), RefreshOnHit: ttl.refresh}
+	if standing := r.catalog.index.rankOf(b, now); standing.priority > 0 {
+		ttl := standing.ttl
+		s.Retention = paging.Retention{
+			Priority: standing.priority, TTL: remaining(ttl.until), RefreshOnHit: ttl.refresh,
+		}
 		if ttl.refresh {
 			s.Retention.TTL = time.Duration(ttl.seconds) * time.Second
 		}

@@ -30,11 +30,11 @@ const (
 const urgentFlushPriority = 50
 
 // urgencyOf returns the urgency that a block has without an explicit request.
-func urgencyOf(b *block) urgency {
+func urgencyOf(b *block, s standing) urgency {
 	switch {
-	case b.priority >= urgentFlushPriority:
+	case s.priority >= urgentFlushPriority:
 		return flushNow
-	case b.priority > 0 || (b.hits > 0 && !b.has(spilledIn)):
+	case s.priority > 0 || (b.hits > 0 && !b.has(spilledIn)):
 		return flushSoon
 	}
 	return flushEventually
@@ -611,18 +611,9 @@ func (f *flusher) sortHottestFirstLocked() {
 			blocks = append(blocks, f.catalog.index.at(id))
 		}
 
-		slices.SortFunc(blocks, compareHottestFirst)
+		f.catalog.index.sortForSaving(blocks)
 		for _, b := range slices.Backward(blocks) {
 			q.expedite(b.id)
 		}
 	}
-}
-
-// compareHottestFirst orders blocks by priority, then recency, then chain position.
-func compareHottestFirst(a, b *block) int {
-	return cmp.Or(
-		cmp.Compare(b.priority, a.priority),
-		cmp.Compare(b.lastUsed, a.lastUsed),
-		cmp.Compare(a.position, b.position),
-	)
 }

@@ -94,7 +94,7 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 		return false
 	}
 
-	// The first page that is still unwritten determines the slot size, tenant and priority for
+	// The first page that is still unwritten determines the slot size, tenant and rank for
 	// which space is made.
 	next := slices.Index(batch.refs, 0)
 	first := c.index.at(batch.owners[next])
@@ -124,9 +124,9 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 			break
 		}
 
-		// Do not evict a block of higher priority than the one being written if another disk can
+		// Do not evict a block of higher rank than the one being written if another disk can
 		// take the write.
-		if c.index.priorityOf(victim, nowSeconds()) > first.priority && f.otherDiskWritableLocked(batch.disk) {
+		if c.disk.rank(victim) > max(0, c.disk.rank(first)) && f.otherDiskWritableLocked(batch.disk) {
 			break
 		}
 
@@ -140,30 +140,28 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 }
 
 // reclaimLocked evicts the blocks that a driver selects to free slots for pages of one size. The
-// victims have at most the priority of the block being written. They belong to the same tenant, or
+// victims have at most the rank of the block being written. They belong to the same tenant, or
 // to a tenant that is further over its quota.
 func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, incoming *block) (evicted bool) {
 	c := f.catalog
 	writer := c.disk.shareOf(incoming)
-	evictable := func(owner uint32) bool {
-		if owner == 0 || !c.disk.evictable(c.index.at(owner)) {
-			return false
-		}
-		b := c.index.at(owner)
+	limit := max(0, c.disk.rank(incoming))
+	mayEvict := func(b *block) bool {
 		s := c.disk.shareOf(b)
-		return b.priority <= incoming.priority && (s == writer || s.bytesOverQuota() > writer.bytesOverQuota())
+		return s == writer || s.bytesOverQuota() > writer.bytesOverQuota()
 	}
+	search := func(evictable func(uint32) bool) ([]uint32, bool) { return driver.Reclaim(pageBytes, evictable) }
 
 	// The driver only names the owners. Evicting them is what frees their slots, and an owner's
 	// block is evicted from the disks as a whole.
 	for bytes > 0 {
-		owners, _ := driver.Reclaim(pageBytes, evictable)
-		if len(owners) == 0 {
+		victims := c.disk.reclaim(limit, mayEvict, search)
+		if len(victims) == 0 {
 			break
 		}
 
-		for _, owner := range owners {
-			if b := c.index.at(owner); c.disk.evictable(b) {
+		for _, b := range victims {
+			if c.disk.evictable(b) {
 				bytes -= c.evict(c.disk, b, paging.AllParts(paging.MaxParts))
 			}
 		}

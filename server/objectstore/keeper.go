@@ -16,6 +16,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
+	"github.com/kvtier/kvtier/tier"
 )
 
 const (
@@ -186,33 +187,34 @@ func (k *keeper) victims() (victims []bucket.Object) {
 }
 
 // evictionOrder returns copies of all packs, the least valuable first.
-func (k *keeper) evictionOrder() (packs []*pack) {
-	k.index.each(func(p *pack) { packs = append(packs, new(*p)) })
-
-	// A pack is useless without those before it, so pass each use on toward the start of its chain.
-	slices.SortFunc(packs, func(a, b *pack) int { return cmp.Compare(b.position, a.position) })
-	usedAfter := map[ids.BlockKey]time.Time{}
-	for _, p := range packs {
-		if used := usedAfter[p.anchor]; used.After(p.used) {
-			p.used = used
-		}
-		if p.used.After(usedAfter[p.run.Previous]) {
-			usedAfter[p.run.Previous] = p.used
-		}
+func (k *keeper) evictionOrder() []*pack {
+	type ranked struct {
+		*pack
+		worth tier.Worth
 	}
+	var packs []ranked
+	k.index.each(func(p *pack) {
+		packs = append(packs, ranked{new(*p), tier.Worth{LastUsed: p.used.UnixNano(), Position: p.position}})
+	})
+	tier.SortForSaving(packs,
+		func(p *ranked) *tier.Worth { return &p.worth },
+		func(p *ranked) (key, parent ids.BlockKey) { return p.anchor, p.run.Previous })
 
-	// For the same reason, the packs behind a gap go first.
+	// A pack is useless without those before it, so the packs behind a gap go first.
+	var usable, behindGap []*pack
 	isReachable := map[ids.BlockKey]bool{{}: true}
-	for _, p := range slices.Backward(packs) {
+	for _, p := range packs {
 		if isReachable[p.run.Previous] {
 			isReachable[p.anchor] = true
+			usable = append(usable, p.pack)
 		} else {
-			p.used = time.Time{}
+			behindGap = append(behindGap, p.pack)
 		}
 	}
 
-	slices.SortStableFunc(packs, func(a, b *pack) int { return a.used.Compare(b.used) })
-	return packs
+	order := slices.Concat(usable, behindGap)
+	slices.Reverse(order)
+	return order
 }
 
 // observeLeader tells the keeper this node's role, and reports whether it is the leader.

@@ -283,25 +283,13 @@ func (e *evacuation) run(ctx context.Context) {
 	})
 }
 
-// sortHottestFirst orders blocks by their last use, and each chain from its start.
+// sortHottestFirst orders blocks as tier.SortForSaving does.
 func sortHottestFirst(blocks []unreplicatedBlock) {
-	// A block is useless without those before it, so pass each use on toward the start of its chain.
-	slices.SortFunc(blocks, func(a, b unreplicatedBlock) int { return cmp.Compare(b.position, a.position) })
-	childUsed := map[paging.BlockID]uint32{}
-	for i := range blocks {
-		b := &blocks[i]
-		b.lastUsed = max(b.lastUsed, childUsed[b.id])
-		delete(childUsed, b.id)
-		if b.parent != (paging.BlockHash{}) {
-			parent := paging.BlockID{Namespace: b.id.Namespace, Hash: b.parent}
-			childUsed[parent] = max(childUsed[parent], b.lastUsed)
-		}
-	}
-
-	slices.SortFunc(blocks, func(a, b unreplicatedBlock) int {
-		return cmp.Or(cmp.Compare(b.lastUsed, a.lastUsed), cmp.Compare(a.position, b.position),
-			bytes.Compare(a.id.Hash[:], b.id.Hash[:]))
-	})
+	tier.SortForSaving(blocks,
+		func(b *unreplicatedBlock) *tier.Worth { return &b.Worth },
+		func(b *unreplicatedBlock) (key, parent paging.BlockID) {
+			return b.id, paging.BlockID{Namespace: b.id.Namespace, Hash: b.parent}
+		})
 }
 
 // upload saves blocks in the object store. It returns those that the store does not keep, and describes the
@@ -442,7 +430,7 @@ func (e *evacuation) scanBacklog(ctx context.Context) ([]unreplicatedBlock, *rep
 	coldCutoff := e.coldBefore()
 	finder.eachUnreplicated(func(b unreplicatedBlock) {
 		// With drop-cold, a block that was last used before the cutoff is given up instead of copied.
-		if int64(b.lastUsed) < coldCutoff {
+		if b.LastUsed < coldCutoff {
 			dropped++
 			droppedBytes += uint64(b.bytes)
 			return
@@ -496,7 +484,7 @@ func groupBlocks(backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out
 	groupStart, secondStart := 0, 0   // where the open group and its latest last-use second begin
 	var groupBytes, secondBytes int64 // bytes since each of those indexes
 	for i, b := range backlog {
-		if i > groupStart && b.lastUsed != backlog[i-1].lastUsed {
+		if i > groupStart && b.LastUsed != backlog[i-1].LastUsed {
 			secondStart = i
 			secondBytes = 0
 		}
@@ -599,7 +587,7 @@ func (e *evacuation) sendBatch(
 ) (arrived []unreplicatedBlock, sent int64, lastFailure string) {
 	blocks := make([]cluster.Block, len(work.blocks))
 	for i, b := range work.blocks {
-		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: work.parts, Position: b.position}
+		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: work.parts, Position: b.Position}
 	}
 
 	// skippedTargets holds the targets that failed or had no space for this batch. They are skipped
@@ -750,7 +738,7 @@ const (
 func (e *evacuation) awaitClaims(ctx context.Context, arrived []unreplicatedBlock) {
 	unclaimed := make([]tier.BlockState, len(arrived))
 	for i, b := range arrived {
-		unclaimed[i] = tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: b.lastUsed, Position: b.position}
+		unclaimed[i] = tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: uint32(b.LastUsed), Position: b.Position}
 	}
 
 	for deadline := time.Now().Add(claimTimeout); len(unclaimed) > 0 && time.Now().Before(deadline); {
@@ -758,7 +746,7 @@ func (e *evacuation) awaitClaims(ctx context.Context, arrived []unreplicatedBloc
 		for chunk := range slices.Chunk(unclaimed, lookupChunkBlocks) {
 			for _, b := range finder.filterUnreplicated(chunk) {
 				stillUnclaimed = append(stillUnclaimed,
-					tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: b.lastUsed, Position: b.position})
+					tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: uint32(b.LastUsed), Position: b.Position})
 			}
 		}
 		unclaimed = stillUnclaimed

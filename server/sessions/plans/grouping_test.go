@@ -4,6 +4,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvtier/kvtier/tier"
 )
 
 // groupBlocks splits the blocks of a drained node into groups, each of which goes to one target. It
@@ -30,14 +32,14 @@ func TestGroupBlocks(t *testing.T) {
 		// The backlog is sorted by last use, most recent first, so later letters get earlier times.
 		var backlog []unreplicatedBlock
 		for _, letter := range test.blocks {
-			backlog = append(backlog, unreplicatedBlock{lastUsed: uint32('z' - letter), bytes: 10})
+			backlog = append(backlog, unreplicatedBlock{Worth: tier.Worth{LastUsed: int64('z' - letter)}, bytes: 10})
 		}
 
 		var groups []string
 		for _, group := range groupBlocks(backlog, test.batchLimit, test.groupLimit) {
 			letters := ""
 			for _, block := range group {
-				letters += string('z' - rune(block.lastUsed))
+				letters += string('z' - rune(block.LastUsed))
 			}
 			groups = append(groups, letters)
 		}

@@ -121,23 +121,22 @@ func (finder *replicaFinder) dropUnresponsive(ctx context.Context) {
 
 // unreplicatedBlock is a local block with parts that no other node holds.
 type unreplicatedBlock struct {
-	id       paging.BlockID
-	parent   paging.BlockHash // zero if unknown
-	parts    paging.PartSet   // the unreplicated parts
-	lastUsed uint32           // Unix seconds
-	position uint32           // position in its chain
-	bytes    int64            // of those parts
+	tier.Worth // LastUsed is in Unix seconds
+
+	id     paging.BlockID
+	parent paging.BlockHash // zero if unknown
+	parts  paging.PartSet   // the unreplicated parts
+	bytes  int64            // of those parts
 }
 
 // newUnreplicatedBlock describes the given parts of a local block.
 func newUnreplicatedBlock(ns *paging.Namespace, b *tier.BlockState, parts paging.PartSet) unreplicatedBlock {
 	return unreplicatedBlock{
-		b.ID,
-		b.Parent,
-		parts,
-		b.LastUsed,
-		b.Position,
-		int64(ns.Layout.BytesOf(ns.Layout.PagesAt(int(b.Position), parts))),
+		Worth:  tier.Worth{LastUsed: int64(b.LastUsed), Position: b.Position, Rank: b.Rank},
+		id:     b.ID,
+		parent: b.Parent,
+		parts:  parts,
+		bytes:  int64(ns.Layout.BytesOf(ns.Layout.PagesAt(int(b.Position), parts))),
 	}
 }
 
@@ -223,7 +222,7 @@ func (r *Runner) localUsage(
 	// totals.
 	hotSince := time.Now().Add(-hotWindowOf(req.GetHotWindowMs())).Unix()
 	r.newReplicaFinder().eachUnreplicated(func(b unreplicatedBlock) {
-		if int64(b.lastUsed) >= hotSince {
+		if b.LastUsed >= hotSince {
 			resp.UnreplicatedHotBytes += uint64(b.bytes)
 		} else {
 			resp.UnreplicatedColdBytes += uint64(b.bytes)

@@ -1,0 +1,178 @@
+package tier
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/kvtier/kvtier/tier/policy"
+)
+
+// This file defines a block's worth. docs/design/tiering.md lists the rules that build on it.
+
+// Rank orders a tenant's blocks: a lower rank is evicted first and saved last. The ranks from 0 to
+// MaxPriority are the retention priorities. Within a rank, the eviction policy decides.
+type Rank int8
+
+const (
+	// RankLow is the rank of low-value blocks (lowvalue.go), and of outgoing copies (pool.go).
+	RankLow Rank = -1
+	// RankHandover is the rank of blocks that another engine is about to read (handover.go).
+	RankHandover Rank = policy.MaxPriority
+)
+
+// standing is a block's rank at one time.
+type standing struct {
+	rank Rank
+
+	// The retention priority, which is the rank except during a handover. It decides what is worth storing
+	// for longer than a handover lasts. Both are zero once the priority has expired.
+	priority uint8
+	ttl      priorityTTL
+}
+
+// rankOf returns the standing of b at a Unix time. No other function reads a block's priority, or decides
+// anything by its lowValue and inHandover flags.
+func (idx *index) rankOf(b *block, now uint32) (s standing) {
+	if !b.has(hasTTL) {
+		s.priority = b.priority
+	} else if ttl := idx.ttls[b.id]; ttl.until > now {
+		s.priority, s.ttl = b.priority, ttl
+	}
+
+	switch {
+	case b.has(inHandover):
+		s.rank = RankHandover
+	case b.has(lowValue):
+		s.rank = RankLow
+	default:
+		s.rank = Rank(s.priority)
+	}
+	return s
+}
+
+// rank returns the rank of b now. It reads the clock only if that matters.
+func (idx *index) rank(b *block) standing {
+	if b.has(hasTTL) {
+		return idx.rankOf(b, nowSeconds())
+	}
+	return idx.rankOf(b, 0)
+}
+
+// rank returns the rank of b's copy in l. An outgoing copy has given up its block's rank.
+func (l *level) rank(b *block) Rank {
+	if l.isOutgoing(b) {
+		return RankLow
+	}
+	return l.index.rank(b).rank
+}
+
+// inPolicyTerms returns the priority that the eviction policies give a block, and its deadline in Unix
+// seconds or 0. They know no rank below 0; see lowvalue.go.
+func (s standing) inPolicyTerms() (priority uint8, expires int64) {
+	if s.rank == RankHandover {
+		return policy.MaxPriority, 0
+	}
+	return s.priority, int64(s.ttl.until)
+}
+
+// reclaim returns the blocks whose eviction frees a slot, as chosen by search, which is a driver's Reclaim.
+// It offers the driver the lowest rank first, and adds the next one, up to limit, only if that does not serve.
+// mayEvict may be nil.
+func (l *level) reclaim(
+	limit Rank,
+	mayEvict func(*block) bool,
+	search func(evictable func(owner uint32) bool) (owners []uint32, ok bool),
+) (victims []*block) {
+	for ceiling := RankLow; ceiling <= limit; {
+		next := limit + 1
+		owners, ok := search(func(owner uint32) bool {
+			if owner == 0 {
+				return false
+			}
+			b := l.index.at(owner)
+			if !l.evictable(b) || (mayEvict != nil && !mayEvict(b)) {
+				return false
+			}
+
+			rank := l.rank(b)
+			if rank > ceiling {
+				next = min(next, rank)
+			}
+			return rank <= ceiling
+		})
+		if ok {
+			for _, owner := range owners {
+				victims = append(victims, l.index.at(owner))
+			}
+			return victims
+		}
+
+		// The search is bounded, and may have seen only part of the level. So never skip the common rank.
+		if ceiling < 0 {
+			next = 0
+		}
+		ceiling = next
+	}
+	return nil
+}
+
+// Worth is what SortForSaving knows about a block, or about a piece of a chain.
+type Worth struct {
+	LastUsed int64  // in any unit
+	Position uint32 // in its chain
+	Rank     Rank
+}
+
+// compare returns a positive number if w is worth more than other, regardless of their positions.
+func (w *Worth) compare(other *Worth) int {
+	return cmp.Or(cmp.Compare(w.Rank, other.Rank), cmp.Compare(w.LastUsed, other.LastUsed))
+}
+
+// SortForSaving orders items for a destination that may not take them all: by rank, then by last use, and
+// each chain from its start. An item is useless without those before it, so it first raises the Worth of each to
+// that of its best descendant.
+//
+// worthOf returns a pointer into an item. linkOf returns its key and that of its parent.
+func SortForSaving[T any, K comparable](items []T, worthOf func(*T) *Worth, linkOf func(*T) (key, parent K)) {
+	// Sort small entries, since items may be large.
+	type entry struct {
+		worth *Worth
+		index int
+	}
+	order := make([]entry, len(items))
+	for i := range items {
+		order[i] = entry{worthOf(&items[i]), i}
+	}
+
+	slices.SortFunc(order, func(a, b entry) int { return cmp.Compare(b.worth.Position, a.worth.Position) })
+	bestChild := map[K]*Worth{}
+	for _, e := range order {
+		w := e.worth
+		key, parent := linkOf(&items[e.index])
+		if child := bestChild[key]; child != nil && child.compare(w) > 0 {
+			w.Rank, w.LastUsed = child.Rank, child.LastUsed
+		}
+		if sibling := bestChild[parent]; sibling == nil || w.compare(sibling) > 0 {
+			bestChild[parent] = w
+		}
+	}
+
+	slices.SortFunc(order, func(a, b entry) int {
+		return cmp.Or(b.worth.compare(a.worth), cmp.Compare(a.worth.Position, b.worth.Position), a.index-b.index)
+	})
+	unsorted := slices.Clone(items)
+	for to, from := range order {
+		items[to] = unsorted[from.index]
+	}
+}
+
+// sortForSaving is SortForSaving for block records.
+func (idx *index) sortForSaving(blocks []*block) {
+	worth := make(map[*block]*Worth, len(blocks))
+	for _, b := range blocks {
+		worth[b] = &Worth{LastUsed: int64(b.lastUsed), Position: b.position, Rank: idx.rank(b).rank}
+	}
+	SortForSaving(blocks,
+		func(b **block) *Worth { return worth[*b] },
+		func(b **block) (key, parent blockRef) { return (*b).ref(), (*b).parent })
+}
