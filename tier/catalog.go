@@ -445,8 +445,8 @@ const metaRefreshSeconds = 600
 func (c *catalog) recordHit(h hit) {
 	b := h.block
 
-	// A peer that reads an outgoing block has a copy afterwards, so this one is needed even less.
-	if h.byPeer && b.has(outgoing) {
+	// A peer that reads an outgoing or offered block has a copy afterwards, so this one is needed even less.
+	if h.byPeer && b.has(offered|outgoing) {
 		return
 	}
 	if b.has(offered | outgoing) {

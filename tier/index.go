@@ -106,6 +106,7 @@ type index struct {
 	// Attributes that few blocks have.
 	ttls     map[blockID]priorityTTL
 	reserved map[blockID]reservedParts
+	mirrored map[blockID]uint32 // when BlockSettings.Mirrored ends, in Unix seconds
 
 	awaitedParents map[uint64]blockRef // by policyKey, the child that arrived first
 	onLink         func(*block)        // the block has got a parent
@@ -123,6 +124,7 @@ func newIndex() *index {
 		seed:     maphash.MakeSeed(),
 		ttls:     make(map[blockID]priorityTTL),
 		reserved: make(map[blockID]reservedParts),
+		mirrored: make(map[blockID]uint32),
 
 		awaitedParents: make(map[uint64]blockRef),
 	}
@@ -272,6 +274,7 @@ func (idx *index) remove(b *block) {
 		idx.unlink(b)
 	}
 	idx.setPriority(b, 0, priorityTTL{})
+	delete(idx.mirrored, b.id)
 
 	// Otherwise the parent would look forked when its only child is stored again.
 	if parent := idx.resolve(b.parent); parent != nil && !parent.has(forked) {

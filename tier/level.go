@@ -91,6 +91,7 @@ type tenantShare struct {
 	evictsPartialUntil time.Time // see policyVictim
 
 	usedLocallyAt    preciseTime // in the last level: the latest write or hit, other than by a peer
+	retainedRefused  bool        // no peer took a victim with a priority since the last signal
 	bytesSinceSignal int64       // stored since poolState.signal was last sent for this tenant
 }
 

@@ -16,7 +16,8 @@ import (
 // if there are none. Each tenant keeps a reserve there, of free space and of outgoing blocks. An outgoing
 // block has left the eviction policy for the list of low-value copies. It stays readable until its space
 // is needed, and a local hit brings it back. The reserve is refilled with cold duplicates, and only then
-// with the policy's victims, which the node spills if a peer takes them.
+// with the policy's victims, which the node spills if a peer takes them. A victim with a priority keeps
+// its rank, and its place in the policy, until a peer has promised to keep it with that priority.
 //
 // A node never promises to keep a block that is outgoing, and a block becomes outgoing as a duplicate only
 // after such a promise. So two holders cannot each drop a block for the other's sake.
@@ -52,6 +53,7 @@ type OfferedBlock struct {
 	Position uint32
 	Idle     time.Duration
 	Hits     uint8
+	Settings BlockSettings // without a pin
 
 	ref blockRef // on the offering node
 }
@@ -119,7 +121,7 @@ func (c *catalog) countStored(b *block, bytes int64) {
 	}
 	s.bytesSinceSignal += bytes
 	if s.bytesSinceSignal >= reserveOf(s.stored())/refillDivisor {
-		s.bytesSinceSignal = 0
+		s.bytesSinceSignal, s.retainedRefused = 0, false
 		select {
 		case c.pool.signal <- struct{}{}:
 		default:
@@ -188,10 +190,10 @@ func (h *Hierarchy) horizonLocked(s *tenantShare, now preciseTime) time.Duration
 	return policy.Horizon(idle)
 }
 
-// mayRelyOnPeer reports whether b may be evicted early because a peer has it too. Every way of treating a
-// block as a duplicate asks here.
-func (c *catalog) mayRelyOnPeer(b *block) bool {
-	return c.index.isVisible(b) && c.index.rank(b).rank == 0 && !b.has(incomplete)
+// mayRelyOnPeer reports whether b ranks from 0 to maxRank, and may be evicted early because a peer has it too.
+func (c *catalog) mayRelyOnPeer(b *block, maxRank Rank) bool {
+	rank := c.index.rank(b).rank
+	return c.index.isVisible(b) && rank >= 0 && rank <= maxRank && !b.has(incomplete)
 }
 
 // ColdBlocks continues the search for duplicates. It returns about as many cold blocks as the reserves
@@ -234,7 +236,7 @@ func (h *Hierarchy) coldPieceLocked(b *block, now preciseTime, horizon time.Dura
 	c := h.catalog
 	for {
 		isCold := policy.IsCold(b.idleAt(now), horizon)
-		if isCold && c.lastLevel().evictable(b) && !b.has(outgoing) && c.mayRelyOnPeer(b) {
+		if isCold && c.lastLevel().evictable(b) && !b.has(outgoing) && c.mayRelyOnPeer(b, 0) {
 			cold = append(cold, b.ref())
 		}
 
@@ -246,9 +248,9 @@ func (h *Hierarchy) coldPieceLocked(b *block, now preciseTime, horizon time.Dura
 	}
 }
 
-// TakeVictims makes the policies' next victims outgoing, as many as the reserves lack and about maxBytes
-// at most. It returns those that may be spilled, for each of which the caller must call EndOffer. It skips
-// the tenants that isWanted rejects. isWanted runs under the lock.
+// TakeVictims takes the policies' next victims, as many as the reserves lack and about maxBytes at most, and
+// makes those of rank 0 outgoing. It returns those that may be spilled, for each of which the caller must call
+// EndOffer. It skips the tenants that isWanted rejects. isWanted runs under the lock.
 func (h *Hierarchy) TakeVictims(maxBytes int64, isWanted func(tenant string) bool) (offers []Offer, took bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -262,20 +264,22 @@ func (h *Hierarchy) TakeVictims(maxBytes int64, isWanted func(tenant string) boo
 		}
 
 		var restOfRun blockRef
+		var previous blockRef
 		for len(victims) < MaxOfferBlocks {
-			// A block with a priority must outlast the blocks that are written after it. A full reserve
-			// still takes the rest of a run, which should go to one peer.
-			b := l.policyVictim(s, nil)
-			mustStay := b == nil || l.rank(b) > 0
-			if mustStay || (missing <= 0 && b.ref() != restOfRun) {
+			// A full reserve still takes the rest of a run, which should go to one peer.
+			b := c.nextToSpill(s, c.index.resolve(previous))
+			if b == nil || (missing <= 0 && b.ref() != restOfRun) {
 				break
 			}
 
-			took = true
+			took, previous = true, b.ref()
 			missing -= l.copyOf(b).bytes()
 			maxBytes -= l.copyOf(b).bytes()
-			c.makeOutgoing(b)
-			if !b.has(spilledIn) && c.mayRelyOnPeer(b) {
+			isRetained := l.rank(b) > 0
+			if !isRetained {
+				c.makeOutgoing(b)
+			}
+			if isRetained || (!b.has(spilledIn) && c.mayRelyOnPeer(b, 0)) {
 				b.flags |= offered
 				victims = append(victims, b.ref())
 			}
@@ -296,6 +300,26 @@ func (h *Hierarchy) TakeVictims(maxBytes int64, isWanted func(tenant string) boo
 
 	list.addReversedLocked(victims)
 	return list.offers, took
+}
+
+// nextToSpill returns the victim that TakeVictims takes after previous, which may be nil. It returns nil if the
+// remaining blocks must stay.
+func (c *catalog) nextToSpill(s *tenantShare, previous *block) *block {
+	l := c.lastLevel()
+	if previous != nil {
+		// A victim with a priority stays in the policy, which therefore does not see that its parent is next.
+		b := c.index.resolve(previous.parent)
+		isNext := b != nil && !b.has(forked|offered) && b.lastUsed <= previous.lastUsed && l.evictable(b)
+		if isNext && l.rank(b) > 0 && l.rank(b) <= l.rank(previous) && c.mayRelyOnPeer(b, MaxPriority) {
+			return b
+		}
+	}
+
+	b := l.policyVictim(s, func(b *block) bool { return b.has(offered) })
+	if b != nil && l.rank(b) > 0 && (s.retainedRefused || !c.mayRelyOnPeer(b, MaxPriority)) {
+		return nil
+	}
+	return b
 }
 
 // offerList groups blocks into offers.
@@ -362,6 +386,8 @@ func (list *offerList) addLocked(b *block) {
 	}
 
 	offered := OfferedBlock{Hash: b.hash, Position: b.position, Idle: b.idleAt(list.now), Hits: b.hits, ref: b.ref()}
+	offered.Settings, _ = list.h.retention.settingsOf(b, nowSeconds())
+	offered.Settings.Pin = 0
 	if parent := c.index.resolve(b.parent); parent != nil {
 		offered.Parent = parent.hash
 	}
@@ -399,9 +425,11 @@ func (h *Hierarchy) EndOffer(blocks []OfferedBlock, kept bool) {
 		}
 
 		b.flags &^= offered
-		if kept && l.copyID(b) != 0 && c.mayRelyOnPeer(b) {
+		if kept && l.copyID(b) != 0 && c.mayRelyOnPeer(b, MaxPriority) {
 			b.flags |= keptByPeer
 			c.makeOutgoing(b)
+		} else if l.rank(b) > 0 {
+			l.shareOf(b).retainedRefused = true // it is still the next victim, so do not offer it in a loop
 		}
 	}
 }

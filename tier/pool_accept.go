@@ -76,7 +76,7 @@ type PromiseOptions struct {
 }
 
 // PromiseToKeep reports which blocks of a peer's offer this node holds and will not evict early. They
-// remain subject to the eviction policy.
+// get the offered retention, and remain subject to the eviction policy.
 func (h *Hierarchy) PromiseToKeep(o *Offer, takeBack PromiseOptions) (kept []bool, err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -98,8 +98,15 @@ func (h *Hierarchy) PromiseToKeep(o *Offer, takeBack PromiseOptions) (kept []boo
 			continue
 		}
 
+		// The two copies of a mirrored block must not become one.
+		settings := &o.Blocks[i].Settings
+		if settings.Mirrored && c.index.mirrored[b.id] > uint32(now.Unix()) {
+			continue
+		}
+
 		kept[i] = true
 		c.keep(b)
+		h.retention.merge(b, settings, uint32(now.Unix()))
 
 		// This copy stands for both from now on, so it inherits a much later use of the other.
 		if idle := o.Blocks[i].Idle; b.idleAt(preciseTimeOf(now))-idle > max(o.Horizon/4, preciseTick) {

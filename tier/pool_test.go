@@ -141,21 +141,63 @@ func TestHotAndRetainedBlocksAreNoDuplicates(t *testing.T) {
 	})
 }
 
-// Once a priority has expired, its blocks are spilled like any others.
-func TestExpiredPriorityDoesNotStopSpilling(t *testing.T) {
-	withFullDisk(t, func(t *testing.T, cache *testCache) {
-		for id := range 8 {
-			cache.retain(promptHashes(id, 8), paging.Retention{Priority: 10, TTL: time.Minute}, tier.RetainReplace)
-		}
-		if offers, _ := cache.TakeVictims(mib, anyTenant); len(offers) > 0 {
-			t.Error("retained blocks would be spilled")
-		}
+// A victim with a priority keeps its rank until a peer has taken it, along with what is left of its retention.
+func TestRetainedVictims(t *testing.T) {
+	for _, kept := range []bool{false, true} {
+		withFullDisk(t, func(t *testing.T, cache *testCache) {
+			retention := paging.Retention{Priority: 10, TTL: time.Hour, RefreshOnHit: true}
+			for id := range 8 {
+				cache.retain(promptHashes(id, 8), retention, tier.RetainReplace)
+			}
+			time.Sleep(time.Minute)
 
-		time.Sleep(2 * time.Minute)
-		if offers, _ := cache.TakeVictims(mib, anyTenant); len(offers) == 0 {
-			t.Error("nothing would be spilled")
-		}
-	})
+			offers, _ := cache.TakeVictims(mib, anyTenant)
+			if len(offers) != 1 {
+				t.Fatalf("got %d offers, want 1", len(offers))
+			}
+			if s := offers[0].Blocks[0].Settings; s.Retention != retention || s.Elapsed != time.Minute {
+				t.Errorf("got settings %+v", s)
+			}
+			cache.EndOffer(offers[0].Blocks, kept)
+			if again, _ := cache.TakeVictims(mib, anyTenant); len(again) > 0 {
+				t.Errorf("kept: %v: more is offered before the next write", kept)
+			}
+
+			ordinary := promptHashes(7, 8)
+			cache.retain(ordinary, paging.Retention{}, tier.RetainReplace)
+			cache.putDurable(promptHashes(8, 2))
+			if cache.isOnDisk(offers[0].Hashes()) == kept || cache.isOnDisk(ordinary) != kept {
+				t.Errorf("kept: %v: the wrong blocks were evicted", kept)
+			}
+		})
+	}
+}
+
+// A handover is neither a duplicate nor a victim, even if it begins during an offer.
+func TestHandoverIsNotGivenUp(t *testing.T) {
+	for _, duringOffer := range []bool{false, true} {
+		withFullDisk(t, func(t *testing.T, cache *testCache) {
+			prompt := promptHashes(4, 8)
+			handOver := func() {
+				cache.fetch(t.Context(), tier.FetchRequest{Hashes: prompt, Migration: true, Handover: true}).Release()
+			}
+			if !duringOffer {
+				handOver()
+			}
+			blocks := cache.coldBlocksOf(prompt)
+			if (len(blocks) > 0) != duringOffer {
+				t.Errorf("during the offer: %v: %d blocks would be given up", duringOffer, len(blocks))
+			}
+
+			cache.BeginOffer(blocks)
+			handOver()
+			cache.EndOffer(blocks, true /* kept */)
+			cache.putDurable(promptHashes(8, 8))
+			if !cache.isOnDisk(prompt) {
+				t.Errorf("during the offer: %v: the handover was evicted", duringOffer)
+			}
+		})
+	}
 }
 
 func TestNoPromiseForBlocksThatAreGivenUp(t *testing.T) {

@@ -94,7 +94,7 @@ func (r *retention) recordHit(h hit) {
 	}
 
 	switch s := r.catalog.index.rankOf(b, h.now); {
-	case !b.has(hasTTL):
+	case !b.has(hasTTL) || (h.byPeer && b.has(offered)): // a spill is no use
 	case s.ttl.until == 0:
 		r.setPriority(b, 0, priorityTTL{})
 	case s.ttl.refresh && s.ttl.until != h.now+s.ttl.seconds:

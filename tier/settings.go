@@ -14,7 +14,30 @@ type BlockSettings struct {
 	Hash paging.BlockHash
 	// Retention.TTL is the remaining time, or the full TTL if hits refresh it.
 	Retention paging.Retention
+	Elapsed   time.Duration // the part of a full TTL that has passed
 	Pin       time.Duration // remaining time; 0 if the block is not pinned
+
+	// Mirrored says that the block must not share a node with its other copy. That lasts for MirrorRetention.TTL.
+	Mirrored bool
+}
+
+// MirrorRetention is the least retention of both copies of a mirrored session's block.
+var MirrorRetention = paging.Retention{Priority: 1, TTL: 30 * time.Minute}
+
+// MirrorSettings returns the settings for both copies of a mirrored session's blocks.
+func MirrorSettings(hashes []paging.BlockHash) []BlockSettings {
+	settings := make([]BlockSettings, len(hashes))
+	for i := range hashes {
+		settings[i] = BlockSettings{Hash: hashes[i], Retention: MirrorRetention, Mirrored: true}
+	}
+	return settings
+}
+
+// remaining returns the retention with the part of its TTL that is left.
+func (s *BlockSettings) remaining() paging.Retention {
+	r := s.Retention
+	r.TTL -= s.Elapsed
+	return r
 }
 
 // settingsOf returns the settings of b, or false if it has none.
@@ -29,7 +52,9 @@ func (r *retention) settingsOf(b *block, now uint32) (BlockSettings, bool) {
 		}
 		if ttl.refresh {
 			s.Retention.TTL = time.Duration(ttl.seconds) * time.Second
+			s.Elapsed = max(0, s.Retention.TTL-remaining(ttl.until))
 		}
+		s.Mirrored = r.catalog.index.mirrored[b.id] > now
 	}
 	if pin, held := r.pins.get(r.catalog.ram, b); held {
 		s.Pin = remaining(pin.until)
@@ -85,11 +110,7 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 		}
 
 		want := &settings[i]
-		have, _ := h.retention.settingsOf(b, now)
-		if outranks(want.Retention, have.Retention) {
-			h.retention.retain(b, want.Retention, now)
-		}
-		if want.Pin > have.Pin {
+		if have := h.retention.merge(b, want, now); want.Pin > have.Pin {
 			if !h.retention.pin(b, now+secondsOf(min(want.Pin, MaxPinTTL))) {
 				return
 			}
@@ -101,6 +122,18 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 		applied[i] = true
 	})
 	return applied, err
+}
+
+// merge applies want, except for its pin, without weakening b's settings. It returns those that b had.
+func (r *retention) merge(b *block, want *BlockSettings, now uint32) (had BlockSettings) {
+	had, _ = r.settingsOf(b, now)
+	if outranks(want.remaining(), had.remaining()) {
+		r.retain(b, want.Retention, now-secondsOf(want.Elapsed))
+	}
+	if want.Mirrored {
+		r.catalog.index.mirrored[b.id] = now + secondsOf(MirrorRetention.TTL)
+	}
+	return had
 }
 
 // outranks reports whether a has a higher priority than b, or the same one for longer.

@@ -358,7 +358,12 @@ func encodeOffer(o *tier.Offer, spill bool) *kvtierv1.OfferBlocksRequest {
 	}
 	for i := range o.Blocks {
 		b := &o.Blocks[i]
+		var settings *kvtierv1.BlockSettings
+		if b.Settings.Retention.Priority > 0 {
+			settings = encodeSettings(&b.Settings)
+		}
 		req.Blocks = append(req.Blocks, &kvtierv1.OfferedBlock{
+			Settings:   settings,
 			BlockHash:  b.Hash[:],
 			ParentHash: b.Parent[:],
 			Position:   b.Position,
@@ -403,6 +408,7 @@ func decodeOffer(ns *paging.Namespace, req *kvtierv1.OfferBlocksRequest) (*tier.
 			Position: b.GetPosition(),
 			Idle:     duration(b.GetIdleMs()),
 			Hits:     uint8(min(b.GetHits(), math.MaxUint8)),
+			Settings: decodeSettings(paging.BlockHash(b.GetBlockHash()), b.GetSettings()),
 		})
 	}
 	return o, nil

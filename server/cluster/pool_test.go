@@ -2,6 +2,7 @@ package cluster_test
 
 import (
 	"context"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -66,6 +67,68 @@ func TestIdleNodesAddCapacity(t *testing.T) {
 		received := tc.Nodes[1].Cluster.PoolMetrics().ReceivedBytes + tc.Nodes[2].Cluster.PoolMetrics().ReceivedBytes
 		if busy.spilledBytes() < 32*promptBytes || received < busy.spilledBytes() {
 			t.Errorf("%d bytes were spilled and %d received", busy.spilledBytes(), received)
+		}
+	})
+}
+
+// writeWithSettings is writePrompts for blocks with the given settings, apart from their hash.
+func writeWithSettings(from, to int, settings tier.BlockSettings, nodes ...*testNode) {
+	for id := from; id < to; id++ {
+		hashes := chain(id, 0, promptBlocks)
+		all := slices.Repeat([]tier.BlockSettings{settings}, len(hashes))
+		for i := range all {
+			all[i].Hash = hashes[i]
+		}
+		for _, node := range nodes {
+			node.Write(hashes, 0, clustertest.Page)
+			if _, err := node.Tiers.MergeSettings(node.tc.NamespaceID, all); err != nil {
+				node.tc.T.Fatal(err)
+			}
+		}
+		time.Sleep(200 * time.Millisecond)
+	}
+}
+
+func TestBlocksSpillWithTheirPriority(t *testing.T) {
+	withEachLastTier(t, 3, func(t *testing.T, tc *testCluster) {
+		retention := paging.Retention{Priority: 70, TTL: time.Hour, RefreshOnHit: true}
+		writeWithSettings(0, 64, tier.BlockSettings{Retention: retention}, tc.Nodes[0])
+		time.Sleep(time.Second) // for the last spill
+		if got := tc.storedPrompts(0, 64); got != 64 {
+			t.Errorf("%d of 64 prompts are left", got)
+		}
+
+		// A block is stored with its priority, which expires when it would have on the first node.
+		retained := map[paging.BlockHash]bool{}
+		for _, node := range tc.Nodes {
+			for _, s := range node.Tiers.AllSettings()[tc.NamespaceID] {
+				retained[s.Hash] = true
+				age := time.Duration(64-s.Hash[4]) * 200 * time.Millisecond // from the prompt's number
+				if s.Retention != retention || s.Elapsed < age {
+					t.Fatalf("node %d: got %+v for a block that was written over %v ago", node.Index, s, age)
+				}
+			}
+		}
+		if len(retained) != 64*promptBlocks {
+			t.Errorf("%d of %d blocks have a priority", len(retained), 64*promptBlocks)
+		}
+	})
+}
+
+// Both holders of mirrored blocks fill up. Each block still ends up on two nodes.
+func TestMirroredBlocksKeepTwoHolders(t *testing.T) {
+	withEachLastTier(t, 4, func(t *testing.T, tc *testCluster) {
+		writeWithSettings(0, 48, tier.MirrorSettings(chain(0, 0, 1))[0], tc.Nodes[0], tc.Nodes[1])
+		holders := map[paging.BlockHash]int{}
+		for _, node := range tc.Nodes {
+			node.Tiers.ScanBlocks(func(b tier.BlockState) { holders[b.ID.Hash]++ })
+		}
+		for id := range 48 {
+			for i, hash := range chain(id, 0, promptBlocks) {
+				if holders[hash] < 2 {
+					t.Fatalf("block %d of prompt %d has %d holders", i, id, holders[hash])
+				}
+			}
 		}
 	})
 }

@@ -28,14 +28,7 @@ func (n *Node) CopySettings(
 	for chunk := range slices.Chunk(settings, MaxCallBlocks) {
 		req := &kvtierv1.MergeBlockSettingsRequest{NamespaceId: ns[:]}
 		for i := range chunk {
-			s := &chunk[i]
-			req.Blocks = append(req.Blocks, &kvtierv1.BlockSettings{
-				BlockHash:    s.Hash[:],
-				Priority:     uint32(s.Retention.Priority),
-				TtlSeconds:   uint32(s.Retention.TTL / time.Second),
-				RefreshOnHit: s.Retention.RefreshOnHit,
-				PinSeconds:   uint32(s.Pin / time.Second),
-			})
+			req.Blocks = append(req.Blocks, encodeSettings(&chunk[i]))
 		}
 
 		// After one failure, treat the remaining chunks as failed too.
@@ -75,17 +68,39 @@ func (s peerService) MergeBlockSettings(
 		if n := len(b.GetBlockHash()); n != paging.HashBytes {
 			return nil, fmt.Errorf("block hash has %d bytes: %w", n, paging.ErrInvalid)
 		}
-		settings = append(settings, tier.BlockSettings{
-			Hash: paging.BlockHash(b.GetBlockHash()),
-			Pin:  time.Duration(b.GetPinSeconds()) * time.Second,
-			Retention: paging.Retention{
-				Priority:     uint8(min(b.GetPriority(), math.MaxUint8)),
-				TTL:          time.Duration(b.GetTtlSeconds()) * time.Second,
-				RefreshOnHit: b.GetRefreshOnHit(),
-			},
-		})
+		settings = append(settings, decodeSettings(paging.BlockHash(b.GetBlockHash()), b))
 	}
 
 	applied, err := h.MergeSettings(paging.NamespaceID(req.GetNamespaceId()), settings)
 	return &kvtierv1.MergeBlockSettingsResponse{Applied: applied}, err
+}
+
+func encodeSettings(s *tier.BlockSettings) *kvtierv1.BlockSettings {
+	return &kvtierv1.BlockSettings{
+		BlockHash:      s.Hash[:],
+		Priority:       uint32(s.Retention.Priority),
+		TtlSeconds:     uint32(s.Retention.TTL / time.Second),
+		RefreshOnHit:   s.Retention.RefreshOnHit,
+		ElapsedSeconds: uint32(s.Elapsed / time.Second),
+		PinSeconds:     uint32(s.Pin / time.Second),
+		Mirrored:       s.Mirrored,
+	}
+}
+
+// decodeSettings is the inverse of encodeSettings. b may be nil.
+func decodeSettings(hash paging.BlockHash, b *kvtierv1.BlockSettings) tier.BlockSettings {
+	s := tier.BlockSettings{
+		Hash: hash,
+		Retention: paging.Retention{
+			Priority:     uint8(min(b.GetPriority(), math.MaxUint8)),
+			TTL:          time.Duration(b.GetTtlSeconds()) * time.Second,
+			RefreshOnHit: b.GetRefreshOnHit(),
+		},
+		Pin:      time.Duration(b.GetPinSeconds()) * time.Second,
+		Mirrored: b.GetMirrored(),
+	}
+	if b.GetElapsedSeconds() < b.GetTtlSeconds() {
+		s.Elapsed = time.Duration(b.GetElapsedSeconds()) * time.Second
+	}
+	return s
 }

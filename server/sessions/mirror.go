@@ -30,7 +30,7 @@ const (
 	mirrorRetryDelay  = time.Second
 
 	// mirrorRecheckInterval is how often a session in use is compared in full, which replaces evicted pages and
-	// renews mirrorRetention.
+	// renews tier.MirrorRetention.
 	mirrorRecheckInterval = 10 * time.Minute
 
 	// mirrorProbeInterval is the pause between the rounds that ask the backups what they have evicted.
@@ -39,13 +39,9 @@ const (
 	engineListLifetime = 5 * time.Second
 )
 
-// mirrorRetention is the least retention of both copies. A node never evicts a block with a priority as a
-// duplicate.
-var mirrorRetention = paging.Retention{Priority: 1, TTL: 3 * mirrorRecheckInterval}
-
 // isIdle reports whether a session has been unused for so long that its copy is no longer maintained.
 func isIdle(rec *dirstate.Session) bool {
-	return time.Since(time.UnixMilli(rec.GetUsedUnixMs())) > mirrorRetention.TTL
+	return time.Since(time.UnixMilli(rec.GetUsedUnixMs())) > tier.MirrorRetention.TTL
 }
 
 // mirrorer runs the copies of the mirrored sessions that this node owns.
@@ -329,10 +325,7 @@ func (m *mirrorer) copyRange(ctx context.Context, rec *dirstate.Session, node id
 		return err
 	}
 
-	settings := make([]tier.BlockSettings, len(hashes))
-	for i := range hashes {
-		settings[i] = tier.BlockSettings{Hash: hashes[i], Retention: mirrorRetention}
-	}
+	settings := tier.MirrorSettings(hashes)
 	for _, ns := range m.familyIDs(rec) {
 		_, _ = m.tier.MergeSettings(ns, settings) // fails only if no block is here
 		m.cluster.CopySettings(ctx, node, ns, settings)

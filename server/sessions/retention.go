@@ -92,7 +92,7 @@ func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, hashes []paging.BlockHash) {
 	retention := toTierRetention(r)
 	if rec.GetMirror() && retention.Priority == 0 {
-		retention = mirrorRetention
+		retention = tier.MirrorRetention
 	}
 
 	for _, ns := range e.familyIDs(rec) {

@@ -798,7 +798,9 @@ type OfferedBlock struct {
 	// Time since its last use.
 	IdleMs uint64 `protobuf:"varint,4,opt,name=idle_ms,json=idleMs,proto3" json:"idle_ms,omitempty"`
 	// Hits so far.
-	Hits          uint32 `protobuf:"varint,5,opt,name=hits,proto3" json:"hits,omitempty"`
+	Hits uint32 `protobuf:"varint,5,opt,name=hits,proto3" json:"hits,omitempty"`
+	// Its retention, if it has a priority. Never a pin.
+	Settings      *BlockSettings `protobuf:"bytes,6,opt,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -866,6 +868,13 @@ func (x *OfferedBlock) GetHits() uint32 {
 		return x.Hits
 	}
 	return 0
+}
+
+func (x *OfferedBlock) GetSettings() *BlockSettings {
+	if x != nil {
+		return x.Settings
+	}
+	return nil
 }
 
 // OfferBlocksResponse is the response of PeerService.OfferBlocks.
@@ -936,7 +945,11 @@ type BlockSettings struct {
 	// A hit restarts the TTL.
 	RefreshOnHit bool `protobuf:"varint,4,opt,name=refresh_on_hit,json=refreshOnHit,proto3" json:"refresh_on_hit,omitempty"`
 	// Time for which the block stays pinned in RAM.
-	PinSeconds    uint32 `protobuf:"varint,5,opt,name=pin_seconds,json=pinSeconds,proto3" json:"pin_seconds,omitempty"`
+	PinSeconds uint32 `protobuf:"varint,5,opt,name=pin_seconds,json=pinSeconds,proto3" json:"pin_seconds,omitempty"`
+	// The part of ttl_seconds that has passed since the last refresh.
+	ElapsedSeconds uint32 `protobuf:"varint,6,opt,name=elapsed_seconds,json=elapsedSeconds,proto3" json:"elapsed_seconds,omitempty"`
+	// The block is one of the two copies of a mirrored session's block.
+	Mirrored      bool `protobuf:"varint,7,opt,name=mirrored,proto3" json:"mirrored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1004,6 +1017,20 @@ func (x *BlockSettings) GetPinSeconds() uint32 {
 		return x.PinSeconds
 	}
 	return 0
+}
+
+func (x *BlockSettings) GetElapsedSeconds() uint32 {
+	if x != nil {
+		return x.ElapsedSeconds
+	}
+	return 0
+}
+
+func (x *BlockSettings) GetMirrored() bool {
+	if x != nil {
+		return x.Mirrored
+	}
+	return false
 }
 
 // MergeBlockSettingsRequest is the request of PeerService.MergeBlockSettings.
@@ -3030,7 +3057,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x06blocks\x18\x04 \x03(\v2\x17.kvtier.v1.OfferedBlockR\x06blocks\x12\x1d\n" +
 	"\n" +
 	"horizon_ms\x18\x05 \x01(\x04R\thorizonMs\x12\x14\n" +
-	"\x05spill\x18\x06 \x01(\bR\x05spill\"\x97\x01\n" +
+	"\x05spill\x18\x06 \x01(\bR\x05spill\"\xcd\x01\n" +
 	"\fOfferedBlock\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1f\n" +
@@ -3038,10 +3065,11 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"parentHash\x12\x1a\n" +
 	"\bposition\x18\x03 \x01(\rR\bposition\x12\x17\n" +
 	"\aidle_ms\x18\x04 \x01(\x04R\x06idleMs\x12\x12\n" +
-	"\x04hits\x18\x05 \x01(\rR\x04hits\"?\n" +
+	"\x04hits\x18\x05 \x01(\rR\x04hits\x124\n" +
+	"\bsettings\x18\x06 \x01(\v2\x18.kvtier.v1.BlockSettingsR\bsettings\"?\n" +
 	"\x13OfferBlocksResponse\x12\x12\n" +
 	"\x04kept\x18\x01 \x03(\bR\x04kept\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xb2\x01\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xf7\x01\n" +
 	"\rBlockSettings\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1a\n" +
@@ -3050,7 +3078,9 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"ttlSeconds\x12$\n" +
 	"\x0erefresh_on_hit\x18\x04 \x01(\bR\frefreshOnHit\x12\x1f\n" +
 	"\vpin_seconds\x18\x05 \x01(\rR\n" +
-	"pinSeconds\"p\n" +
+	"pinSeconds\x12'\n" +
+	"\x0felapsed_seconds\x18\x06 \x01(\rR\x0eelapsedSeconds\x12\x1a\n" +
+	"\bmirrored\x18\a \x01(\bR\bmirrored\"p\n" +
 	"\x19MergeBlockSettingsRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x120\n" +
 	"\x06blocks\x18\x02 \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06blocks\"6\n" +
@@ -3309,90 +3339,91 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	48, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
 	48, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	12, // 4: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
-	14, // 5: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	49, // 6: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	50, // 7: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	38, // 8: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	40, // 9: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	39, // 10: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	41, // 11: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	41, // 12: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	51, // 13: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	52, // 14: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	53, // 15: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	48, // 16: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	54, // 17: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	55, // 18: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	56, // 19: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 20: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	2,  // 21: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	5,  // 22: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	7,  // 23: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	9,  // 24: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	11, // 25: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	15, // 26: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	17, // 27: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	19, // 28: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	21, // 29: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	23, // 30: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	25, // 31: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	57, // 32: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	58, // 33: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	44, // 34: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	59, // 35: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	60, // 36: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	27, // 37: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	28, // 38: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	30, // 39: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	32, // 40: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	61, // 41: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	33, // 42: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	62, // 43: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	63, // 44: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	64, // 45: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	42, // 46: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	46, // 47: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	65, // 48: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	66, // 49: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	34, // 50: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	36, // 51: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 52: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 53: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	6,  // 54: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	8,  // 55: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	10, // 56: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	13, // 57: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	16, // 58: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	18, // 59: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	20, // 60: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	22, // 61: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	24, // 62: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	26, // 63: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	67, // 64: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	68, // 65: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	45, // 66: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	69, // 67: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	70, // 68: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	53, // 69: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	29, // 70: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	31, // 71: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	71, // 72: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	72, // 73: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	73, // 74: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	74, // 75: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	75, // 76: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	76, // 77: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	43, // 78: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	47, // 79: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	77, // 80: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	78, // 81: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	35, // 82: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	37, // 83: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	52, // [52:84] is the sub-list for method output_type
-	20, // [20:52] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	14, // 5: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
+	14, // 6: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	49, // 7: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	50, // 8: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	38, // 9: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	40, // 10: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	39, // 11: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	41, // 12: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	41, // 13: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	51, // 14: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	52, // 15: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	53, // 16: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	48, // 17: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	54, // 18: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	55, // 19: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	56, // 20: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	0,  // 21: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	2,  // 22: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	5,  // 23: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	7,  // 24: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	9,  // 25: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	11, // 26: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	15, // 27: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	17, // 28: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	19, // 29: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	21, // 30: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	23, // 31: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	25, // 32: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	57, // 33: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	58, // 34: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	44, // 35: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	59, // 36: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	60, // 37: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	27, // 38: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	28, // 39: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	30, // 40: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	32, // 41: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	61, // 42: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	33, // 43: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	62, // 44: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	63, // 45: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	64, // 46: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	42, // 47: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	46, // 48: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	65, // 49: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	66, // 50: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	34, // 51: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	36, // 52: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 53: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 54: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	6,  // 55: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	8,  // 56: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	10, // 57: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	13, // 58: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	16, // 59: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	18, // 60: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	20, // 61: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	22, // 62: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	24, // 63: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	26, // 64: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	67, // 65: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	68, // 66: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	45, // 67: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	69, // 68: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	70, // 69: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	53, // 70: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	29, // 71: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	31, // 72: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	71, // 73: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	72, // 74: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	73, // 75: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	74, // 76: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	75, // 77: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	76, // 78: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	43, // 79: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	47, // 80: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	77, // 81: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	78, // 82: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	35, // 83: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	37, // 84: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	53, // [53:85] is the sub-list for method output_type
+	21, // [21:53] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
