@@ -89,8 +89,8 @@ type Config struct {
 	// they fail with paging.ErrIncompatible.
 	PeerService kvtierv1.PeerServiceServer
 
-	// OnPull, if set, is called before this node pulls a tenant's blocks from a peer. Until done is
-	// called, Locate may find blocks that are in no claim.
+	// OnPull, if set, is called before this node pulls a tenant's blocks for a migration or a drain.
+	// Until done is called, Locate may find blocks that are in no claim.
 	OnPull func(tenant string) (done func())
 
 	// MigrationBandwidth limits migration and drain traffic, in bytes per second. 0 means unlimited.

@@ -150,6 +150,12 @@ func (s peerService) pullBlocks(
 	req *kvtierv1.PullBlocksRequest,
 	spilled []tier.OfferedBlock,
 ) (*kvtierv1.PullBlocksResponse, error) {
+	purpose := req.GetPurpose()
+	if purpose == kvtierv1.CopyPurpose_COPY_PURPOSE_UNSPECIFIED ||
+		(purpose == kvtierv1.CopyPurpose_COPY_PURPOSE_SPILL) != (spilled != nil) {
+		return nil, fmt.Errorf("cannot pull blocks for purpose %v: %w", purpose, paging.ErrInvalid)
+	}
+
 	hashes, err := decodeHashes(req.GetBlockHashes())
 	if err != nil {
 		return nil, err
@@ -191,6 +197,7 @@ func (s peerService) pullBlocks(
 		positions: req.GetPositions(),
 		parents:   parents,
 		spilled:   spilled,
+		purpose:   purpose,
 		parts:     parts,
 		target:    paging.Tier(req.GetTier()),
 		reasons:   make([]byte, len(hashes)),
@@ -201,12 +208,14 @@ func (s peerService) pullBlocks(
 	}
 
 	flushToDisk := blockPull.target == paging.TierNVMe
-	blockPull.handover = spilled == nil && !flushToDisk
 	if flushToDisk {
 		blockPull.target = paging.TierRAM // pages reach the disk through RAM
 	}
 
-	if onPull := s.node.cfg.OnPull; onPull != nil {
+	// Spills and mirrors never end, and no engine here is waiting for their blocks.
+	isBackground := purpose == kvtierv1.CopyPurpose_COPY_PURPOSE_SPILL ||
+		purpose == kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR
+	if onPull := s.node.cfg.OnPull; onPull != nil && !isBackground {
 		defer onPull(ns.Tenant)()
 	}
 

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -19,7 +20,7 @@ const (
 	spaceRetryInterval = 20 * time.Millisecond
 )
 
-// pull is the receiving side of ReplicateTo: it fetches a list of blocks from a peer into the local
+// pull is the receiving side of a copy: it fetches a list of blocks from a peer into the local
 // tiers, and records for each block why it did not arrive.
 type pull struct {
 	hier      *tier.Hierarchy
@@ -28,7 +29,7 @@ type pull struct {
 	positions []uint32            // each block's index in its chain
 	parents   []paging.BlockHash  // empty if the blocks are consecutive
 	spilled   []tier.OfferedBlock // empty unless the source is spilling the blocks
-	handover  bool                // the blocks are a session's, not those of a spill or an evacuation
+	purpose   kvtierv1.CopyPurpose
 	parts     paging.PartSet
 	target    paging.Tier
 	placement tier.Placement
@@ -126,7 +127,7 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (unfetched []int, noS
 		Positions: positions,
 		Parents:   parents,
 		Migration: true,
-		Handover:  p.handover,
+		Handover:  p.purpose == kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
 		Spilled:   spilled,
 		NUMANodes: p.placement.NUMANodes,
 	}
@@ -145,6 +146,11 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (unfetched []int, noS
 		return nil, 0, err
 	}
 	defer inRAM.Release()
+	if p.purpose == kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR {
+		if _, err := p.hier.MergeSettings(p.namespace, tier.MirrorSettings(hashes)); err != nil {
+			return nil, 0, err
+		}
+	}
 
 	// Record the reason of every miss. Only blocks that lacked space are worth another attempt.
 	for _, miss := range inRAM.Misses {

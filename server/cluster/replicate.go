@@ -13,19 +13,18 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// This file copies blocks between nodes for migrations and drains. The source asks which parts the
-// target lacks (MissingParts) and then makes the target fetch them (ReplicateTo). The target's side
-// is called a pull; see pull.go.
+// This file has the calls around a copy between nodes. The source asks which parts the target lacks
+// (MissingParts) and then makes the target fetch them (copy.go). The target's side is called a pull; see pull.go.
 
-// MaxCallBlocks is the most blocks in one ReplicateTo call. The query methods split larger inputs
-// themselves.
+// MaxCallBlocks is the most blocks in one call to a peer. The methods of Node split larger inputs themselves.
 const MaxCallBlocks = 8192
 
-// Block describes a local block to replicate.
+// Block describes some parts of a block to copy.
 type Block struct {
-	Hash     paging.BlockHash
-	Parts    paging.PartSet
-	Position uint32 // in its chain
+	Namespace *paging.Namespace // only Copy needs it
+	Hash      paging.BlockHash
+	Parts     paging.PartSet
+	Position  uint32 // in its chain
 }
 
 // MissingParts sets missing[i] to the parts of blocks[i] that a peer does not hold. It also
@@ -90,53 +89,8 @@ func (n *Node) queryMissing(
 	return nil
 }
 
-// ReplicateTo makes a peer fetch the given parts of up to MaxCallBlocks blocks into the target
-// tier. For paging.TierNVMe, the peer fetches into RAM and starts a flush.
-//
-// It returns the verified bytes that this call transferred and a reason per block, which is
-// paging.ReasonNone if the peer now holds the block.
-func (n *Node) ReplicateTo(
-	ctx context.Context,
-	node ids.NodeID,
-	ns *paging.Namespace,
-	blocks []Block,
-	parts paging.PartSet,
-	target paging.Tier,
-) (bytes int64, reasons []paging.Reason, err error) {
-	req := &kvtierv1.PullBlocksRequest{
-		Namespace: paging.EncodeNamespace(ns),
-		Parts:     parts.Words(),
-		Tier:      kvtierv1.Tier(target),
-	}
-
-	hashes := make([]paging.BlockHash, len(blocks))
-	for i := range blocks {
-		hashes[i] = blocks[i].Hash
-		req.Positions = append(req.Positions, blocks[i].Position)
-	}
-	req.BlockHashes = paging.PackHashes(hashes)
-	if h := n.tier.Load(); h != nil {
-		parents, _ := h.Parents(ns.ID(), hashes) // only hints; all are zero after an error
-		req.ParentHashes = paging.PackHashes(parents)
-	}
-
-	resp, err := n.Peer(node).PullBlocks(ctx, req)
-	if err != nil {
-		return 0, nil, fmt.Errorf("copy %d blocks to node %s: %w", len(blocks), node.Short(), err)
-	}
-	if len(resp.GetReasons()) != len(blocks) {
-		return 0, nil, resultCountError(node, len(resp.GetReasons()), len(blocks))
-	}
-
-	reasons = make([]paging.Reason, len(blocks))
-	for i, r := range resp.GetReasons() {
-		reasons[i] = paging.Reason(r)
-	}
-	return int64(resp.GetBytes()), reasons, nil
-}
-
-// PullFrom fetches consecutive blocks, starting at chain position first, from a peer into RAM. The
-// directory need not list them yet. It returns a reason per block, as ReplicateTo does.
+// PullFrom fetches consecutive blocks, starting at chain position first, from a peer into RAM, as
+// for a migration. The directory need not list them yet. It returns a reason per block; see CopyOptions.OnBatch.
 func (n *Node) PullFrom(
 	ctx context.Context,
 	source ids.NodeID,
@@ -150,6 +104,7 @@ func (n *Node) PullFrom(
 			BlockHashes: paging.PackHashes(chunk),
 			Parts:       ns.Layout.AllParts().Words(),
 			Tier:        kvtierv1.Tier_TIER_RAM,
+			Purpose:     kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
 		}
 		for i := range chunk {
 			req.Positions = append(req.Positions, first+uint32(len(reasons)+i))

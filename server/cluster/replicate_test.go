@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
@@ -14,7 +15,7 @@ import (
 // Replication works before the directory lists the blocks. It copies only the parts that the target
 // is missing, and reports the blocks that the source lacks. The copies keep their chain positions
 // and do not count as reads.
-func TestReplicateTo(t *testing.T) {
+func TestCopy(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		// Of six blocks, the source holds the first four. The target holds block 0 and half of
@@ -28,7 +29,9 @@ func TestReplicateTo(t *testing.T) {
 		tc.Nodes[1].put(tc.twoRankNamespaceID, hashes[1:2], 1, rank0)
 		blocks := make([]cluster.Block, len(hashes))
 		for i := range blocks {
-			blocks[i] = cluster.Block{Hash: hashes[i], Parts: bothRanks, Position: uint32(i)}
+			blocks[i] = cluster.Block{
+				Namespace: tc.twoRankNamespace, Hash: hashes[i], Parts: bothRanks, Position: uint32(i),
+			}
 		}
 
 		source := tc.Nodes[0].Cluster
@@ -46,10 +49,9 @@ func TestReplicateTo(t *testing.T) {
 
 		// Replicating blocks 1 to 5 copies one page of block 1 and both pages of blocks 2 and 3.
 		before := target.Tiers.Metrics()
-		bytes, reasons, err := source.ReplicateTo(t.Context(), target.ID, tc.twoRankNamespace, blocks[1:], bothRanks,
-			paging.TierRAM)
+		bytes, reasons, err := tc.Nodes[0].copyTo(target, blocks[1:], kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION)
 		if err != nil || bytes != 5*pageBytes {
-			t.Fatalf("ReplicateTo copied %d bytes, %v; want 5 pages", bytes, err)
+			t.Fatalf("copied %d bytes, %v; want 5 pages", bytes, err)
 		}
 
 		for i, want := range []paging.Reason{
@@ -86,7 +88,7 @@ func TestReplicateTo(t *testing.T) {
 }
 
 // Blocks that arrive in several calls do not evict each other, even if the full target ranks them last.
-func TestReplicateToFullNode(t *testing.T) {
+func TestMigrationToFullNode(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(tc *testCluster) { tc.DiskMiB = 0 }, func(t *testing.T, tc *testCluster) {
 		source, target := tc.Nodes[0], tc.Nodes[1]
@@ -103,14 +105,58 @@ func TestReplicateToFullNode(t *testing.T) {
 		source.Write(hashes, 0, clustertest.Page)
 		parts := tc.Namespace.Layout.AllParts()
 		for i, hash := range hashes {
-			blocks := []cluster.Block{{Hash: hash, Parts: parts, Position: uint32(i)}}
-			_, _, err := source.Cluster.ReplicateTo(t.Context(), target.ID, tc.Namespace, blocks, parts, paging.TierRAM)
+			blocks := []cluster.Block{{Namespace: tc.Namespace, Hash: hash, Parts: parts, Position: uint32(i)}}
+			_, _, err := source.copyTo(target, blocks, kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION)
 			if err != nil {
 				t.Fatal(err)
 			}
 		}
 		if got := target.ReadLocal(hashes); got != len(hashes) {
 			t.Errorf("the target has %d blocks, want %d", got, len(hashes))
+		}
+	})
+}
+
+// copyTo copies blocks to the RAM of target.
+func (node *testNode) copyTo(
+	target *testNode,
+	blocks []cluster.Block,
+	purpose kvtierv1.CopyPurpose,
+) (sent int64, reasons []paging.Reason, err error) {
+	reasons = make([]paging.Reason, len(blocks))
+	err = node.Cluster.Copy(node.tc.T.Context(), blocks, cluster.CopyOptions{
+		To: target.ID, Purpose: purpose, Tier: paging.TierRAM,
+		OnBatch: func(first int, bytes int64, batch []paging.Reason) error {
+			sent += bytes
+			copy(reasons[first:], batch)
+			return nil
+		},
+	})
+	return sent, reasons, err
+}
+
+func TestPurposeDecidesRank(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		for purpose, want := range map[kvtierv1.CopyPurpose]struct {
+			rank tier.Rank
+			err  error
+		}{
+			kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION:   {rank: tier.RankHandover},
+			kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR:      {rank: 1},
+			kvtierv1.CopyPurpose_COPY_PURPOSE_DRAIN:       {rank: 0},
+			kvtierv1.CopyPurpose_COPY_PURPOSE_SPILL:       {err: paging.ErrInvalid}, // needs an offer
+			kvtierv1.CopyPurpose_COPY_PURPOSE_UNSPECIFIED: {err: paging.ErrInvalid},
+		} {
+			hashes := chain(int(purpose), 0, 1)
+			source.Write(hashes, 0, clustertest.Page)
+			blocks := []cluster.Block{{Namespace: tc.Namespace, Hash: hashes[0], Parts: paging.PartsOf(0)}}
+			_, _, err := source.copyTo(target, blocks, purpose)
+			got := target.Tiers.BlockState(paging.BlockID{Namespace: tc.NamespaceID, Hash: hashes[0]})
+			if !errors.Is(err, want.err) || got.Rank != want.rank || got.Parts.IsEmpty() != (err != nil) {
+				t.Errorf("%v: got %+v, %v; want %+v", purpose, got, err, want)
+			}
 		}
 	})
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
@@ -107,6 +108,36 @@ func TestTableHasOnlyItsTenantsClaimsAndIsUnusableDuringAPull(t *testing.T) {
 		}
 		expect(t, "after the pull", x, "t", 9)
 		expect(t, "at the end", x, "other", 0)
+	})
+}
+
+func TestSpillsAndMirrorsDoNotSuspendTheTable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tc := startCluster(t, 2, func(cfg *cluster.Config) {
+			cfg.SpillBandwidth = 1 << 30
+			cfg.OnPull = func(string) func() {
+				t.Error("the table was suspended")
+				return func() {}
+			}
+		})
+		source, target, hashes := tc.Nodes[0], tc.Nodes[1], clustertest.Chain(1, 0, 2)
+		source.Write(hashes, 0, clustertest.Page)
+
+		mirrored := []cluster.Block{{Namespace: tc.Namespace, Hash: hashes[0], Parts: paging.PartsOf(0)}}
+		err := source.Cluster.Copy(t.Context(), mirrored, cluster.CopyOptions{
+			To: target.ID, Purpose: kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR, Tier: paging.TierRAM,
+			OnBatch: func(int, int64, []paging.Reason) error { return nil },
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, err = source.Cluster.Peer(target.ID).OfferBlocks(t.Context(), &kvtierv1.OfferBlocksRequest{
+			Namespace: paging.EncodeNamespace(tc.Namespace), Parts: paging.PartsOf(0).Words(), Spill: true,
+			Blocks: []*kvtierv1.OfferedBlock{{BlockHash: hashes[1][:], ParentHash: hashes[0][:], Position: 1}},
+		})
+		if got := target.ReadLocal(hashes); got != 2 || err != nil {
+			t.Errorf("%d of 2 blocks arrived: %v", got, err)
+		}
 	})
 }
 

@@ -7,71 +7,17 @@ import (
 	"fmt"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
-	"golang.org/x/sync/errgroup"
-	"golang.org/x/sync/semaphore"
-
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
 )
 
-// This file finds the blocks that a migration's target lacks, and copies them in batches.
-
-// Batch sizes adapt to the link. Large batches keep a fast link busy; small ones let a slow link
-// finish in time and report progress.
-const (
-	initialBatchBytes = 8 << 20
-	maxBatchBytes     = 64 << 20
-	maxBatchBlocks    = 4096
-
-	fastBatchDuration = 200 * time.Millisecond // a faster batch doubles the size
-	slowBatchDuration = 2 * time.Second        // a slower batch halves it
-
-	batchTimeout         = 30 * time.Second
-	maxConcurrentBatches = 2 // overlaps one batch's round trip with the next one's transfer
-)
-
-// batch is the blocks of one ReplicateTo call. The target is missing the same parts of each.
-type batch struct {
-	ns     *paging.Namespace
-	blocks []cluster.Block
-	parts  paging.PartSet
-	bytes  int64
-}
-
-// nextBatch takes a batch of at least one block from the front of rows (indexes into
-// missing.blocks), and returns the remaining rows. limit is in bytes.
-func (missing *missingBlocks) nextBatch(rows []int, limit int64) (b batch, rest []int) {
-	b.ns, b.parts = missing.sources[rows[0]], missing.parts[rows[0]]
-	for n, i := range rows {
-		size := int64(missing.sources[i].Layout.BytesOf(missing.parts[i]))
-
-		// The first block is always taken, even if it alone exceeds the limit.
-		differs := missing.sources[i] != b.ns || missing.parts[i] != b.parts
-		if n > 0 && (differs || b.bytes+size > limit || n == maxBatchBlocks) {
-			return b, rows[n:]
-		}
-		b.blocks = append(b.blocks, missing.blocks[i])
-		b.bytes += size
-	}
-	return b, nil
-}
-
-// nextBatchBytes adapts the batch size to the duration of the previous batch.
-func nextBatchBytes(bytes int64, took time.Duration) int64 {
-	switch {
-	case took < fastBatchDuration:
-		return min(2*bytes, maxBatchBytes)
-	case took > slowBatchDuration:
-		return max(bytes/2, 1)
-	}
-	return bytes
-}
+// This file finds the blocks that a migration's target lacks, and copies them.
 
 // copyMissing copies the blocks that the latest query found missing and reports the outcome to the
 // state machine. It adds the bytes to arrivedBytes as they reach the target.
@@ -85,10 +31,13 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 	err := notFound(mg.fullName)
 	if m.records.get(mg.fullName) != nil {
 		// Without a requested tier, the blocks go to the target's RAM.
-		copier := blockCopier{
-			env: m.env, to: mg.to, target: cmp.Or(mg.opts.tier, paging.TierRAM), owner: mg.owner(), limiter: mg.limiter,
-		}
-		event.Bytes, err = copier.replicate(ctx, &missing, arrivedBytes)
+		event.Bytes, err = m.copyBlocks(ctx, &missing, arrivedBytes, cluster.CopyOptions{
+			To:      mg.to,
+			Purpose: kvtierv1.CopyPurpose_COPY_PURPOSE_MIGRATION,
+			Tier:    cmp.Or(mg.opts.tier, paging.TierRAM),
+			Owner:   mg.owner(),
+			Limiter: mg.limiter,
+		})
 	}
 
 	// The state machine cancelled this copy, or the node is shutting down, so no result is
@@ -127,67 +76,30 @@ var errUnreadable = errors.New("a page could not be read at the source")
 // disk.
 var errTemporarilyUnreadable = fmt.Errorf("pages are temporarily unreadable: %w", paging.ErrUnavailable)
 
-// blockCopier copies blocks to a peer.
-type blockCopier struct {
-	*env
-	to      ids.NodeID
-	target  paging.Tier
-	owner   string               // whose turn it uses at the node's rate limiter
-	limiter *cluster.RateLimiter // the copy's own limit; may be nil
-}
-
-// replicate copies the missing blocks in batches. It returns the bytes transferred and the first
-// error.
-func (c *blockCopier) replicate(
+// copyBlocks copies the missing blocks, and adds their bytes to arrivedBytes as they reach the target. It returns
+// the bytes transferred and the first error, which includes that of any block.
+func (e *env) copyBlocks(
 	ctx context.Context,
 	missing *missingBlocks,
 	arrivedBytes *atomic.Int64,
+	opts cluster.CopyOptions,
 ) (sent int64, err error) {
-	// Two limits apply: the copy's own, and the one that the node's transfers share.
-	nodeLimiter := c.cluster.RateLimiter()
-	var batchBytes atomic.Int64
-	batchBytes.Store(initialBatchBytes)
-
-	// A failure ends sending, but lets the other running batch finish. The permit is taken before a
-	// batch is built, so that its size and its rate limit are current.
-	calls, sendCtx := errgroup.WithContext(ctx)
-	permits := semaphore.NewWeighted(maxConcurrentBatches)
-	var total atomic.Int64
-	for rows := missing.rows; len(rows) > 0 && permits.Acquire(sendCtx, 1) == nil; {
-		size := batchBytes.Load()
-		var next batch
-		next, rows = missing.nextBatch(rows, min(c.limiter.ChunkBytes(size), nodeLimiter.ChunkBytes(size)))
-		if c.limiter.Wait(sendCtx, next.bytes) != nil || nodeLimiter.WaitAs(sendCtx, c.owner, next.bytes) != nil {
-			break
-		}
-
-		calls.Go(func() error {
-			// The call derives its context from ctx, not from sendCtx, so that another batch's
-			// failure does not interrupt it.
-			ctx, cancel := context.WithTimeout(ctx, batchTimeout)
-			defer cancel()
-
-			start := time.Now()
-			bytes, reasons, err := c.cluster.ReplicateTo(ctx, c.to, next.ns, next.blocks, next.parts, c.target)
-			arrivedBytes.Add(bytes)
-			total.Add(bytes)
-			for _, reason := range reasons {
-				err = cmp.Or(err, replicationError(reason))
-			}
-			if err != nil {
-				return err // keeps its permit, so that no further batch starts
-			}
-
-			// Blocks shared with another migrating session may not have needed a transfer.
-			c.limiter.Refund(next.bytes - bytes)
-			nodeLimiter.Refund(next.bytes - bytes)
-			batchBytes.Store(nextBatchBytes(size, time.Since(start)))
-			permits.Release(1)
-			return nil
-		})
+	blocks := make([]cluster.Block, len(missing.rows))
+	for k, i := range missing.rows {
+		blocks[k] = missing.blocks[i]
+		blocks[k].Parts = missing.parts[i]
 	}
-	err = calls.Wait()
-	return total.Load(), err
+
+	opts.OnBatch = func(_ int, bytes int64, reasons []paging.Reason) (err error) {
+		arrivedBytes.Add(bytes)
+		sent += bytes
+		for _, reason := range reasons {
+			err = cmp.Or(err, replicationError(reason))
+		}
+		return err
+	}
+	err = e.cluster.Copy(ctx, blocks, opts)
+	return sent, err
 }
 
 // replicationError converts a block's failure reason into an error.
@@ -207,12 +119,11 @@ func replicationError(r paging.Reason) error {
 
 // missingBlocks describes the blocks of a session that a target does not have.
 type missingBlocks struct {
-	blocks  []cluster.Block     // the whole chain
-	rows    []int               // ascending indexes of the missing blocks that can be copied
-	parts   []paging.PartSet    // per block of the chain: the parts to copy
-	sources []*paging.Namespace // per block of the chain: the namespace of those parts
-	bytes   int64               // total size of the parts to copy
-	pages   int                 // blocks times parts of the whole chain
+	blocks []cluster.Block  // the whole chain
+	rows   []int            // ascending indexes of the missing blocks that can be copied
+	parts  []paging.PartSet // per block of the chain: the parts to copy
+	bytes  int64            // total size of the parts to copy
+	pages  int              // blocks times parts of the whole chain
 	// unavailable holds the ascending indexes of the missing blocks that no node has.
 	unavailable []int
 }
@@ -244,7 +155,7 @@ func (m *migrator) findMissing(
 	}
 
 	for _, i := range missing.rows {
-		missing.bytes += int64(missing.sources[i].Layout.BytesOf(missing.parts[i]))
+		missing.bytes += int64(missing.blocks[i].Namespace.Layout.BytesOf(missing.parts[i]))
 	}
 	return missing, nil
 }
@@ -256,7 +167,7 @@ func (missing *missingBlocks) merge(sibling *missingBlocks) {
 		return found
 	}
 	isWhole := func(m *missingBlocks, i int) bool {
-		return !contains(m.unavailable, i) && m.blocks[i].Parts == m.sources[i].Layout.AllParts()
+		return !contains(m.unavailable, i) && m.blocks[i].Parts == m.blocks[i].Namespace.Layout.AllParts()
 	}
 
 	var rows, unavailable []int
@@ -265,7 +176,7 @@ func (missing *missingBlocks) merge(sibling *missingBlocks) {
 		from := missing
 		if isWhole(sibling, i) && (!isWhole(missing, i) || sibling.parts[i].IsEmpty()) {
 			from = sibling
-			missing.blocks[i], missing.parts[i], missing.sources[i] = from.blocks[i], from.parts[i], from.sources[i]
+			missing.blocks[i], missing.parts[i] = from.blocks[i], from.parts[i]
 		}
 
 		if contains(from.rows, i) {
@@ -290,7 +201,6 @@ func (m *migrator) findMissingIn(
 	missing.pages = len(hashes) * len(ns.Layout.Parts)
 	missing.blocks = make([]cluster.Block, len(hashes))
 	missing.parts = make([]paging.PartSet, len(hashes))
-	missing.sources = slices.Repeat([]*paging.Namespace{ns}, len(hashes))
 
 	// Offer the target the parts that this node stores of each block. It replies with those that it
 	// lacks.
@@ -306,7 +216,7 @@ func (m *migrator) findMissingIn(
 		if parts.IsEmpty() { // perhaps another node has it
 			parts = ns.Layout.PagesAt(first+i, all)
 		}
-		missing.blocks[i] = cluster.Block{Hash: hashes[i], Parts: parts, Position: uint32(first + i)}
+		missing.blocks[i] = cluster.Block{Namespace: ns, Hash: hashes[i], Parts: parts, Position: uint32(first + i)}
 	})
 
 	if err := m.cluster.MissingParts(ctx, to, ns, missing.blocks, missing.parts); err != nil {

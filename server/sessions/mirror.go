@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"github.com/kvtier/kvtier/server/internal/loglimit"
@@ -320,11 +321,17 @@ func (m *mirrorer) copyRange(ctx context.Context, rec *dirstate.Session, node id
 	if err != nil {
 		return err
 	}
-	copier := blockCopier{env: m.env, to: node, target: paging.TierRAM, owner: dirstate.TenantOf(rec.GetSession())}
-	if _, err := copier.replicate(ctx, &missing, new(atomic.Int64)); err != nil {
+	_, err = m.copyBlocks(ctx, &missing, new(atomic.Int64), cluster.CopyOptions{
+		To:      node,
+		Purpose: kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR,
+		Tier:    paging.TierRAM,
+		Owner:   dirstate.TenantOf(rec.GetSession()),
+	})
+	if err != nil {
 		return err
 	}
 
+	// This also renews the blocks that the backup had already.
 	settings := tier.MirrorSettings(hashes)
 	for _, ns := range m.familyIDs(rec) {
 		_, _ = m.tier.MergeSettings(ns, settings) // fails only if no block is here

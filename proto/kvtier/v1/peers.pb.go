@@ -25,6 +25,67 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// CopyPurpose decides the rank that copied blocks get on the receiver.
+type CopyPurpose int32
+
+const (
+	// Invalid.
+	CopyPurpose_COPY_PURPOSE_UNSPECIFIED CopyPurpose = 0
+	// A session moves. Its blocks are a handover.
+	CopyPurpose_COPY_PURPOSE_MIGRATION CopyPurpose = 1
+	// The caller is being drained. The priorities follow with MergeBlockSettings.
+	CopyPurpose_COPY_PURPOSE_DRAIN CopyPurpose = 2
+	// The caller is about to evict the blocks. They keep their rank. Only valid within OfferBlocks.
+	CopyPurpose_COPY_PURPOSE_SPILL CopyPurpose = 3
+	// The receiver is the backup of a mirrored session. The blocks get priority 1 for half an hour.
+	CopyPurpose_COPY_PURPOSE_MIRROR CopyPurpose = 4
+)
+
+// Enum value maps for CopyPurpose.
+var (
+	CopyPurpose_name = map[int32]string{
+		0: "COPY_PURPOSE_UNSPECIFIED",
+		1: "COPY_PURPOSE_MIGRATION",
+		2: "COPY_PURPOSE_DRAIN",
+		3: "COPY_PURPOSE_SPILL",
+		4: "COPY_PURPOSE_MIRROR",
+	}
+	CopyPurpose_value = map[string]int32{
+		"COPY_PURPOSE_UNSPECIFIED": 0,
+		"COPY_PURPOSE_MIGRATION":   1,
+		"COPY_PURPOSE_DRAIN":       2,
+		"COPY_PURPOSE_SPILL":       3,
+		"COPY_PURPOSE_MIRROR":      4,
+	}
+)
+
+func (x CopyPurpose) Enum() *CopyPurpose {
+	p := new(CopyPurpose)
+	*p = x
+	return p
+}
+
+func (x CopyPurpose) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CopyPurpose) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvtier_v1_peers_proto_enumTypes[0].Descriptor()
+}
+
+func (CopyPurpose) Type() protoreflect.EnumType {
+	return &file_kvtier_v1_peers_proto_enumTypes[0]
+}
+
+func (x CopyPurpose) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CopyPurpose.Descriptor instead.
+func (CopyPurpose) EnumDescriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{0}
+}
+
 // ProposeRequest is the request of PeerService.Propose.
 type ProposeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -563,7 +624,9 @@ type PullBlocksRequest struct {
 	// Destination tier. TIER_NVME loads into RAM and then flushes, if there is a disk.
 	Tier Tier `protobuf:"varint,5,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// Parent of each block, 32 bytes each; zero if unknown. Empty: the blocks are consecutive.
-	ParentHashes  []byte `protobuf:"bytes,6,opt,name=parent_hashes,json=parentHashes,proto3" json:"parent_hashes,omitempty"`
+	ParentHashes []byte `protobuf:"bytes,6,opt,name=parent_hashes,json=parentHashes,proto3" json:"parent_hashes,omitempty"`
+	// Why the blocks are copied. Required.
+	Purpose       CopyPurpose `protobuf:"varint,7,opt,name=purpose,proto3,enum=kvtier.v1.CopyPurpose" json:"purpose,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -638,6 +701,13 @@ func (x *PullBlocksRequest) GetParentHashes() []byte {
 		return x.ParentHashes
 	}
 	return nil
+}
+
+func (x *PullBlocksRequest) GetPurpose() CopyPurpose {
+	if x != nil {
+		return x.Purpose
+	}
+	return CopyPurpose_COPY_PURPOSE_UNSPECIFIED
 }
 
 // PullBlocksResponse is the response of PeerService.PullBlocks.
@@ -3037,14 +3107,15 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05parts\x18\x03 \x03(\x06R\x05parts\x12#\n" +
 	"\x04tier\x18\x04 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\"/\n" +
 	"\x17GetMissingPartsResponse\x12\x14\n" +
-	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\xd6\x01\n" +
+	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\x88\x02\n" +
 	"\x11PullBlocksRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1c\n" +
 	"\tpositions\x18\x03 \x03(\aR\tpositions\x12\x18\n" +
 	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12#\n" +
-	"\rparent_hashes\x18\x06 \x01(\fR\fparentHashes\"D\n" +
+	"\rparent_hashes\x18\x06 \x01(\fR\fparentHashes\x120\n" +
+	"\apurpose\x18\a \x01(\x0e2\x16.kvtier.v1.CopyPurposeR\apurpose\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\areasons\x18\x02 \x01(\fR\areasons\"\xce\x01\n" +
@@ -3201,7 +3272,13 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x13ReservePackResponse\x12\x1c\n" +
 	"\tduplicate\x18\x01 \x01(\bR\tduplicate\x12\x12\n" +
 	"\x04full\x18\x02 \x01(\bR\x04full\x12\x14\n" +
-	"\x05epoch\x18\x03 \x01(\rR\x05epoch2\xf1\x14\n" +
+	"\x05epoch\x18\x03 \x01(\rR\x05epoch*\x90\x01\n" +
+	"\vCopyPurpose\x12\x1c\n" +
+	"\x18COPY_PURPOSE_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16COPY_PURPOSE_MIGRATION\x10\x01\x12\x16\n" +
+	"\x12COPY_PURPOSE_DRAIN\x10\x02\x12\x16\n" +
+	"\x12COPY_PURPOSE_SPILL\x10\x03\x12\x17\n" +
+	"\x13COPY_PURPOSE_MIRROR\x10\x042\xf1\x14\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -3251,179 +3328,182 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_peers_proto_rawDescData
 }
 
+var file_kvtier_v1_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_kvtier_v1_peers_proto_goTypes = []any{
-	(*ProposeRequest)(nil),             // 0: kvtier.v1.ProposeRequest
-	(*ProposeResponse)(nil),            // 1: kvtier.v1.ProposeResponse
-	(*GetReplicaStatusRequest)(nil),    // 2: kvtier.v1.GetReplicaStatusRequest
-	(*GetReplicaStatusResponse)(nil),   // 3: kvtier.v1.GetReplicaStatusResponse
-	(*StateDigest)(nil),                // 4: kvtier.v1.StateDigest
-	(*GetHeldBlocksRequest)(nil),       // 5: kvtier.v1.GetHeldBlocksRequest
-	(*GetHeldBlocksResponse)(nil),      // 6: kvtier.v1.GetHeldBlocksResponse
-	(*GetMissingPartsRequest)(nil),     // 7: kvtier.v1.GetMissingPartsRequest
-	(*GetMissingPartsResponse)(nil),    // 8: kvtier.v1.GetMissingPartsResponse
-	(*PullBlocksRequest)(nil),          // 9: kvtier.v1.PullBlocksRequest
-	(*PullBlocksResponse)(nil),         // 10: kvtier.v1.PullBlocksResponse
-	(*OfferBlocksRequest)(nil),         // 11: kvtier.v1.OfferBlocksRequest
-	(*OfferedBlock)(nil),               // 12: kvtier.v1.OfferedBlock
-	(*OfferBlocksResponse)(nil),        // 13: kvtier.v1.OfferBlocksResponse
-	(*BlockSettings)(nil),              // 14: kvtier.v1.BlockSettings
-	(*MergeBlockSettingsRequest)(nil),  // 15: kvtier.v1.MergeBlockSettingsRequest
-	(*MergeBlockSettingsResponse)(nil), // 16: kvtier.v1.MergeBlockSettingsResponse
-	(*ProbeBandwidthRequest)(nil),      // 17: kvtier.v1.ProbeBandwidthRequest
-	(*ProbeBandwidthResponse)(nil),     // 18: kvtier.v1.ProbeBandwidthResponse
-	(*PutSessionHashesRequest)(nil),    // 19: kvtier.v1.PutSessionHashesRequest
-	(*PutSessionHashesResponse)(nil),   // 20: kvtier.v1.PutSessionHashesResponse
-	(*GetSessionHashesRequest)(nil),    // 21: kvtier.v1.GetSessionHashesRequest
-	(*GetSessionHashesResponse)(nil),   // 22: kvtier.v1.GetSessionHashesResponse
-	(*NotifyOwnerRequest)(nil),         // 23: kvtier.v1.NotifyOwnerRequest
-	(*NotifyOwnerResponse)(nil),        // 24: kvtier.v1.NotifyOwnerResponse
-	(*GetSessionUsageRequest)(nil),     // 25: kvtier.v1.GetSessionUsageRequest
-	(*GetSessionUsageResponse)(nil),    // 26: kvtier.v1.GetSessionUsageResponse
-	(*GetMigrationRequest)(nil),        // 27: kvtier.v1.GetMigrationRequest
-	(*GetNodeUsageRequest)(nil),        // 28: kvtier.v1.GetNodeUsageRequest
-	(*GetNodeUsageResponse)(nil),       // 29: kvtier.v1.GetNodeUsageResponse
-	(*EvacuateRequest)(nil),            // 30: kvtier.v1.EvacuateRequest
-	(*EvacuateResponse)(nil),           // 31: kvtier.v1.EvacuateResponse
-	(*GetPlanProgressRequest)(nil),     // 32: kvtier.v1.GetPlanProgressRequest
-	(*GetNodeStatusRequest)(nil),       // 33: kvtier.v1.GetNodeStatusRequest
-	(*ListInstancesRequest)(nil),       // 34: kvtier.v1.ListInstancesRequest
-	(*ListInstancesResponse)(nil),      // 35: kvtier.v1.ListInstancesResponse
-	(*ResolveEventHashesRequest)(nil),  // 36: kvtier.v1.ResolveEventHashesRequest
-	(*ResolveEventHashesResponse)(nil), // 37: kvtier.v1.ResolveEventHashesResponse
-	(*SessionUsage)(nil),               // 38: kvtier.v1.SessionUsage
-	(*SharedRun)(nil),                  // 39: kvtier.v1.SharedRun
-	(*TierUse)(nil),                    // 40: kvtier.v1.TierUse
-	(*EvacuateTarget)(nil),             // 41: kvtier.v1.EvacuateTarget
-	(*GetLocalPurgesRequest)(nil),      // 42: kvtier.v1.GetLocalPurgesRequest
-	(*GetLocalPurgesResponse)(nil),     // 43: kvtier.v1.GetLocalPurgesResponse
-	(*HintSessionRequest)(nil),         // 44: kvtier.v1.HintSessionRequest
-	(*HintSessionResponse)(nil),        // 45: kvtier.v1.HintSessionResponse
-	(*ReservePackRequest)(nil),         // 46: kvtier.v1.ReservePackRequest
-	(*ReservePackResponse)(nil),        // 47: kvtier.v1.ReservePackResponse
-	(Tier)(0),                          // 48: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 49: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 50: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 51: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 52: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 53: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 54: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 55: kvtier.v1.NodePurgeStatus
-	(*durationpb.Duration)(nil),        // 56: google.protobuf.Duration
-	(*GetSessionRequest)(nil),          // 57: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 58: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 59: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 60: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 61: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 62: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 63: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 64: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 65: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 66: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 67: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 68: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 69: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 70: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 71: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 72: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 73: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 74: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 75: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 76: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 77: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 78: kvtier.v1.ScrubPagesResponse
+	(CopyPurpose)(0),                   // 0: kvtier.v1.CopyPurpose
+	(*ProposeRequest)(nil),             // 1: kvtier.v1.ProposeRequest
+	(*ProposeResponse)(nil),            // 2: kvtier.v1.ProposeResponse
+	(*GetReplicaStatusRequest)(nil),    // 3: kvtier.v1.GetReplicaStatusRequest
+	(*GetReplicaStatusResponse)(nil),   // 4: kvtier.v1.GetReplicaStatusResponse
+	(*StateDigest)(nil),                // 5: kvtier.v1.StateDigest
+	(*GetHeldBlocksRequest)(nil),       // 6: kvtier.v1.GetHeldBlocksRequest
+	(*GetHeldBlocksResponse)(nil),      // 7: kvtier.v1.GetHeldBlocksResponse
+	(*GetMissingPartsRequest)(nil),     // 8: kvtier.v1.GetMissingPartsRequest
+	(*GetMissingPartsResponse)(nil),    // 9: kvtier.v1.GetMissingPartsResponse
+	(*PullBlocksRequest)(nil),          // 10: kvtier.v1.PullBlocksRequest
+	(*PullBlocksResponse)(nil),         // 11: kvtier.v1.PullBlocksResponse
+	(*OfferBlocksRequest)(nil),         // 12: kvtier.v1.OfferBlocksRequest
+	(*OfferedBlock)(nil),               // 13: kvtier.v1.OfferedBlock
+	(*OfferBlocksResponse)(nil),        // 14: kvtier.v1.OfferBlocksResponse
+	(*BlockSettings)(nil),              // 15: kvtier.v1.BlockSettings
+	(*MergeBlockSettingsRequest)(nil),  // 16: kvtier.v1.MergeBlockSettingsRequest
+	(*MergeBlockSettingsResponse)(nil), // 17: kvtier.v1.MergeBlockSettingsResponse
+	(*ProbeBandwidthRequest)(nil),      // 18: kvtier.v1.ProbeBandwidthRequest
+	(*ProbeBandwidthResponse)(nil),     // 19: kvtier.v1.ProbeBandwidthResponse
+	(*PutSessionHashesRequest)(nil),    // 20: kvtier.v1.PutSessionHashesRequest
+	(*PutSessionHashesResponse)(nil),   // 21: kvtier.v1.PutSessionHashesResponse
+	(*GetSessionHashesRequest)(nil),    // 22: kvtier.v1.GetSessionHashesRequest
+	(*GetSessionHashesResponse)(nil),   // 23: kvtier.v1.GetSessionHashesResponse
+	(*NotifyOwnerRequest)(nil),         // 24: kvtier.v1.NotifyOwnerRequest
+	(*NotifyOwnerResponse)(nil),        // 25: kvtier.v1.NotifyOwnerResponse
+	(*GetSessionUsageRequest)(nil),     // 26: kvtier.v1.GetSessionUsageRequest
+	(*GetSessionUsageResponse)(nil),    // 27: kvtier.v1.GetSessionUsageResponse
+	(*GetMigrationRequest)(nil),        // 28: kvtier.v1.GetMigrationRequest
+	(*GetNodeUsageRequest)(nil),        // 29: kvtier.v1.GetNodeUsageRequest
+	(*GetNodeUsageResponse)(nil),       // 30: kvtier.v1.GetNodeUsageResponse
+	(*EvacuateRequest)(nil),            // 31: kvtier.v1.EvacuateRequest
+	(*EvacuateResponse)(nil),           // 32: kvtier.v1.EvacuateResponse
+	(*GetPlanProgressRequest)(nil),     // 33: kvtier.v1.GetPlanProgressRequest
+	(*GetNodeStatusRequest)(nil),       // 34: kvtier.v1.GetNodeStatusRequest
+	(*ListInstancesRequest)(nil),       // 35: kvtier.v1.ListInstancesRequest
+	(*ListInstancesResponse)(nil),      // 36: kvtier.v1.ListInstancesResponse
+	(*ResolveEventHashesRequest)(nil),  // 37: kvtier.v1.ResolveEventHashesRequest
+	(*ResolveEventHashesResponse)(nil), // 38: kvtier.v1.ResolveEventHashesResponse
+	(*SessionUsage)(nil),               // 39: kvtier.v1.SessionUsage
+	(*SharedRun)(nil),                  // 40: kvtier.v1.SharedRun
+	(*TierUse)(nil),                    // 41: kvtier.v1.TierUse
+	(*EvacuateTarget)(nil),             // 42: kvtier.v1.EvacuateTarget
+	(*GetLocalPurgesRequest)(nil),      // 43: kvtier.v1.GetLocalPurgesRequest
+	(*GetLocalPurgesResponse)(nil),     // 44: kvtier.v1.GetLocalPurgesResponse
+	(*HintSessionRequest)(nil),         // 45: kvtier.v1.HintSessionRequest
+	(*HintSessionResponse)(nil),        // 46: kvtier.v1.HintSessionResponse
+	(*ReservePackRequest)(nil),         // 47: kvtier.v1.ReservePackRequest
+	(*ReservePackResponse)(nil),        // 48: kvtier.v1.ReservePackResponse
+	(Tier)(0),                          // 49: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 50: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 51: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 52: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 53: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 54: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 55: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 56: kvtier.v1.NodePurgeStatus
+	(*durationpb.Duration)(nil),        // 57: google.protobuf.Duration
+	(*GetSessionRequest)(nil),          // 58: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 59: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 60: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 61: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 62: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 63: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 64: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 65: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 66: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 67: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 68: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 69: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 70: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 71: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 72: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 73: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 74: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 75: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 76: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 77: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 78: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 79: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
-	4,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	48, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	48, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	48, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	12, // 4: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
-	14, // 5: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
-	14, // 6: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	49, // 7: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	50, // 8: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	38, // 9: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	40, // 10: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	39, // 11: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	41, // 12: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	41, // 13: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	51, // 14: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	52, // 15: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	53, // 16: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	48, // 17: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	54, // 18: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	55, // 19: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	56, // 20: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 21: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	2,  // 22: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	5,  // 23: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	7,  // 24: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	9,  // 25: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	11, // 26: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	15, // 27: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	17, // 28: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	19, // 29: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	21, // 30: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	23, // 31: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	25, // 32: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	57, // 33: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	58, // 34: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	44, // 35: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	59, // 36: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	60, // 37: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	27, // 38: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	28, // 39: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	30, // 40: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	32, // 41: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	61, // 42: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	33, // 43: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	62, // 44: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	63, // 45: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	64, // 46: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	42, // 47: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	46, // 48: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	65, // 49: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	66, // 50: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	34, // 51: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	36, // 52: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 53: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 54: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	6,  // 55: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	8,  // 56: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	10, // 57: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	13, // 58: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	16, // 59: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	18, // 60: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	20, // 61: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	22, // 62: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	24, // 63: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	26, // 64: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	67, // 65: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	68, // 66: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	45, // 67: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	69, // 68: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	70, // 69: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	53, // 70: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	29, // 71: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	31, // 72: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	71, // 73: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	72, // 74: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	73, // 75: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	74, // 76: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	75, // 77: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	76, // 78: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	43, // 79: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	47, // 80: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	77, // 81: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	78, // 82: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	35, // 83: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	37, // 84: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	53, // [53:85] is the sub-list for method output_type
-	21, // [21:53] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	5,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
+	49, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	49, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	49, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	0,  // 4: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
+	13, // 5: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
+	15, // 6: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
+	15, // 7: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	50, // 8: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	51, // 9: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	39, // 10: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	41, // 11: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	40, // 12: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	42, // 13: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	42, // 14: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	52, // 15: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	53, // 16: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	54, // 17: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	49, // 18: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	55, // 19: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	56, // 20: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	57, // 21: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	1,  // 22: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 23: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	6,  // 24: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	8,  // 25: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	10, // 26: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	12, // 27: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	16, // 28: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	18, // 29: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	20, // 30: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	22, // 31: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	24, // 32: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	26, // 33: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	58, // 34: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	59, // 35: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	45, // 36: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	60, // 37: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	61, // 38: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	28, // 39: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	29, // 40: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	31, // 41: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	33, // 42: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	62, // 43: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	34, // 44: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	63, // 45: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	64, // 46: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	65, // 47: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	43, // 48: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	47, // 49: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	66, // 50: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	67, // 51: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	35, // 52: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	37, // 53: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 54: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 55: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	7,  // 56: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	9,  // 57: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	11, // 58: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	14, // 59: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	17, // 60: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	19, // 61: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	21, // 62: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	23, // 63: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	25, // 64: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	27, // 65: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	68, // 66: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	69, // 67: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	46, // 68: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	70, // 69: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	71, // 70: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	54, // 71: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	30, // 72: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	32, // 73: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	72, // 74: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	73, // 75: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	74, // 76: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	75, // 77: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	76, // 78: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	77, // 79: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	44, // 80: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	48, // 81: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	78, // 82: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	79, // 83: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	36, // 84: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	38, // 85: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	54, // [54:86] is the sub-list for method output_type
+	22, // [22:54] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -3441,13 +3521,14 @@ func file_kvtier_v1_peers_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_kvtier_v1_peers_proto_goTypes,
 		DependencyIndexes: file_kvtier_v1_peers_proto_depIdxs,
+		EnumInfos:         file_kvtier_v1_peers_proto_enumTypes,
 		MessageInfos:      file_kvtier_v1_peers_proto_msgTypes,
 	}.Build()
 	File_kvtier_v1_peers_proto = out.File

@@ -21,6 +21,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -29,7 +30,6 @@ import (
 
 const (
 	maxBatchBytes        = 64 << 20
-	batchTimeout         = 20 * time.Second
 	maxBatchAttempts     = 60 // per batch, while no target has room
 	batchRetryDelay      = 250 * time.Millisecond
 	claimTimeout         = 5 * time.Second // for the targets' claims to reach the local replica
@@ -466,7 +466,7 @@ func (e *evacuation) maxHotAge() time.Duration {
 	return elapsed + hotWindowOf(e.request.GetHotWindowMs())
 }
 
-// batch is the blocks of one ReplicateTo call.
+// batch is the blocks that go to one target, with the same parts.
 type batch struct {
 	ns          *paging.Namespace
 	parts       paging.PartSet
@@ -554,82 +554,80 @@ func (e *evacuation) copyPass(
 
 	batchLimit := min(groupLimit, e.limiter.ChunkBytes(maxBatchBytes), nodeLimiter.ChunkBytes(maxBatchBytes))
 	for _, next := range makeBatches(finder, backlog, batchLimit, groupLimit) {
-		if !e.isPlanActive() || e.blockedReason != "" { // do not let colder blocks take the remaining space
+		// Once blocked, do not let colder blocks take the remaining space.
+		if ctx.Err() != nil || !e.isPlanActive() || e.blockedReason != "" {
 			break
 		}
 		if next.startsGroup {
 			e.groupTarget = ids.NodeID{}
 		}
 
-		delivered, sent, problem := e.sendBatch(ctx, next, finder)
-		if problem != "" {
-			reason = problem
-		}
-
+		delivered, problem := e.sendBatch(ctx, next, finder)
 		arrived = append(arrived, delivered...)
-
-		// Charge the limiters after sending, so that blocks that the target already had cost
-		// nothing.
-		if e.limiter.Wait(ctx, sent) != nil || nodeLimiter.Wait(ctx, sent) != nil {
-			break
-		}
+		reason = cmp.Or(problem, reason)
 	}
 	e.awaitClaims(ctx, arrived)
 	return len(arrived), reason
 }
 
-// sendBatch copies a batch to the best target, trying others if it is full. sent excludes blocks
-// that the target already had.
+// sendBatch copies a batch to the best target, trying others if it fails or is full.
 func (e *evacuation) sendBatch(
 	ctx context.Context,
 	work batch,
 	finder *replicaFinder,
-) (arrived []unreplicatedBlock, sent int64, lastFailure string) {
-	blocks := make([]cluster.Block, len(work.blocks))
-	for i, b := range work.blocks {
-		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: work.parts, Position: b.Position}
-	}
-
+) (arrived []unreplicatedBlock, lastFailure string) {
 	// skippedTargets holds the targets that failed or had no space for this batch. They are skipped
 	// until every target has been tried.
 	skippedTargets := map[ids.NodeID]bool{}
 	for range maxBatchAttempts {
 		if ctx.Err() != nil || !e.isPlanActive() {
-			return arrived, sent, ""
+			return arrived, ""
 		}
 
 		to, ok := e.chooseTarget(finder, skippedTargets, work.bytes)
 		if e.blockedReason != "" {
-			return arrived, sent, e.blockedReason
+			return arrived, e.blockedReason
 		}
 		if !ok { // all targets are full; wait for them to flush
 			clear(skippedTargets)
 			if !sleep(ctx, batchRetryDelay) {
-				return arrived, sent, lastFailure
+				return arrived, lastFailure
 			}
 			continue
 		}
 
-		callCtx, cancel := context.WithTimeout(ctx, batchTimeout)
-		n, reasons, err := e.r.cluster.ReplicateTo(callCtx, to, work.ns, blocks, work.parts, paging.TierNVMe)
-		cancel()
-		if err != nil {
-			skippedTargets[to], lastFailure = true, err.Error()
-			continue
+		delivered, failure, tryAnother := e.copyTo(ctx, to, work)
+		arrived, lastFailure = delivered, cmp.Or(failure, lastFailure)
+		if !tryAnother {
+			break
 		}
+		skippedTargets[to] = true
+	}
+	return arrived, lastFailure
+}
 
-		// Send the rest of the group to the same target, and sort the blocks into those that
-		// arrived and those that failed.
-		e.groupTarget = to
-		sent += n
-		hasRoom := true
+// copyTo copies a batch to one target. Another target is only worth trying if this one accepted nothing, because
+// it failed or lacks space. Other blocks that fail are left to the next pass.
+func (e *evacuation) copyTo(
+	ctx context.Context,
+	to ids.NodeID,
+	work batch,
+) (arrived []unreplicatedBlock, lastFailure string, tryAnother bool) {
+	blocks := make([]cluster.Block, len(work.blocks))
+	for i, b := range work.blocks {
+		blocks[i] = cluster.Block{Namespace: work.ns, Hash: b.id.Hash, Parts: work.parts, Position: b.Position}
+	}
+
+	hasRoom := true
+	onBatch := func(first int, bytes int64, reasons []paging.Reason) error {
+		arrivedBefore := len(arrived)
 		for i, reason := range reasons {
-			switch reason {
+			switch b := work.blocks[first+i]; reason {
 			case paging.ReasonNone:
-				arrived = append(arrived, work.blocks[i])
-				delete(e.unreadable, work.blocks[i].id)
+				arrived = append(arrived, b)
+				delete(e.unreadable, b.id)
 			case paging.ReasonCorrupt, paging.ReasonWrongPage, paging.ReasonIO:
-				e.unreadable[work.blocks[i].id] = work.blocks[i].bytes
+				e.unreadable[b.id] = b.bytes
 				fallthrough
 			default:
 				lastFailure = fmt.Sprintf("node %s: %s", to.Short(), reason)
@@ -637,25 +635,35 @@ func (e *evacuation) sendBatch(
 			}
 		}
 
+		e.groupTarget = to // the rest of the group goes there too
 		if _, known := e.capacityBytes[to]; known {
-			e.capacityBytes[to] -= n
+			e.capacityBytes[to] -= bytes
 		}
 
 		e.mu.Lock()
-		e.sent[to] += n
-		e.progress.CopiedBytes += uint64(n)
-		e.progress.RemainingBlocks -= min(e.progress.RemainingBlocks, uint64(len(arrived)))
-		e.progress.RemainingBytes -= min(e.progress.RemainingBytes, uint64(n))
-		e.mu.Unlock()
-
-		// Try another target only if this one accepted nothing for lack of space. Other blocks that
-		// failed are left to the next pass.
-		if len(arrived) > 0 || hasRoom {
-			return arrived, sent, lastFailure
+		defer e.mu.Unlock()
+		e.sent[to] += bytes
+		e.progress.CopiedBytes += uint64(bytes)
+		e.progress.RemainingBlocks -= min(e.progress.RemainingBlocks, uint64(len(arrived)-arrivedBefore))
+		e.progress.RemainingBytes -= min(e.progress.RemainingBytes, uint64(bytes))
+		if !hasRoom {
+			return fmt.Errorf("node %s: %s", to.Short(), paging.ReasonNoSpace)
 		}
-		skippedTargets[to] = true
+		return nil
 	}
-	return arrived, sent, lastFailure
+
+	err := e.r.cluster.Copy(ctx, blocks, cluster.CopyOptions{
+		To:      to,
+		Purpose: kvtierv1.CopyPurpose_COPY_PURPOSE_DRAIN,
+		Tier:    paging.TierNVMe,
+		Owner:   fairslots.Operator,
+		Limiter: e.limiter,
+		OnBatch: onBatch,
+	})
+	if err != nil {
+		return arrived, err.Error(), len(arrived) == 0
+	}
+	return arrived, lastFailure, false
 }
 
 // sleep waits for d. It returns false if ctx ends first.
