@@ -67,8 +67,12 @@ def _shared_buffer() -> tuple[int, Pages]:
     """Return the descriptor and a mapping of a new shared memory buffer."""
     fd = os.memfd_create("pages", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     os.ftruncate(fd, BUFFER_BYTES)
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)  # lets another process map it safely
-    return fd, np.frombuffer(mmap.mmap(fd, BUFFER_BYTES), np.uint8)
+    pages = np.frombuffer(mmap.mmap(fd, BUFFER_BYTES), np.uint8)
+
+    # Another process can map it safely if it has no holes, F_SEAL_SHRINK and F_SEAL_FUTURE_WRITE.
+    pages.fill(0)
+    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | 16)
+    return fd, pages
 
 
 class Store(abc.ABC):

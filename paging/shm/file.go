@@ -12,14 +12,18 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// File is another process's shared memory. Unless it is sealed, it may shrink at any time. It is
-// then read with pread rather than mapped, so that truncation causes an error instead of SIGBUS.
+// File is another process's shared memory. Unless it is sealed, it may shrink or get holes at any
+// time. It is then read with pread. A mapping would raise SIGBUS after a truncation, and reading a hole
+// through it would allocate memory that is charged to this process for as long as the file exists.
 type File struct {
 	file   *os.File
 	bytes  int64
-	sealed bool   // it cannot shrink
+	sealed bool   // it has mapSeals
 	data   []byte // nil unless it is mapped
 }
+
+// mapSeals keep a file from losing pages. F_SEAL_FUTURE_WRITE forbids punching holes.
+const mapSeals = unix.F_SEAL_SHRINK | unix.F_SEAL_FUTURE_WRITE
 
 // OpenFile validates f and, on success, takes ownership of it. It returns ErrIncompatible unless f
 // is a tmpfs file or memfd of the given size, open for reading. Other file systems
@@ -60,12 +64,15 @@ func OpenFile(f *os.File, bytes int64) (*File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &File{file: f, bytes: bytes, sealed: seals&unix.F_SEAL_SHRINK != 0}, nil
+	return &File{file: f, bytes: bytes, sealed: seals&mapSeals == mapSeals}, nil
 }
 
-// TryMap maps a sealed file read-only, which makes reads faster, and reports whether it did.
+// TryMap maps a sealed file without holes read-only, which makes reads faster, and reports whether it did.
 func (f *File) TryMap() bool {
 	if !f.sealed {
+		return false
+	}
+	if hole, err := unix.Seek(int(f.file.Fd()), 0, unix.SEEK_HOLE); err != nil || hole < f.bytes {
 		return false
 	}
 	data, err := mapAligned(int(f.file.Fd()), f.bytes, unix.PROT_READ)

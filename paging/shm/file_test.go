@@ -118,3 +118,36 @@ func TestOpenFileRejectsUnsafeFiles(t *testing.T) {
 		t.Errorf("wrong length: got %v, want ErrIncompatible", err)
 	}
 }
+
+// Reading a hole through a mapping would allocate memory that the file's owner can keep.
+func TestOnlyAFileThatCannotHaveHolesIsMapped(t *testing.T) {
+	for _, c := range []struct {
+		writtenBytes, seals int
+		want                bool
+	}{
+		{fileBytes, mapSeals, true},
+		{fileBytes, unix.F_SEAL_SHRINK, false},
+		{fileBytes, unix.F_SEAL_FUTURE_WRITE, false},
+		{0, mapSeals, false},
+	} {
+		fd, err := unix.MemfdCreate("rows", unix.MFD_ALLOW_SEALING|unix.MFD_CLOEXEC)
+		if err != nil {
+			t.Fatal(err)
+		}
+		file := os.NewFile(uintptr(fd), "rows")
+		_, writeErr := file.Write(make([]byte, c.writtenBytes))
+		sizeErr := file.Truncate(fileBytes)
+		_, sealErr := unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, c.seals)
+		f, err := OpenFile(file, fileBytes)
+		if err := errors.Join(writeErr, sizeErr, sealErr, err); err != nil {
+			t.Fatal(err)
+		}
+
+		if got := f.TryMap(); got != c.want {
+			t.Errorf("%+v: mapped: %v", c, got)
+		}
+		if err := f.Close(); err != nil {
+			t.Error(err)
+		}
+	}
+}

@@ -23,7 +23,7 @@ type region struct {
 	placements [paging.MaxParts]*kvtierv1.RegionPart
 }
 
-// mapWithin maps the region if its file is sealed and the tenant's share of limiter allows it.
+// mapWithin maps the region if its file and the tenant's share of limiter allow it.
 func (r *region) mapWithin(limiter *auth.FairLimiter, tenant string, bytes int64) {
 	if limiter.TryAcquire(tenant, bytes) != nil {
 		return

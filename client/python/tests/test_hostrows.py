@@ -40,7 +40,7 @@ def test_node_maps_only_a_sealed_file(shared_node: Node, sealed: bool) -> None:
     ):
         file.write(data)
         if sealed:
-            fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+            fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | 16)  # F_SEAL_FUTURE_WRITE
         ns = client.register(layout_with(parts=(kvtier.Part("kv", 4096),)))
         rows = HostRows(client, file.fileno(), 4096, 3)
         assert rows.store(ns, hashes, [2, 0]) == [kvtier.WriteOutcome.COMMITTED] * 2

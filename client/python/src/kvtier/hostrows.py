@@ -29,7 +29,7 @@ class HostRows:
     """A shared-memory file, such as one in /dev/shm, in which each row is one page. Thread-safe.
 
     The node reads rows through the file descriptor, so the client needs no copy and no staging.
-    It is faster with a memfd that has F_SEAL_SHRINK, which the node maps.
+    It is faster with a memfd that has F_SEAL_SHRINK, F_SEAL_FUTURE_WRITE and no holes, which the node maps.
 
     A fence protects each commit. It is a counter in memory shared with the node: if the client
     gives up on a commit, it raises the counter, and the node then discards whatever it read from
