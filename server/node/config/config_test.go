@@ -50,6 +50,8 @@ func TestValidateReportsEveryProblem(t *testing.T) {
 		{"tls without client authentication", Config{Listen: "10.0.0.1:7440", TLS: TLS{Cert: "c", Key: "k"}},
 			[]string{"listen:"}},
 		{"plaintext on a host name", Config{Listen: "node1.example:7440"}, []string{"listen:"}},
+		{"tenants with one tag", Config{Tenants: []Tenant{{Name: "t10251"}, {Name: "t7493"}}},
+			[]string{`same 32-bit hash as tenant "t10251"`}},
 		{"invalid tenants", Config{Tenants: []Tenant{
 			{Name: "a", UIDs: []uint32{1}, Tokens: []Token{
 				{Secret: "short", Name: "x y"}, {Secret: secret, Role: "king"},

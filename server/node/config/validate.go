@@ -375,8 +375,8 @@ func (c *Config) validateTenants(p *problems) {
 		}
 	}
 
-	// Tenant names, UIDs and token secrets must be unique across all tenants.
-	names := map[string]bool{}
+	// Tenant names, their tags, UIDs and token secrets must be unique across all tenants.
+	names := map[paging.TenantTag]string{}
 	uids := map[uint32]string{}
 	secrets := map[string]bool{}
 	for i := range c.Tenants {
@@ -385,11 +385,14 @@ func (c *Config) validateTenants(p *problems) {
 		if !validName(t.Name) {
 			p.add(path+".name", "%q: want 1 to %d letters, digits, '-', '_' or '.'", t.Name, maxTenantName)
 		}
-		if names[t.Name] {
+		tag := paging.TagOfTenant(t.Name)
+		if other, taken := names[tag]; taken && other == t.Name {
 			p.add(path+".name", "duplicate tenant %q", t.Name)
+		} else if taken {
+			p.add(path+".name", "%q has the same 32-bit hash as tenant %q; rename one of them", t.Name, other)
 		}
 
-		names[t.Name] = true
+		names[tag] = t.Name
 		if len(t.UIDs) > 0 && c.AdminSocket != "" {
 			p.add(path+".uids", "with admin-socket, a UID does not identify an engine; use tokens")
 		}

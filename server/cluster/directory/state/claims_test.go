@@ -255,6 +255,20 @@ func TestBlocksInsideRunsAreFound(t *testing.T) {
 	}
 }
 
+// A tenant can search for blocks with one fingerprint. That must not multiply the work of a lookup.
+func TestEqualFingerprintsBoundALookup(t *testing.T) {
+	s, block := stateWithClaims(0), memberKey(0, 0)
+	c := runs.Claim{Parts: paging.PartsOf(0), Run: runs.Members{runs.FingerprintOf(&block)}}
+	for i := range 1000 {
+		s.applyChanges(s.nodes[s.Nodes()[0].ID], AppendChange(nil, ids.BlockKey{byte(i), byte(i >> 8), 1}, c))
+	}
+
+	visited := 0
+	if s.Find([]ids.BlockKey{block}, func(int, Holder, bool) { visited++ }); visited != maxHints {
+		t.Errorf("a lookup visited %d claims, want %d", visited, maxHints)
+	}
+}
+
 // BenchmarkFindInRuns looks up 512 blocks, of which half are absent, among the runs of four full servers.
 func BenchmarkFindInRuns(b *testing.B) {
 	const claims = 720_000

@@ -23,6 +23,10 @@ const (
 	// maxEqualMembers limits the entries with one hash, so that a tenant cannot make probes long by
 	// searching for blocks with equal fingerprints. Further ones are not indexed.
 	maxEqualMembers = maxNodes
+
+	// maxHints limits the places that one lookup visits. A block has fewer anchors than this, because each is
+	// one of its ancestors in the same run. Only a tenant that crafts equal fingerprints has more.
+	maxHints = paging.RunBlocks
 )
 
 // memberSeed keeps clients from choosing where their blocks are indexed.
@@ -80,7 +84,7 @@ func (x *memberIndex) hints(k *ids.BlockKey, out []anchorHint) []anchorHint {
 	if s.used == 0 {
 		return out
 	}
-	for i := s.homeSlot(m); s.slots[i] != (member{}); i = s.next(i) {
+	for i := s.homeSlot(m); s.slots[i] != (member{}) && len(out) < maxHints; i = s.next(i) {
 		if s.slots[i].hash == m.hash && !slices.Contains(out, s.slots[i].anchor) {
 			out = append(out, s.slots[i].anchor)
 		}
