@@ -212,6 +212,8 @@ func (m *migrator) findMissingIn(
 	}
 
 	eachStoredBlock(lookup, id, hashes, func(i int, parts paging.PartSet, _ paging.Tier) {
+		// The target pulls only the pages of this position. An engine may have stored the block at another.
+		parts = ns.Layout.PagesAt(first+i, parts)
 		localParts[i] = parts
 		if parts.IsEmpty() { // perhaps another node has it
 			parts = ns.Layout.PagesAt(first+i, all)

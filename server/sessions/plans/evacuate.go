@@ -207,11 +207,15 @@ func (e *evacuation) isPlanActive() bool {
 // run copies blocks in passes until peers hold everything that the last pass saw, or a pass makes
 // no progress. Engines may keep writing, so their last blocks can be lost.
 func (e *evacuation) run(ctx context.Context) {
-	reason := ""
+	reason, skipped := "", ""
 	remaining := []unreplicatedBlock(nil)
 	for range maxPasses {
 		start := time.Now()
 		backlog, finder := e.scanBacklog(ctx)
+		if finder.misplaced > 0 {
+			skipped = "skipped the pages of " + units.Count(finder.misplaced, "block") +
+				" that an engine wrote at conflicting positions"
+		}
 
 		// The directory may list copies that the previous pass could not confirm, so add those
 		// blocks back to the backlog.
@@ -271,7 +275,7 @@ func (e *evacuation) run(ctx context.Context) {
 	}
 
 	// Pass on the block settings last, when the copies exist, and report anything that was lost.
-	for _, note := range []string{e.copySettings(ctx), e.describeLost(remaining)} {
+	for _, note := range []string{e.copySettings(ctx), e.describeLost(remaining), skipped} {
 		if note != "" {
 			reason = strings.TrimSuffix(note+"; "+reason, "; ")
 		}

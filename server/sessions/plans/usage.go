@@ -64,6 +64,7 @@ type replicaFinder struct {
 	trusted    map[ids.NodeID]bool // peers whose claims count
 	namespaces map[paging.NamespaceID]*paging.Namespace
 	seen       *blockSet // if set, collects the blocks that eachUnreplicated visits
+	misplaced  int       // blocks in which filterUnreplicated has left out pages
 }
 
 // newReplicaFinder takes a snapshot of the live peers and the local namespaces.
@@ -183,8 +184,14 @@ func (finder *replicaFinder) filterUnreplicated(blocks []tier.BlockState) (out [
 			continue // the namespace was just registered; the next scan sees it
 		}
 
+		// No node can pull a page that does not exist at the block's position. An engine stores one by writing
+		// a block at two positions.
+		parts := b.Parts.Minus(b.Pageless)
+		if parts != b.Parts {
+			finder.misplaced++
+		}
+
 		// Different peers may store different parts, so subtract the parts of each trusted one.
-		parts := b.Parts
 		for _, holder := range claimants.Up {
 			if finder.trusted[holder.Node] {
 				parts = parts.Minus(holder.Parts)

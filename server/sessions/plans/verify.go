@@ -82,6 +82,7 @@ func (e *evacuation) verifyReplicated(
 
 	e.r.tier.ScanBlocks(func(b tier.BlockState) {
 		if int64(b.LastUsed) >= coldCutoff {
+			b.Parts = b.Parts.Minus(b.Pageless) // see filterUnreplicated
 			chunk = append(chunk, b)
 			if len(chunk) == verifyChunkBlocks {
 				queryChunk()
