@@ -163,6 +163,7 @@ func (s *Service) tierUsage(rec *dirstate.Session, hashes []paging.BlockHash) *k
 	u := &kvtierv1.SessionUsage{}
 	family, _ := s.family(rec) // an unknown namespace has no local blocks
 	tiers, sizes := s.localBlocks(family, hashes)
+	u.SpilledBytes = s.spilledBytes(family, 0, hashes, tiers)
 
 	amounts := map[paging.Tier]*kvtierv1.TierUsage{}
 	for i, kind := range tiers {
@@ -185,6 +186,36 @@ func (s *Service) tierUsage(rec *dirstate.Session, hashes []paging.BlockHash) *k
 		}
 	}
 	return u
+}
+
+// spilledBytes returns the size of the blocks, from position first on, that have no local tier and that another
+// node claims.
+func (s *Service) spilledBytes(
+	family []*paging.Namespace,
+	first int,
+	hashes []paging.BlockHash,
+	localTiers []paging.Tier,
+) (bytes uint64) {
+	var absent []paging.BlockHash
+	var positions []int
+	for i, kind := range localTiers {
+		if kind == paging.TierNone {
+			absent, positions = append(absent, hashes[i]), append(positions, first+i)
+		}
+	}
+
+	for _, ns := range family {
+		s.cluster.Holders(ns.ID(), absent, func(i int, holders []dirstate.Holder) {
+			var parts paging.PartSet
+			for _, h := range holders {
+				if h.Node != s.cfg.Self {
+					parts = parts.Union(h.Parts)
+				}
+			}
+			bytes += ns.Layout.BytesOf(ns.Layout.PagesAt(positions[i], parts.Intersect(ns.Layout.AllParts())))
+		})
+	}
+	return bytes
 }
 
 // placementRuns groups a session's blocks into runs that are stored in the same places.
@@ -500,6 +531,7 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 					b[kind-paging.TierHBM] += int64(sizes[i])
 				}
 			}
+			b[placement.Spilled] = int64(s.spilledBytes(family, from, hashes[from:to], tiers))
 			return b
 		})
 	}

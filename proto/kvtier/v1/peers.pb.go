@@ -1814,7 +1814,9 @@ type GetNodeUsageResponse struct {
 	// Recent throughput of cache hits.
 	HitBytesPerSecond uint64 `protobuf:"varint,4,opt,name=hit_bytes_per_second,json=hitBytesPerSecond,proto3" json:"hit_bytes_per_second,omitempty"`
 	// Block runs that local sessions share, parents first, at most 8,192.
-	Shared        []*SharedRun `protobuf:"bytes,5,rep,name=shared,proto3" json:"shared,omitempty"`
+	Shared []*SharedRun `protobuf:"bytes,5,rep,name=shared,proto3" json:"shared,omitempty"`
+	// Bytes of local sessions that only other nodes hold.
+	SpilledBytes  uint64 `protobuf:"varint,6,opt,name=spilled_bytes,json=spilledBytes,proto3" json:"spilled_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1882,6 +1884,13 @@ func (x *GetNodeUsageResponse) GetShared() []*SharedRun {
 		return x.Shared
 	}
 	return nil
+}
+
+func (x *GetNodeUsageResponse) GetSpilledBytes() uint64 {
+	if x != nil {
+		return x.SpilledBytes
+	}
+	return 0
 }
 
 // EvacuateRequest is the request of PeerService.Evacuate.
@@ -2424,7 +2433,9 @@ type SessionUsage struct {
 	// Whether the receiver owns the session. If not, the other fields are empty.
 	Known bool `protobuf:"varint,3,opt,name=known,proto3" json:"known,omitempty"`
 	// Progress of the running migration, if any.
-	Migration     *MigrationProgress `protobuf:"bytes,4,opt,name=migration,proto3" json:"migration,omitempty"`
+	Migration *MigrationProgress `protobuf:"bytes,4,opt,name=migration,proto3" json:"migration,omitempty"`
+	// Bytes of those absent blocks that other nodes hold.
+	SpilledBytes  uint64 `protobuf:"varint,5,opt,name=spilled_bytes,json=spilledBytes,proto3" json:"spilled_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2487,6 +2498,13 @@ func (x *SessionUsage) GetMigration() *MigrationProgress {
 	return nil
 }
 
+func (x *SessionUsage) GetSpilledBytes() uint64 {
+	if x != nil {
+		return x.SpilledBytes
+	}
+	return 0
+}
+
 // SharedRun is a run of consecutive blocks that several sessions of a node share.
 type SharedRun struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2501,7 +2519,9 @@ type SharedRun struct {
 	// Bytes on disk.
 	NvmeBytes uint64 `protobuf:"varint,5,opt,name=nvme_bytes,json=nvmeBytes,proto3" json:"nvme_bytes,omitempty"`
 	// 64-bit FNV-1a hashes of the names of the sessions whose last shared run this is.
-	Sessions      []uint64 `protobuf:"fixed64,6,rep,packed,name=sessions,proto3" json:"sessions,omitempty"`
+	Sessions []uint64 `protobuf:"fixed64,6,rep,packed,name=sessions,proto3" json:"sessions,omitempty"`
+	// Bytes that only other nodes hold.
+	SpilledBytes  uint64 `protobuf:"varint,7,opt,name=spilled_bytes,json=spilledBytes,proto3" json:"spilled_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2576,6 +2596,13 @@ func (x *SharedRun) GetSessions() []uint64 {
 		return x.Sessions
 	}
 	return nil
+}
+
+func (x *SharedRun) GetSpilledBytes() uint64 {
+	if x != nil {
+		return x.SpilledBytes
+	}
+	return 0
 }
 
 // TierUse is the usage of one tier.
@@ -3187,13 +3214,14 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x1b\n" +
 	"\tawait_end\x18\x01 \x01(\bR\bawaitEnd\"9\n" +
 	"\x13GetNodeUsageRequest\x12\"\n" +
-	"\rhot_window_ms\x18\x01 \x01(\x04R\vhotWindowMs\"\x8d\x02\n" +
+	"\rhot_window_ms\x18\x01 \x01(\x04R\vhotWindowMs\"\xb2\x02\n" +
 	"\x14GetNodeUsageResponse\x12(\n" +
 	"\x05tiers\x18\x01 \x03(\v2\x12.kvtier.v1.TierUseR\x05tiers\x124\n" +
 	"\x16unreplicated_hot_bytes\x18\x02 \x01(\x04R\x14unreplicatedHotBytes\x126\n" +
 	"\x17unreplicated_cold_bytes\x18\x03 \x01(\x04R\x15unreplicatedColdBytes\x12/\n" +
 	"\x14hit_bytes_per_second\x18\x04 \x01(\x04R\x11hitBytesPerSecond\x12,\n" +
-	"\x06shared\x18\x05 \x03(\v2\x14.kvtier.v1.SharedRunR\x06shared\"\x88\x02\n" +
+	"\x06shared\x18\x05 \x03(\v2\x14.kvtier.v1.SharedRunR\x06shared\x12#\n" +
+	"\rspilled_bytes\x18\x06 \x01(\x04R\fspilledBytes\"\x88\x02\n" +
 	"\x0fEvacuateRequest\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\rR\aattempt\x123\n" +
@@ -3228,12 +3256,13 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fevent_hashes\x18\x02 \x03(\x06R\veventHashes\"?\n" +
 	"\x1aResolveEventHashesResponse\x12!\n" +
-	"\fblock_hashes\x18\x01 \x01(\fR\vblockHashes\"\xb1\x01\n" +
+	"\fblock_hashes\x18\x01 \x01(\fR\vblockHashes\"\xd6\x01\n" +
 	"\fSessionUsage\x12*\n" +
 	"\x05tiers\x18\x01 \x03(\v2\x14.kvtier.v1.TierUsageR\x05tiers\x12#\n" +
 	"\rabsent_blocks\x18\x02 \x01(\x04R\fabsentBlocks\x12\x14\n" +
 	"\x05known\x18\x03 \x01(\bR\x05known\x12:\n" +
-	"\tmigration\x18\x04 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\"\xaa\x01\n" +
+	"\tmigration\x18\x04 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\x12#\n" +
+	"\rspilled_bytes\x18\x05 \x01(\x04R\fspilledBytes\"\xcf\x01\n" +
 	"\tSharedRun\x12\x16\n" +
 	"\x06before\x18\x01 \x01(\rR\x06before\x12\x10\n" +
 	"\x03tip\x18\x02 \x01(\x06R\x03tip\x12\x1b\n" +
@@ -3241,7 +3270,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\tram_bytes\x18\x04 \x01(\x04R\bramBytes\x12\x1d\n" +
 	"\n" +
 	"nvme_bytes\x18\x05 \x01(\x04R\tnvmeBytes\x12\x1a\n" +
-	"\bsessions\x18\x06 \x03(\x06R\bsessions\"\x95\x01\n" +
+	"\bsessions\x18\x06 \x03(\x06R\bsessions\x12#\n" +
+	"\rspilled_bytes\x18\a \x01(\x04R\fspilledBytes\"\x95\x01\n" +
 	"\aTierUse\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12!\n" +
 	"\fbudget_bytes\x18\x02 \x01(\x04R\vbudgetBytes\x12\x1d\n" +

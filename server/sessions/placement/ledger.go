@@ -234,6 +234,7 @@ func (e *nodeEntry) assignToTiers(b TierBytes) (tiers TierBytes, ok bool) {
 	}
 	extraRAM := min(unassigned, max(0, e.limit[RAM]-e.unevictable[RAM]-tiers[RAM]))
 	tiers[RAM] += extraRAM
+	tiers[Spilled] = b[Spilled] // the target pulls them, and can spill them again
 	return tiers, unassigned == extraRAM
 }
 
@@ -296,7 +297,7 @@ func (l *ledger) move(i int, to int32, tiers TierBytes) {
 // takeSlowest subtracts bytes from *from and returns how much it took from each tier. It starts with
 // the slowest tier, because a shared prefix is the coldest part of a chain.
 func takeSlowest(from *TierBytes, bytes int64) (b TierBytes) {
-	for t := NVMe; t >= 0; t-- {
+	for t := Spilled; t >= 0; t-- {
 		b[t] = min(bytes, from[t])
 		from[t] -= b[t]
 		bytes -= b[t]

@@ -190,7 +190,7 @@ func formatPlan(p *Plan) string {
 	var b strings.Builder
 	for _, m := range p.Migrations {
 		fmt.Fprintf(&b, "migrate %s %d -> %d, %d bytes to %v: %s\n",
-			m.Session, m.From[0], m.To[0], m.Bytes, m.Tiers, m.Reason)
+			m.Session, m.From[0], m.To[0], m.Bytes, m.Tiers[:Spilled], m.Reason)
 	}
 
 	for _, c := range p.Copies {
@@ -199,7 +199,7 @@ func formatPlan(p *Plan) string {
 			temperature = "hot"
 		}
 		fmt.Fprintf(&b, "copy %d -> %d, %s, %d bytes to %v: %s\n",
-			c.From[0], c.To[0], temperature, c.Bytes, c.Tiers, c.Reason)
+			c.From[0], c.To[0], temperature, c.Bytes, c.Tiers[:Spilled], c.Reason)
 	}
 
 	for _, x := range p.Drops {

@@ -12,14 +12,15 @@ const (
 	HBM = iota
 	RAM
 	NVMe
+	Spilled // a session's blocks that only other nodes hold; they count as load, but need no room
 	tierCount
 )
 
-// TierBytes holds a byte count per local tier.
+// TierBytes holds a byte count per tier.
 type TierBytes [tierCount]int64
 
 // Sum returns the total over all tiers.
-func (b TierBytes) Sum() int64 { return b[HBM] + b[RAM] + b[NVMe] }
+func (b TierBytes) Sum() int64 { return b[HBM] + b[RAM] + b[NVMe] + b[Spilled] }
 
 func (b TierBytes) plus(c TierBytes) TierBytes {
 	for t := range b {

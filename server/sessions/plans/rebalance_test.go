@@ -319,3 +319,42 @@ func TestRebalanceConverges(t *testing.T) {
 		}
 	})
 }
+
+// One node owns all sessions, but most of their blocks are on its peers.
+func TestRebalanceCountsSpilledBlocks(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		overloaded, other := tc.Nodes[0], tc.Nodes[1]
+		for i := range 8 {
+			overloaded.createSession(fmt.Sprint("s", i), 10+i, 40)
+			if i < 2 {
+				other.createSession(fmt.Sprint("o", i), 30+i, 40)
+				continue
+			}
+			other.put(10+i, 40)
+			if _, err := overloaded.Tiers.Drop(tc.NamespaceID, chain(10+i, 40)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		time.Sleep(5 * time.Second) // for the claims
+
+		proposal, err := overloaded.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{})
+		if err != nil || len(proposal.GetSteps()) != 3 {
+			t.Fatalf("got %v, %v; want 3 steps", proposal, err)
+		}
+		var steps []*kvtierv1.PlanStep
+		for _, s := range proposal.GetSteps() {
+			steps = append(steps, s.GetStep())
+		}
+		id, err := overloaded.runner.Apply(t.Context(), steps, nil, "operator")
+		if err != nil {
+			t.Fatal(err)
+		}
+		overloaded.waitForPlanState(id, planDone)
+
+		proposal, err = overloaded.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{})
+		if err != nil || len(proposal.GetSteps()) != 0 {
+			t.Errorf("the next plan is %v, %v", proposal, err)
+		}
+	})
+}

@@ -37,11 +37,12 @@ func encodeShared(c *placement.Chains) (out []*kvtierv1.SharedRun) {
 	for _, shared := range c.Shared(maxSharedRuns) {
 		tip := cluster.ClaimKey(shared.Tip.Namespace, shared.Tip.Hash)
 		run := &kvtierv1.SharedRun{
-			Before:    uint32(shared.Parent + 1),
-			Tip:       binary.LittleEndian.Uint64(tip[:]),
-			HbmBytes:  uint64(shared.Bytes[placement.HBM]),
-			RamBytes:  uint64(shared.Bytes[placement.RAM]),
-			NvmeBytes: uint64(shared.Bytes[placement.NVMe]),
+			Before:       uint32(shared.Parent + 1),
+			Tip:          binary.LittleEndian.Uint64(tip[:]),
+			HbmBytes:     uint64(shared.Bytes[placement.HBM]),
+			RamBytes:     uint64(shared.Bytes[placement.RAM]),
+			NvmeBytes:    uint64(shared.Bytes[placement.NVMe]),
+			SpilledBytes: uint64(shared.Bytes[placement.Spilled]),
 		}
 
 		for _, fullName := range shared.Sessions {
@@ -91,6 +92,7 @@ func applyShared(usage *placement.Usage, reports map[ids.NodeID][]*kvtierv1.Shar
 			if len(current.runs) < maxSharedDepth {
 				perTier := placement.TierBytes{
 					int64(reported.GetHbmBytes()), int64(reported.GetRamBytes()), int64(reported.GetNvmeBytes()),
+					int64(reported.GetSpilledBytes()),
 				}
 
 				// Runs with the same parent, last block and size on different nodes are copies of

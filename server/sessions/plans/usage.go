@@ -223,7 +223,11 @@ func (r *Runner) localUsage(
 	}
 
 	sessionBytes := chains.Bytes()
-	resp := &kvtierv1.GetNodeUsageResponse{Shared: encodeShared(chains)}
+	resp := &kvtierv1.GetNodeUsageResponse{
+		Shared:       encodeShared(chains),
+		SpilledBytes: uint64(sessionBytes[placement.Spilled]),
+	}
+	sessionBytes[placement.Spilled] = 0 // the rest is about local blocks
 
 	// Hot blocks are always copied, whereas a drain may drop cold ones, so the planner needs both
 	// totals.
@@ -275,6 +279,7 @@ func tierIndex(t kvtierv1.Tier) (int, bool) {
 
 // tierBytes returns a session's bytes per tier.
 func tierBytes(u *kvtierv1.SessionUsage) (b placement.TierBytes) {
+	b[placement.Spilled] = int64(u.GetSpilledBytes())
 	for _, use := range u.GetTiers() {
 		if t, ok := tierIndex(use.GetTier()); ok {
 			b[t] += int64(use.GetBytes())
@@ -374,6 +379,7 @@ func decodeUsage(node *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse)
 	node.UnreplicatedHotBytes = int64(resp.GetUnreplicatedHotBytes())
 	node.UnreplicatedColdBytes = int64(resp.GetUnreplicatedColdBytes())
 	node.HitBytesPerSecond = int64(resp.GetHitBytesPerSecond())
+	node.Used[placement.Spilled] = int64(resp.GetSpilledBytes())
 	hotBytesLeft := node.UnreplicatedHotBytes
 	for _, use := range resp.GetTiers() {
 		t, ok := tierIndex(use.GetTier())
