@@ -1,6 +1,7 @@
 package paging
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -54,65 +55,93 @@ func (s Selection) Matches(id NamespaceID, ns *Namespace) bool {
 // Purge records that the selected namespaces were cleared and have started a new generation.
 type Purge struct {
 	Selector
-	Generation uint64
+	Generation uint64 // never changes
+
+	// AdoptedAs is set if the purge was added to its list after one with a higher generation; see Sequence.
+	AdoptedAs uint64
 
 	// Standalone marks a purge that a node made outside any cluster. It does not spread to a cluster
 	// that the node joins.
 	Standalone bool
 }
 
-// MaxPurges limits the length of a PurgeList.
-const MaxPurges = 1024
+// Sequence orders the purges of a list by when they were added. It answers whether a purge has been applied, and
+// whether a write began before it. Only Generation decides which pages are valid.
+func (p Purge) Sequence() uint64 { return max(p.Generation, p.AdoptedAs) }
+
+// These limits keep a PurgeList within one message between peers.
+const (
+	MaxPurges         = 1024
+	maxPurgeNameBytes = 768 * MaxPurges // of all tenants and models together
+)
 
 // ErrTooManyPurges means that a PurgeList is full. It also matches ErrNoSpace.
-var ErrTooManyPurges = fmt.Errorf("%d different selectors have been purged; purge a whole tenant, or everything, "+
-	"to merge them: %w", MaxPurges, ErrNoSpace)
+var ErrTooManyPurges = fmt.Errorf("too many different selectors have been purged; purge a whole tenant, or "+
+	"everything, to merge them: %w", ErrNoSpace)
 
 // PurgeList determines the generation of every namespace, a number that each purge of the namespace
 // raises. A page is only valid in the generation in which it was stored, so a purge also
 // invalidates pages on a disk or node that is offline at the time.
 //
-// The list is immutable and in ascending order of generation.
+// The list is immutable and in ascending order of Sequence.
 type PurgeList []Purge
 
-// Latest returns the generation of the most recent purge, or 0.
+// Latest returns the Sequence of the purge that was added last, or 0. A node whose Latest has reached a
+// purge's has applied it.
 func (l PurgeList) Latest() uint64 {
 	if len(l) == 0 {
 		return 0
 	}
-	return l[len(l)-1].Generation
+	return l[len(l)-1].Sequence()
 }
 
-// GenerationOf returns the generation of the most recent purge that selects a namespace, or 0.
-func (l PurgeList) GenerationOf(id NamespaceID, ns *Namespace) uint64 {
-	for _, p := range slices.Backward(l) {
-		if p.Matches(id, ns) {
-			return p.Generation
+// InForce returns the purge with the highest generation that selects a namespace, or the zero value.
+func (l PurgeList) InForce(id NamespaceID, ns *Namespace) (highest Purge) {
+	for _, p := range l {
+		if p.Generation >= highest.Generation && p.Matches(id, ns) {
+			highest = p
 		}
 	}
-	return 0
+	return highest
 }
 
 // With returns the list after another purge, without the entries that it supersedes. It returns
-// ErrTooManyPurges if that would exceed MaxPurges.
+// ErrTooManyPurges if the list is full.
 //
 // Generations follow the clock, so that none is reused after the list has been lost or rolled back.
 func (l PurgeList) With(s Selector, nowUnixMillis int64) (PurgeList, error) {
-	next := slices.DeleteFunc(slices.Clone(l), func(p Purge) bool { return s.Covers(p.Selector) })
-	if len(next) >= MaxPurges {
+	return l.add(Purge{Selector: s, Generation: max(l.Latest()+1, uint64(max(nowUnixMillis, 0)))})
+}
+
+// add is With for a purge that has its generation.
+func (l PurgeList) add(p Purge) (PurgeList, error) {
+	if p.Sequence() <= l.Latest() {
+		p.AdoptedAs = l.Latest() + 1
+	}
+	next := slices.DeleteFunc(slices.Clone(l), func(q Purge) bool {
+		return p.Generation >= q.Generation && p.Covers(q.Selector)
+	})
+	next = append(next, p)
+
+	nameBytes := 0
+	for _, q := range next {
+		nameBytes += len(q.Tenant) + len(q.Model)
+	}
+	if len(next) > MaxPurges || nameBytes > maxPurgeNameBytes {
 		return nil, ErrTooManyPurges
 	}
-	return append(next, Purge{Selector: s, Generation: max(l.Latest()+1, uint64(max(nowUnixMillis, 0)))}), nil
+	return next, nil
 }
 
 // Includes reports whether l has p, or a later purge that supersedes it.
 func (l PurgeList) Includes(p Purge) bool {
-	return slices.ContainsFunc(l, func(q Purge) bool { return q.Generation >= p.Generation && q.Covers(p.Selector) })
+	return slices.ContainsFunc(l, func(q Purge) bool {
+		return q.Generation >= p.Generation && q.Sequence() >= p.Sequence() && q.Covers(p.Selector)
+	})
 }
 
-// Merge returns l with the purges of other that it does not include. Each keeps its generation if
-// that is above all of l's, and otherwise becomes the next one, so that a node whose Latest has
-// reached a generation has always applied that purge.
+// Merge returns l with the purges of other that it does not include. Each keeps its generation, so that
+// pages that were stored after it stay valid.
 func (l PurgeList) Merge(other PurgeList) PurgeList {
 	if slices.Equal(l, other) {
 		return l // the usual case, without the quadratic search
@@ -123,12 +152,13 @@ func (l PurgeList) Merge(other PurgeList) PurgeList {
 			continue
 		}
 
-		// A purge must never be lost, so one that does not fit is widened to everything.
-		next, err := l.With(p.Selector, int64(p.Generation))
+		// A purge must never be lost, so one that does not fit is widened to everything, and replaces the oldest.
+		next, err := l.add(p)
 		if err != nil {
-			next, _ = l.With(Selector{}, int64(p.Generation))
+			oldest := slices.MinFunc(l, func(a, b Purge) int { return cmp.Compare(a.Generation, b.Generation) })
+			p.Selector, p.Generation = Selector{}, max(p.Generation, oldest.Generation)
+			next, _ = l.add(p)
 		}
-		next[len(next)-1].Standalone = p.Standalone
 		l = next
 	}
 	return l

@@ -3,6 +3,7 @@ package server_test
 import (
 	"bytes"
 	"context"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
@@ -16,6 +17,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/zeebo/blake3"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
@@ -48,6 +51,9 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"ServesARAMOnlyNode":        testStoreServesARAMOnlyNode,
 	"PurgeSkipsWaitingUploads":  testStorePurgeSkipsWaitingUploads,
 	"NeedsEveryPurge":           testStoreNeedsEveryPurge,
+	"SurvivesATakeover":         testStoreSurvivesATakeover,
+	"RefusesAnImpossiblePurge":  testStoreRefusesAnImpossiblePurge,
+	"PurgeWaitsForUploads":      testStorePurgeWaitsForUploads,
 	"StopsAnOldWriter":          testStoreStopsAnOldWriter,
 	"YieldsToRecomputing":       testStoreYieldsToRecomputing,
 	"ReplacesADeadPeer":         testStoreReplacesADeadPeer,
@@ -865,6 +871,83 @@ func testStoreNeedsEveryPurge(t *testing.T, s *testStore) {
 	n.expectHits(t, n.register(t, "m", 4096), hashes, 0)
 	n.purge(t, paging.Selector{}, admin.PurgeDone)
 	n.store(t, n.register(t, "m", 4096), hashes)
+}
+
+// A cluster with a later purge of its own adopts an old purge of everything.
+func testStoreSurvivesATakeover(t *testing.T, s *testStore) {
+	stored, own := blockHashes(0, 4), blockHashes(10, 4)
+	old := s.start(t, nil)
+	old.purge(t, paging.Selector{}, admin.PurgeDone)
+	old.store(t, old.register(t, "m", 4096), stored)
+	old.stop(t)
+	packs := s.packs(t)
+
+	s.isDown.Store(true)
+	heir := s.open(t, func(cfg *config.Config) { cfg.Bootstrap, cfg.ObjectStoreEpoch = true, 2 })
+	heir.register(t, "unrelated", 4096)
+	ownPurge := must(heir.a.Purge(t.Context(), paging.Selector{Model: "unrelated"}))
+	ns := heir.register(t, "m", 4096)
+	write(t, heir.c, ns, own)
+
+	s.isDown.Store(false)
+	heir.awaitStored(t, ns, stored)
+	heir.awaitPurge(t, ownPurge+1, admin.PurgeDone)
+	s.awaitListings(t)
+	if got := s.packs(t); !slices.Equal(got, packs) {
+		t.Errorf("the takeover changed the packs from %q to %q", packs, got)
+	}
+	heir.expectHits(t, ns, stored, len(stored))
+	heir.expectHits(t, ns, own, 0)
+
+	// The adopted purge has the lower generation, but still stops a write that began before its adoption.
+	fill := func(row, part int, dst []byte) error { fillPage(dst, own[row], part); return nil }
+	for beganAfter, want := range []client.Outcome{client.OutcomePurged, client.OutcomeCommitted} {
+		req := client.ReserveRequest{Namespace: ns, Hashes: own, BeganAfter: new(ownPurge + uint64(beganAfter))}
+		if out := must(heir.c.WriteBlocks(t.Context(), req, client.CommitOptions{}, fill)); out[0] != want {
+			t.Errorf("a write that began after purge %d got %v, want %v", *req.BeganAfter, out, want)
+		}
+	}
+}
+
+func testStoreRefusesAnImpossiblePurge(t *testing.T, s *testStore) {
+	n := s.start(t, nil)
+	ns, hashes := n.register(t, "m", 4096), blockHashes(0, 4)
+	n.store(t, ns, hashes)
+
+	for _, generation := range []string{"0", "9000000000000", "18446744073709551615", "99999999999999999999"} {
+		content := []byte(`{"generation":` + generation + `}`)
+		sum := blake3.Sum256(content)
+		name := "purges/" + generation + "-1-" + hex.EncodeToString(sum[:16])
+		putObject(t, s.raw, name, content)
+		awaitProblem(t, n.testNode, name+" has an impossible generation")
+		testutil.Eventually(t, "the store is not used", func() bool { return n.storedBlocks(ns, hashes) == 0 })
+		n.expectHits(t, ns, hashes, len(hashes))
+
+		if err := s.raw.Delete(t.Context(), name); err != nil {
+			t.Fatal(err)
+		}
+		n.awaitStored(t, ns, hashes)
+	}
+}
+
+// A pack that is on its way during a purge lands afterwards.
+func testStorePurgeWaitsForUploads(t *testing.T, s *testStore) {
+	n := s.start(t, nil)
+	s.writesHang.Store(true)
+	n.reuse(t, n.register(t, "m", 4096), blockHashes(0, 4))
+	testutil.Eventually(t, "an upload is running", func() bool { return s.heldBytes.Load() > 0 })
+
+	generation := n.purge(t, paging.Selector{}, admin.PurgeErasing)
+	s.awaitListings(t)
+	if state := must(n.a.PurgeStatus(t.Context(), generation)).Nodes[0].State; state == admin.PurgeDone {
+		t.Error("the purge is done while an older upload is running")
+	}
+
+	s.writesHang.Store(false)
+	n.awaitPurge(t, generation, admin.PurgeDone)
+	if packs := s.packs(t); len(packs) > 0 {
+		t.Errorf("packs remain: %q", packs)
+	}
 }
 
 func testStoreStopsAnOldWriter(t *testing.T, s *testStore) {

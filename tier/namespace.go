@@ -15,6 +15,7 @@ type namespace struct {
 	id             paging.NamespaceID
 	spec           *paging.Namespace
 	generation     uint64 // raised by a purge
+	purgeSequence  uint64 // the paging.Purge.Sequence of that purge
 	num            uint32 // position in index.namespaces
 	tenant         *tenant
 	numParts       int

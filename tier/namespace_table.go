@@ -101,7 +101,8 @@ func (t *namespaceTable) insert(ns *paging.Namespace, id paging.NamespaceID, own
 
 	n := newNamespace(ns, id, uint32(num), owner)
 	n.lastUsed = nowSeconds()
-	n.generation = t.purges.GenerationOf(id, ns)
+	purge := t.purges.InForce(id, ns)
+	n.generation, n.purgeSequence = purge.Generation, purge.Sequence()
 	index.namespaces[num] = n
 	t.byID[id] = n
 	return n
@@ -138,7 +139,7 @@ func (t *namespaceTable) releaseNumber(num int) {
 // staleGenerationsOn returns the purged generations that a disk still has a record of.
 func (t *namespaceTable) staleGenerationsOn(driver Durable) []StoredNamespace {
 	return slices.DeleteFunc(driver.Namespaces(), func(ns StoredNamespace) bool {
-		return ns.Generation == t.purges.GenerationOf(ns.ID(), ns.Namespace)
+		return ns.Generation == t.purges.InForce(ns.ID(), ns.Namespace).Generation
 	})
 }
 

@@ -48,7 +48,12 @@ func (h *Hierarchy) SetPurges(list paging.PurgeList) {
 	t.purges = list
 	h.latestPurge.Store(list.Latest())
 	for _, n := range slices.Clone(h.catalog.index.namespaces) {
-		if n != nil && n.successor == nil && n.generation != t.purges.GenerationOf(n.id, n.spec) {
+		if n == nil || n.successor != nil {
+			continue
+		}
+		purge := list.InForce(n.id, n.spec)
+		n.purgeSequence = purge.Sequence()
+		if n.generation != purge.Generation {
 			t.retire(n)
 		}
 	}
@@ -62,7 +67,7 @@ func (h *Hierarchy) SetPurges(list paging.PurgeList) {
 	}
 }
 
-// LatestPurge returns the generation of the latest purge of any namespace, or 0. See
+// LatestPurge returns the paging.PurgeList.Latest of the applied purges. See
 // ReserveRequest.BeganAfter.
 func (h *Hierarchy) LatestPurge() uint64 { return h.latestPurge.Load() }
 

@@ -80,7 +80,7 @@ func (h *Hierarchy) Reserve(
 		return nil, nil, 0, err
 	}
 	res.rows = rows
-	if req.BeganAfter != nil && res.ns.generation > *req.BeganAfter {
+	if req.BeganAfter != nil && res.ns.purgeSequence > *req.BeganAfter {
 		return nil, slices.Repeat([]paging.Outcome{paging.OutcomePurged}, len(req.Hashes)), 0, nil
 	}
 

@@ -10,13 +10,16 @@ import (
 	"io/fs"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
+	"time"
 
 	"github.com/zeebo/blake3"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 )
 
@@ -33,10 +36,16 @@ const (
 	purgeFormat = purgesDir + "%d-%d-%x" // generation, epoch, hash of the content
 
 	maxRecordBytes = 16 << 10
+
+	// maxClockLead is how far ahead the clock of a purge's writer may have been.
+	maxClockLead = 24 * time.Hour
 )
 
 // epochName matches the objects that start an epoch, but no unfinished upload or foreign object.
 var epochName = regexp.MustCompile(`^` + epochsDir + `[1-9][0-9]*-(cluster|node)-[0-9a-z-]+$`)
+
+// purgeObjectName matches the records of purges, and captures their generation.
+var purgeObjectName = regexp.MustCompile(`^` + purgesDir + `([0-9]+)-[0-9]+-[0-9a-f]{32}$`)
 
 // errNotWriter means that the prefix belongs to someone else, or has gone missing.
 var errNotWriter = errors.New("this node neither reads nor writes it")
@@ -240,7 +249,7 @@ func (s *Store) PersistPurges(ctx context.Context, from uint64) error {
 	}
 
 	for _, p := range s.localPurges() {
-		if p.Generation < from {
+		if p.Sequence() < from {
 			continue
 		}
 		if err := s.purges.write(ctx, epoch, p); err != nil {
@@ -276,11 +285,8 @@ type purgeLog struct {
 func (l *purgeLog) sync(ctx context.Context, epoch uint32, local paging.PurgeList) (paging.PurgeList, error) {
 	listed := map[string]uint64{} // generations
 	err := l.bucket.List(ctx, purgesDir, func(o bucket.Object) bool {
-		var generation, writer uint64
-		var sum []byte
-		_, err := fmt.Sscanf(o.Name, purgeFormat, &generation, &writer, &sum)
-		if err == nil && len(sum) == 16 && o.Name == fmt.Sprintf(purgeFormat, generation, writer, sum) {
-			listed[o.Name] = generation
+		if match := purgeObjectName.FindStringSubmatch(o.Name); match != nil {
+			listed[o.Name], _ = strconv.ParseUint(match[1], 10, 64) // the maximum if it is too large
 		}
 		return true
 	})
@@ -291,22 +297,27 @@ func (l *purgeLog) sync(ctx context.Context, epoch uint32, local paging.PurgeLis
 	// A record that cannot be read may select anything, so only a later purge of everything replaces it.
 	var all paging.PurgeList
 	var readErr error
+	highest := max(uint64(time.Now().Add(maxClockLead).UnixMilli()), local.Latest())
 	for name, generation := range listed {
-		if p, err := l.read(ctx, name); err == nil {
+		if generation == 0 || generation > highest {
+			readErr = fmt.Errorf("%s has an impossible generation; if this node's clock is right, delete that "+
+				"object and repeat any purge that it may stand for: %w", name, paging.ErrCorrupt)
+		} else if p, err := l.read(ctx, name); err == nil {
 			all = append(all, p)
 		} else if !local.Includes(paging.Purge{Generation: generation}) {
-			readErr = err
+			readErr = cmp.Or(readErr, err)
 		}
 	}
 
 	for _, p := range local {
+		p = paging.Purge{Selector: p.Selector, Generation: p.Generation} // the bucket's purges have no order
 		if all.Includes(p) {
 			continue
 		}
 		if err := l.write(ctx, epoch, p); err != nil {
 			return nil, fmt.Errorf("record a purge: %w", err)
 		}
-		all = append(all, paging.Purge{Selector: p.Selector, Generation: p.Generation})
+		all = append(all, p)
 	}
 
 	slices.SortFunc(all, func(a, b paging.Purge) int {
@@ -327,12 +338,14 @@ func (l *purgeLog) read(ctx context.Context, name string) (p paging.Purge, _ err
 	var r purgeRecord
 	var epoch uint32
 	_, _ = fmt.Sscanf(name, purgesDir+"%d-%d", new(uint64), &epoch) // sync has checked the format
-	if json.Unmarshal(content, &r) != nil || purgeName(r.Generation, epoch, content) != name {
+	jsonErr := json.Unmarshal(content, &r)
+	selector, err := dirstate.DecodeSelector(
+		&kvtierv1.NamespaceSelector{Tenant: r.Tenant, Model: r.Model, NamespaceId: r.Namespace})
+	if jsonErr != nil || err != nil || purgeName(r.Generation, epoch, content) != name {
 		return p, fmt.Errorf("%s is damaged; replace it with kvtier purge --all: %w", name, paging.ErrCorrupt)
 	}
 
-	p = paging.Purge{Selector: paging.Selector{Tenant: r.Tenant, Model: r.Model}, Generation: r.Generation}
-	copy(p.Namespace[:], r.Namespace)
+	p = paging.Purge{Selector: selector, Generation: r.Generation}
 	l.records[name] = p
 	return p, nil
 }

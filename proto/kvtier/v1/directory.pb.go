@@ -4714,7 +4714,9 @@ type PurgeNamespaces struct {
 	// The lowest generation that the purge may get: the proposer's time in Unix milliseconds.
 	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The purge is not new. It had that generation before a restore or a recovery dropped it.
-	Reinstated    bool `protobuf:"varint,4,opt,name=reinstated,proto3" json:"reinstated,omitempty"`
+	Reinstated bool `protobuf:"varint,4,opt,name=reinstated,proto3" json:"reinstated,omitempty"`
+	// With reinstated: see PurgeRecord.adopted_as.
+	AdoptedAs     uint64 `protobuf:"varint,5,opt,name=adopted_as,json=adoptedAs,proto3" json:"adopted_as,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4777,13 +4779,23 @@ func (x *PurgeNamespaces) GetReinstated() bool {
 	return false
 }
 
-// PurgeRecord gives the selected namespaces a generation, unless a later record selects them too.
+func (x *PurgeNamespaces) GetAdoptedAs() uint64 {
+	if x != nil {
+		return x.AdoptedAs
+	}
+	return 0
+}
+
+// PurgeRecord gives the selected namespaces a generation, unless another record gives them a higher one.
 type PurgeRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// What was purged.
 	Selector *NamespaceSelector `protobuf:"bytes,1,opt,name=selector,proto3" json:"selector,omitempty"`
 	// Pages of any other generation are invalid.
-	Generation    uint64 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Generation uint64 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	// If set, this takes the place of the generation in the order of the list, in write fences and in
+	// a node's progress. The purge was added after one with a higher generation.
+	AdoptedAs     uint64 `protobuf:"varint,3,opt,name=adopted_as,json=adoptedAs,proto3" json:"adopted_as,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4828,6 +4840,13 @@ func (x *PurgeRecord) GetSelector() *NamespaceSelector {
 func (x *PurgeRecord) GetGeneration() uint64 {
 	if x != nil {
 		return x.Generation
+	}
+	return 0
+}
+
+func (x *PurgeRecord) GetAdoptedAs() uint64 {
+	if x != nil {
+		return x.AdoptedAs
 	}
 	return 0
 }
@@ -5150,7 +5169,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x11NamespaceSelector\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05model\x18\x02 \x01(\tR\x05model\x12!\n" +
-	"\fnamespace_id\x18\x03 \x01(\fR\vnamespaceId\"\xa9\x01\n" +
+	"\fnamespace_id\x18\x03 \x01(\fR\vnamespaceId\"\xc8\x01\n" +
 	"\x0fPurgeNamespaces\x128\n" +
 	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x12\x1c\n" +
 	"\trequester\x18\x02 \x01(\tR\trequester\x12\x1e\n" +
@@ -5159,12 +5178,16 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"generation\x12\x1e\n" +
 	"\n" +
 	"reinstated\x18\x04 \x01(\bR\n" +
-	"reinstated\"g\n" +
+	"reinstated\x12\x1d\n" +
+	"\n" +
+	"adopted_as\x18\x05 \x01(\x04R\tadoptedAs\"\x86\x01\n" +
 	"\vPurgeRecord\x128\n" +
 	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
-	"generation*}\n" +
+	"generation\x12\x1d\n" +
+	"\n" +
+	"adopted_as\x18\x03 \x01(\x04R\tadoptedAs*}\n" +
 	"\tNodeState\x12\x1a\n" +
 	"\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rNODE_STATE_UP\x10\x01\x12\x13\n" +

@@ -26,6 +26,7 @@ type purgeEntry struct {
 	Model      string `json:"model,omitempty"`
 	Namespace  string `json:"namespace,omitempty"` // hex
 	Generation uint64 `json:"generation"`
+	AdoptedAs  uint64 `json:"adopted_as,omitempty"`
 	Standalone bool   `json:"standalone,omitempty"`
 }
 
@@ -80,7 +81,7 @@ func readPurges(path string) (paging.PurgeList, error) {
 	var list paging.PurgeList
 	for _, e := range record.Purges {
 		p := paging.Purge{Selector: paging.Selector{Tenant: e.Tenant, Model: e.Model}, Generation: e.Generation}
-		p.Standalone = e.Standalone
+		p.AdoptedAs, p.Standalone = e.AdoptedAs, e.Standalone
 		id, err := hex.DecodeString(e.Namespace)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w: %w", path, err, paging.ErrCorrupt)
@@ -99,7 +100,10 @@ func (d *Dir) WritePurges(list paging.PurgeList) error {
 
 	record := purgeRecord{Format: purgeFormat}
 	for _, p := range list {
-		e := purgeEntry{Tenant: p.Tenant, Model: p.Model, Generation: p.Generation, Standalone: p.Standalone}
+		e := purgeEntry{
+			Tenant: p.Tenant, Model: p.Model, Generation: p.Generation,
+			AdoptedAs: p.AdoptedAs, Standalone: p.Standalone,
+		}
 		if p.Namespace != (paging.NamespaceID{}) {
 			e.Namespace = p.Namespace.String()
 		}

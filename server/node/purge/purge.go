@@ -231,7 +231,8 @@ func (m *Manager) reconcile(ctx context.Context, node *cluster.Node) error {
 			continue
 		}
 		_, proposeErr := node.Directory().Propose(ctx, purgeCommand(&kvtierv1.PurgeNamespaces{
-			Selector: dirstate.EncodeSelector(p.Selector), Generation: p.Generation, Reinstated: true,
+			Selector: dirstate.EncodeSelector(p.Selector), Generation: p.Generation, AdoptedAs: p.AdoptedAs,
+			Reinstated: true,
 		}))
 		if proposeErr != nil {
 			return proposeErr

@@ -11,9 +11,6 @@ import (
 // A purge invalidates the pages of the namespaces that match a selector, by raising their
 // generation. The directory keeps the list of purges, and each node enforces it on its own tiers.
 
-// maxSelectorBytes keeps a full PurgeList within one snapshot record and one message between peers.
-const maxSelectorBytes = 768
-
 // EncodeSelector returns the wire form of s.
 func EncodeSelector(s paging.Selector) *kvtierv1.NamespaceSelector {
 	m := &kvtierv1.NamespaceSelector{Tenant: s.Tenant, Model: s.Model}
@@ -27,8 +24,9 @@ func EncodeSelector(s paging.Selector) *kvtierv1.NamespaceSelector {
 // selector.
 func DecodeSelector(m *kvtierv1.NamespaceSelector) (paging.Selector, error) {
 	s := paging.Selector{Tenant: m.GetTenant(), Model: m.GetModel()}
-	if len(s.Tenant)+len(s.Model) > maxSelectorBytes {
-		return s, fmt.Errorf("tenant and model exceed %d bytes: %w", maxSelectorBytes, paging.ErrInvalid)
+	if len(s.Tenant) > paging.MaxTenantBytes || len(s.Model) > paging.MaxNameBytes {
+		return s, fmt.Errorf("tenant exceeds %d bytes, or model %d: %w",
+			paging.MaxTenantBytes, paging.MaxNameBytes, paging.ErrInvalid)
 	}
 
 	// An ID of zeros would select everything.
@@ -43,7 +41,9 @@ func DecodeSelector(m *kvtierv1.NamespaceSelector) (paging.Selector, error) {
 // EncodePurges returns the wire form of list.
 func EncodePurges(list paging.PurgeList) (records []*kvtierv1.PurgeRecord) {
 	for _, p := range list {
-		records = append(records, &kvtierv1.PurgeRecord{Selector: EncodeSelector(p.Selector), Generation: p.Generation})
+		records = append(records, &kvtierv1.PurgeRecord{
+			Selector: EncodeSelector(p.Selector), Generation: p.Generation, AdoptedAs: p.AdoptedAs,
+		})
 	}
 	return records
 }
@@ -52,10 +52,11 @@ func EncodePurges(list paging.PurgeList) (records []*kvtierv1.PurgeRecord) {
 func DecodePurges(records []*kvtierv1.PurgeRecord) (list paging.PurgeList, err error) {
 	for _, r := range records {
 		selector, err := DecodeSelector(r.GetSelector())
-		if err != nil || r.GetGeneration() <= list.Latest() || len(list) == paging.MaxPurges {
+		p := paging.Purge{Selector: selector, Generation: r.GetGeneration(), AdoptedAs: r.GetAdoptedAs()}
+		if err != nil || p.Sequence() <= list.Latest() || len(list) == paging.MaxPurges {
 			return nil, fmt.Errorf("purge record: %w", paging.ErrCorrupt)
 		}
-		list = append(list, paging.Purge{Selector: selector, Generation: r.GetGeneration()})
+		list = append(list, p)
 	}
 	return list, nil
 }
@@ -77,7 +78,8 @@ func (s *State) purgeNamespaces(c *kvtierv1.PurgeNamespaces) Result {
 		return Invalid
 	}
 	if c.GetReinstated() {
-		s.ReinstatePurges(paging.PurgeList{{Selector: selector, Generation: c.GetGeneration()}})
+		p := paging.Purge{Selector: selector, Generation: c.GetGeneration(), AdoptedAs: c.GetAdoptedAs()}
+		s.ReinstatePurges(paging.PurgeList{p})
 		return OK
 	}
 
@@ -130,7 +132,7 @@ func (s *State) closePurgedSessions(requester, action string, p paging.Purge) {
 	}
 
 	s.audit(requester, action, p.String(),
-		fmt.Sprintf("generation %d, closed sessions: %d", s.purges.Latest(), len(toClose)))
+		fmt.Sprintf("generation %d, closed sessions: %d", p.Generation, len(toClose)))
 }
 
 // modelOf returns the model of a namespace, or "" if it is unknown.

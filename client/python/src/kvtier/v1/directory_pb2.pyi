@@ -764,21 +764,25 @@ class NamespaceSelector(_message.Message):
     def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., namespace_id: _Optional[bytes] = ...) -> None: ...
 
 class PurgeNamespaces(_message.Message):
-    __slots__ = ("selector", "requester", "generation", "reinstated")
+    __slots__ = ("selector", "requester", "generation", "reinstated", "adopted_as")
     SELECTOR_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     REINSTATED_FIELD_NUMBER: _ClassVar[int]
+    ADOPTED_AS_FIELD_NUMBER: _ClassVar[int]
     selector: NamespaceSelector
     requester: str
     generation: int
     reinstated: bool
-    def __init__(self, selector: _Optional[_Union[NamespaceSelector, _Mapping]] = ..., requester: _Optional[str] = ..., generation: _Optional[int] = ..., reinstated: bool = ...) -> None: ...
+    adopted_as: int
+    def __init__(self, selector: _Optional[_Union[NamespaceSelector, _Mapping]] = ..., requester: _Optional[str] = ..., generation: _Optional[int] = ..., reinstated: bool = ..., adopted_as: _Optional[int] = ...) -> None: ...
 
 class PurgeRecord(_message.Message):
-    __slots__ = ("selector", "generation")
+    __slots__ = ("selector", "generation", "adopted_as")
     SELECTOR_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
+    ADOPTED_AS_FIELD_NUMBER: _ClassVar[int]
     selector: NamespaceSelector
     generation: int
-    def __init__(self, selector: _Optional[_Union[NamespaceSelector, _Mapping]] = ..., generation: _Optional[int] = ...) -> None: ...
+    adopted_as: int
+    def __init__(self, selector: _Optional[_Union[NamespaceSelector, _Mapping]] = ..., generation: _Optional[int] = ..., adopted_as: _Optional[int] = ...) -> None: ...
