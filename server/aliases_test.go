@@ -127,3 +127,33 @@ func TestAliasesAreLimited(t *testing.T) {
 		}
 	}
 }
+
+// Neither long names nor many models under one alias let a tenant block the purge of another's model.
+func TestAliasesCannotBlockAPurge(t *testing.T) {
+	t.Parallel()
+	for _, models := range []int{1, 100} {
+		node, hashes := startNode(t, twoTenantsConfig(t)), blockHashes(0, 4)
+		victim, spec := node.client(t, client.Config{Engine: "test", Token: tokenB}), testNamespace(4096, onePart)
+		ns := must(victim.RegisterNamespace(t.Context(), spec))
+		write(t, victim, ns, hashes)
+
+		attacker := kvtierv1.NewPagesServiceClient(dialRaw(t, node.Config.Socket, tokenA))
+		for i := range models {
+			layout := wireLayout(4096, onePart)
+			layout.Model = fmt.Sprintf("%0*d", paging.MaxNameBytes, i)
+			must(attacker.RegisterNamespace(t.Context(),
+				&kvtierv1.RegisterNamespaceRequest{Layout: layout, Aliases: []string{spec.Layout.Model}}))
+		}
+
+		operator := kvtierv1.NewAdminServiceClient(dialRaw(t, node.Config.Socket, tokenOperator))
+		for _, model := range []string{spec.Layout.Model, fmt.Sprintf("%0*d", paging.MaxNameBytes, 0)} {
+			selector := &kvtierv1.NamespaceSelector{Model: model}
+			if _, err := operator.Purge(t.Context(), &kvtierv1.PurgeRequest{Selector: selector}); err != nil {
+				t.Errorf("%d models: %v", models, err)
+			}
+		}
+		if got := fetchPrefix(t, victim, ns, hashes, onePart); got != 0 {
+			t.Errorf("%d models: %d purged blocks hit", models, got)
+		}
+	}
+}

@@ -3,7 +3,9 @@ package admin
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
@@ -50,14 +52,24 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 		}
 	}
 
-	// Generations ascend, so a node that has reached the last one has applied them all.
+	// Generations ascend, so a node that has reached the last one has applied them all. Tenants choose their
+	// models' names and aliases, so a failure for one selector must not spare the others.
 	resp := &kvtierv1.PurgeResponse{}
 	var first uint64
-	for _, selector := range selectors {
-		if resp.Generation, err = s.Purges.Purge(ctx, selector, auth.CallerFrom(ctx).String()); err != nil {
-			return nil, err
+	var failure error
+	for _, selector := range boundSelectors(selectors) {
+		generation, err := s.Purges.Purge(ctx, selector, auth.CallerFrom(ctx).String())
+		if err == nil {
+			first, resp.Generation = cmp.Or(first, generation), generation
+			continue
 		}
-		first = cmp.Or(first, resp.GetGeneration())
+		failure = cmp.Or(failure, fmt.Errorf("purge %v: %w", selector, err))
+		if errors.Is(err, paging.ErrUnavailable) || ctx.Err() != nil {
+			break
+		}
+	}
+	if first == 0 {
+		return nil, failure
 	}
 
 	if err := s.Monitor.ObjectStore.PersistPurges(ctx, first); err != nil {
@@ -68,7 +80,34 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 			paging.ErrUnavailable,
 		)
 	}
+	if failure != nil {
+		return nil, fmt.Errorf("only some of the models were purged: %w", failure)
+	}
 	return resp, nil
+}
+
+// maxSelectorsPerTenant keeps one tenant's aliases from filling the list of purges.
+const maxSelectorsPerTenant = 64
+
+// boundSelectors puts the selector without a tenant first, and then the tenants with the fewest. It selects all
+// models of a tenant that has more than maxSelectorsPerTenant.
+func boundSelectors(selectors []paging.Selector) (bounded []paging.Selector) {
+	byTenant := map[string][]paging.Selector{}
+	for _, s := range selectors {
+		byTenant[s.Tenant] = append(byTenant[s.Tenant], s)
+	}
+
+	tenants := slices.SortedFunc(maps.Keys(byTenant), func(a, b string) int {
+		return cmp.Or(cmp.Compare(len(byTenant[a]), len(byTenant[b])), cmp.Compare(a, b))
+	})
+	for _, tenant := range tenants {
+		if own := byTenant[tenant]; len(own) > maxSelectorsPerTenant {
+			bounded = append(bounded, paging.Selector{Tenant: tenant, Namespace: own[0].Namespace})
+		} else {
+			bounded = append(bounded, own...)
+		}
+	}
+	return bounded
 }
 
 // purgeSelectors returns selectors that cover the namespaces that matched requested. They name no
