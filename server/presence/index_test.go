@@ -2,15 +2,20 @@ package presence
 
 import (
 	"log/slog"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/objectstore"
+	storebucket "github.com/kvtier/kvtier/server/objectstore/bucket"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
 )
@@ -207,5 +212,79 @@ func TestTableIsUnusableWhileADiskIsLoading(t *testing.T) {
 		expect(t, "while loading", x, "t", unusable)
 		h.DetachDisk(0)
 		expect(t, "afterwards", x, "t", 0)
+	})
+}
+
+func TestBlocksOnlyOnDiskAreListed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tc := startCluster(t, 1, func(*cluster.Config) {})
+		node, hashes := tc.Nodes[0], clustertest.Chain(1, 0, 10)
+		node.Write(hashes, 0, clustertest.Page)
+		if _, err := node.Tiers.Demote(tc.NamespaceID, hashes, paging.TierRAM); err != nil {
+			t.Fatal(err)
+		}
+
+		expect(t, "after the demotion", open(t, node.Tiers, nil, 1<<20, "t"), "t", len(hashes))
+		if pages := node.RAM.Usage().Pages; pages != 0 {
+			t.Errorf("%d pages are still in RAM", pages)
+		}
+	})
+}
+
+// A state that was loaded from a snapshot has no watcher, and has not reported its claims.
+func TestTableIsRebuiltForAnotherDirectoryState(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		node := startCluster(t, 1, func(*cluster.Config) {}).Nodes[0]
+		var ref cluster.Ref
+		ref.Set(node.Cluster)
+		x := open(t, node.Tiers, &ref, 1<<20, "t")
+		expect(t, "at first", x, "t", 0)
+
+		// Leave an entry that only a rebuild removes.
+		time.Sleep(pollInterval / 2)
+		synctest.Wait()
+		x.tenantNamed("t").SetBlock(tier.Presence{All: paging.PartsOf(0), Stored: paging.PartsOf(0)})
+		node.Cluster.Directory().Read(func(s *dirstate.State) { s.WatchClaims(nil) })
+		expect(t, "in the new state", x, "t", 0)
+	})
+}
+
+func TestRebuildListsTheObjectStore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tc := startCluster(t, 1, func(*cluster.Config) {})
+		node, hashes := tc.Nodes[0], clustertest.Chain(1, 0, 1)
+		dir, err := storebucket.Open("file://" + t.TempDir())
+		if err != nil {
+			t.Fatal(err)
+		}
+		store := objectstore.New(objectstore.Config{
+			Bucket: dir, BudgetBytes: 1 << 20, Epoch: 1, Requests: 1, MaxPacks: 100,
+			PollInterval: time.Second, StallTimeout: time.Second, Logger: slog.New(slog.DiscardHandler),
+		})
+		store.Connect(objectstore.Node{
+			ID: node.ID, Hierarchy: node.Tiers,
+			Purges: func() paging.PurgeList { return nil }, AdoptPurges: func(paging.PurgeList) {},
+			Changed: func(ids.BlockKey) {},
+		})
+		var running sync.WaitGroup
+		running.Go(func() { store.Run(t.Context()) })
+		t.Cleanup(running.Wait)
+
+		node.Write(hashes, 0, clustertest.Page)
+		node.ReadLocal(hashes)
+		tc.Eventually(time.Minute, "the upload", func() bool { return store.Status().GetPacks() == 1 })
+		if _, err := node.Tiers.Drop(tc.NamespaceID, hashes); err != nil {
+			t.Fatal(err)
+		}
+
+		x := New(Config{
+			Hierarchy: node.Tiers, ObjectStore: store, Accounts: auth.NewAccounts(nil, 0), IndexBytes: 1 << 20,
+			Rebuilt: func(string) {}, Logger: slog.New(slog.DiscardHandler),
+		})
+		defer x.Close()
+		if _, err := x.Extent("t", 0); err != nil {
+			t.Fatal(err)
+		}
+		expect(t, "with one pack", x, "t", 1)
 	})
 }
