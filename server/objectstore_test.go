@@ -3,6 +3,7 @@ package server_test
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -22,7 +23,6 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
-	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
@@ -550,7 +550,9 @@ func testStoreServesPiecesAndRanks(t *testing.T, s *testStore) {
 
 	n = s.start(t, inEpoch(2))
 	must(n.c.RegisterNamespace(t.Context(), spec))
-	for first := 0; first < len(hashes); first += 4 {
+
+	// Going backward, no earlier request shows which pack has a piece.
+	for first := len(hashes) - 4; first >= 0; first -= 4 {
 		piece := hashes[first : first+4]
 		l := must(n.c.Fetch(t.Context(), client.FetchRequest{
 			Namespace: ns, Hashes: piece, FirstBlock: first, Parts: paging.PartsOf(0), Timeout: time.Minute,
@@ -574,12 +576,13 @@ func testStoreChecksTheFullHash(t *testing.T, s *testStore) {
 	n.store(t, ns, hashes)
 	n.stop(t)
 
-	// Find another second block with the same fingerprint.
-	run, lookalike := runs.Of(cluster.ClaimKeys(ns, hashes), ids.BlockKey{}), hashes[:1:1]
-	for i := 2; len(lookalike) == 1; i++ {
-		if other := blockHashes(i, 1)[0]; run.Lists(1, new(cluster.ClaimKey(ns, other))) {
-			lookalike = append(lookalike, other)
-		}
+	// Find another second block with the same fingerprint. The digest is linear, so these changes keep its low half.
+	const digestBase = 0x1ce4e5b9
+	want, lookalike := runs.FingerprintOf(new(cluster.ClaimKey(ns, hashes[1]))), slices.Clone(hashes)
+	for lookalike[1] == hashes[1] || runs.FingerprintOf(new(cluster.ClaimKey(ns, lookalike[1]))) != want {
+		words := lookalike[1][:]
+		binary.LittleEndian.PutUint32(words, binary.LittleEndian.Uint32(words)-digestBase)
+		binary.LittleEndian.PutUint32(words[4:], binary.LittleEndian.Uint32(words[4:])+1)
 	}
 
 	n = s.start(t, inEpoch(2))
@@ -747,7 +750,7 @@ func testStoreLeavesForeignObjects(t *testing.T, s *testStore) {
 		"beside", storePrefix + "2/" + pack, pack, inside + "notes", inside + "packs/notes", inside + "purges/notes",
 		inside + pack + ".bak", inside + dir + "0" + base, inside + dir + "sub/" + base, inside + "x/" + pack,
 		inside + "epochs/2024-notes", inside + "epochs/7-node-a.bak",
-		inside + dir + "2" + base[1:], // a later epoch
+		inside + strings.Replace(pack, "/1-", "/2-", 1), // a later epoch
 	}
 	for _, name := range foreign {
 		putObject(t, s.parent, name, []byte(name))

@@ -28,7 +28,6 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 		Namespace:  req.Namespace,
 		Hashes:     hashes,
 		FirstBlock: req.FirstBlock,
-		Preceding:  req.Preceding,
 		Parts:      req.Parts,
 	})
 	defer h.recycleFetch(f)

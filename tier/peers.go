@@ -2,7 +2,6 @@ package tier
 
 import (
 	"context"
-	"slices"
 	"sync"
 	"time"
 
@@ -17,11 +16,9 @@ import (
 // the Hierarchy's lock held.
 type Peers interface {
 	// Locate sets peerParts[i] to the parts of hashes[i] that reachable peers claim to have. It
-	// does no I/O. In an object store, it may find a block only among its neighbors, and remembers
-	// for a while where it found them, for its later calls and for FetchRemote.
+	// does no I/O.
 	Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet)
-	// HasUnreachableHolder reports whether an unreachable peer claims part of a block that was just
-	// passed to Locate. It does no I/O.
+	// HasUnreachableHolder reports whether an unreachable peer claims part of a block. It does no I/O.
 	HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash) bool
 	// FetchRemote reads each page from a peer into its Dst. It calls done exactly once per page,
 	// from any goroutine, with the verified checksum or an error, and does not touch that Dst
@@ -96,26 +93,17 @@ func (f *fetch) locateOnPeersLocked() {
 	f.plannedRows = f.planLocked(f.maxRows)
 }
 
-// locateRows fills peerParts for the rows from start on. It passes Locate the rest of their runs too.
+// locateRows fills peerParts for the rows from start on.
 func (f *fetch) locateRows(start int, peerParts []paging.PartSet) {
-	from := max(start-paging.RunBlocks+1, 0)
-	to := min(start+len(peerParts)+paging.RunBlocks-1, len(f.req.Hashes))
-	var before []paging.BlockHash
-	if from == 0 {
-		before = f.req.Preceding
-	}
-
-	hashes := slices.Concat(before, f.req.Hashes[from:to])
-	found := make([]paging.PartSet, len(hashes))
-	f.h.cfg.Peers.Locate(f.req.Namespace, hashes, found)
-	copy(peerParts, found[len(before)+start-from:])
+	hashes := f.req.Hashes[start : start+len(peerParts)]
+	f.h.cfg.Peers.Locate(f.req.Namespace, hashes, peerParts)
 	if f.h.cfg.Store == nil {
 		return
 	}
 
-	clear(found)
+	found := make([]paging.PartSet, len(hashes))
 	f.h.cfg.Store.Locate(f.req.Namespace, hashes, found)
-	for i, stored := range found[len(before)+start-from:][:len(peerParts)] {
+	for i, stored := range found {
 		if only := stored.Minus(peerParts[i]); !only.IsEmpty() {
 			if f.storeParts == nil {
 				f.storeParts = make([]paging.PartSet, len(f.rows))

@@ -26,7 +26,6 @@ type FetchRequest struct {
 	Namespace    paging.NamespaceID
 	Hashes       []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
 	FirstBlock   int                // chain position of Hashes[0]; earlier blocks are assumed present
-	Preceding    []paging.BlockHash // optional: the blocks just before Hashes, for Peers.Locate
 	Parts        paging.PartSet     // empty means all parts
 	Mode         Mode
 	Target       paging.Tier // RAM (the default) or HBM

@@ -88,7 +88,7 @@ func TestPurgeWarnsOfUnknownStoredModels(t *testing.T) {
 		t.Fatal(err)
 	}
 	testutil.Eventually(t, "the block is stored", func() bool {
-		packs, _ := filepath.Glob(filepath.Join(dir, "packs/*/*/*"))
+		packs, _ := filepath.Glob(filepath.Join(dir, "packs/*/*/*/*"))
 		return len(packs) > 0 && !strings.HasSuffix(packs[0], ".tmp")
 	})
 

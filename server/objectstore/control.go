@@ -28,7 +28,7 @@ import (
 
 const (
 	markerName = "kvtier.json"
-	marker     = `{"description":"KV cache of kvtier; see its docs/reference/formats.md","format":1}` + "\n"
+	marker     = `{"description":"KV cache of kvtier; see its docs/reference/formats.md","format":2}` + "\n"
 
 	epochsDir   = "epochs/"
 	epochFormat = epochsDir + "%d-%s" // epoch, owner

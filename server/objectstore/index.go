@@ -1,6 +1,7 @@
 package objectstore
 
 import (
+	"hash/maphash"
 	"slices"
 	"sync"
 	"time"
@@ -10,17 +11,66 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
-// PackIndexBytes is about the memory that the index needs for one pack.
-const PackIndexBytes = 512
+const (
+	// PackIndexBytes is about the most memory that the index needs for one pack.
+	PackIndexBytes = 1792
 
-// index lists a bounded number of packs by anchor. It is safe for concurrent use.
+	// maxCopies limits the packs in which the index finds one block, so that a tenant cannot make lookups slow by
+	// searching for blocks with equal fingerprints. Each part of a block may be in a pack of its own.
+	maxCopies = paging.MaxParts
+)
+
+// memberSeed keeps clients from choosing where their blocks are indexed.
+var memberSeed = maphash.MakeSeed()
+
+// index lists a bounded number of packs, by anchor and by each further block. It is safe for concurrent use.
 type index struct {
 	limit   int
 	changed func(anchor ids.BlockKey) // called without the lock
 
 	mu       sync.RWMutex
 	byAnchor map[ids.BlockKey][]*pack
+	byMember map[uint64]*pack // the packs with one memberKey are under consecutive keys from there on
 	count    int
+}
+
+// memberKey returns where byMember lists the first pack that has a block after its anchor.
+func memberKey(ns paging.NamespaceID, f runs.Fingerprint) uint64 {
+	type member struct {
+		ns paging.NamespaceID
+		f  runs.Fingerprint
+	}
+	return maphash.Comparable(memberSeed, member{ns, f})
+}
+
+// addMembersLocked lists p under each of its blocks after the anchor.
+func (x *index) addMembersLocked(p *pack) {
+	for _, f := range p.run[:p.run.Len()-1] {
+		first := memberKey(p.namespace, f)
+		for key := first; key-first < maxCopies; key++ {
+			if x.byMember[key] == nil {
+				x.byMember[key] = p
+				break
+			}
+		}
+	}
+}
+
+// removeMembersLocked undoes addMembersLocked. It fills each gap with the last pack of that block.
+func (x *index) removeMembersLocked(p *pack) {
+	for _, f := range p.run[:p.run.Len()-1] {
+		var gap uint64
+		end, isListed := memberKey(p.namespace, f), false
+		for ; x.byMember[end] != nil; end++ {
+			if x.byMember[end] == p {
+				gap, isListed = end, true
+			}
+		}
+		if isListed {
+			x.byMember[gap] = x.byMember[end-1]
+			delete(x.byMember, end-1)
+		}
+	}
 }
 
 // add records that a pack exists. It returns false if the index is full.
@@ -38,6 +88,7 @@ func (x *index) add(id *packID, bytes int64, modified time.Time, listed bool) bo
 	if hasRoom {
 		p := &pack{packID: *id, bytes: bytes, used: modified, seen: time.Now(), listed: listed}
 		x.byAnchor[id.anchor] = append(x.byAnchor[id.anchor], p)
+		x.addMembersLocked(p)
 		x.count++
 	}
 	x.mu.Unlock()
@@ -51,9 +102,12 @@ func (x *index) add(id *packID, bytes int64, modified time.Time, listed bool) bo
 // remove forgets a pack, if the index has it.
 func (x *index) remove(id *packID) {
 	x.mu.Lock()
-	before := x.byAnchor[id.anchor]
-	rest := slices.DeleteFunc(before, func(p *pack) bool { return p.packID == *id })
-	x.count -= len(before) - len(rest)
+	rest := x.byAnchor[id.anchor]
+	if i := slices.IndexFunc(rest, func(p *pack) bool { return p.packID == *id }); i >= 0 {
+		x.removeMembersLocked(rest[i])
+		rest = slices.Delete(rest, i, i+1)
+		x.count--
+	}
 	if x.byAnchor[id.anchor] = rest; len(rest) == 0 {
 		delete(x.byAnchor, id.anchor)
 	}
@@ -113,28 +167,36 @@ func (x *index) len() int {
 	return x.count
 }
 
-// in returns a view of the readable packs of one generation of a namespace.
-func (x *index) in(ns paging.NamespaceID, generation uint64) runs.Index[*pack] {
-	return func(anchor *ids.BlockKey, out []runs.Listing[*pack]) []runs.Listing[*pack] {
-		x.mu.RLock()
-		defer x.mu.RUnlock()
-		for _, p := range x.byAnchor[*anchor] {
-			if !p.bad && p.namespace == ns && p.generation == generation {
-				out = append(out, runs.Listing[*pack]{Holder: p, Run: &p.run})
-			}
+// eachCopy calls f with each readable pack that has a block in one generation of its namespace, and the block's
+// offset there. f runs under the lock.
+func (x *index) eachCopy(ns paging.NamespaceID, generation uint64, key *ids.BlockKey, f func(p *pack, offset int)) {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+
+	isReadable := func(p *pack) bool { return !p.bad && p.namespace == ns && p.generation == generation }
+	for _, p := range x.byAnchor[*key] {
+		if isReadable(p) {
+			f(p, 0)
 		}
-		return out
+	}
+
+	fingerprint := runs.FingerprintOf(key)
+	for k := memberKey(ns, fingerprint); x.byMember[k] != nil; k++ {
+		p := x.byMember[k]
+		if i := slices.Index(p.run[:], fingerprint); i >= 0 && isReadable(p) {
+			f(p, i+1)
+		}
 	}
 }
 
-// reach returns reach with the runs under an anchor.
-func (x *index) reach(anchor ids.BlockKey, reach runs.Reach) runs.Reach {
+// runsUnder returns the runs of the readable packs under an anchor. They must not be modified.
+func (x *index) runsUnder(anchor ids.BlockKey) (found []*runs.Members) {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	for _, p := range x.byAnchor[anchor] {
 		if !p.bad {
-			reach = reach.With(&p.run)
+			found = append(found, &p.run)
 		}
 	}
-	return reach
+	return found
 }

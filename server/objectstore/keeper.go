@@ -127,9 +127,9 @@ func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
 	isDuplicate := slices.ContainsFunc(k.reserved[r.id.anchor], func(other reservation) bool {
 		return other.node != r.node && other.id.scope == r.id.scope && other.id.parts.Contains(r.id.parts)
 	})
-	for _, l := range k.index.in(r.id.namespace, r.id.generation)(&r.id.anchor, nil) {
-		isDuplicate = isDuplicate || l.Holder.parts.Contains(r.id.parts)
-	}
+	k.index.eachCopy(r.id.namespace, r.id.generation, &r.id.anchor, func(p *pack, _ int) {
+		isDuplicate = isDuplicate || p.parts.Contains(r.id.parts)
+	})
 
 	hasRoom := k.storedBytes+k.inheritedBytes+k.reservedBytes+r.bytes <= k.cfg.BudgetBytes &&
 		k.index.len()+k.reservedPacks < k.cfg.MaxPacks
@@ -198,13 +198,13 @@ func (k *keeper) evictionOrder() []*pack {
 	})
 	tier.SortForSaving(packs,
 		func(p *ranked) *tier.Worth { return &p.worth },
-		func(p *ranked) (key, parent ids.BlockKey) { return p.anchor, p.run.Previous })
+		func(p *ranked) (key, parent ids.BlockKey) { return p.anchor, p.previous })
 
 	// A pack is useless without those before it, so the packs behind a gap go first.
 	var usable, behindGap []*pack
 	isReachable := map[ids.BlockKey]bool{{}: true}
 	for _, p := range packs {
-		if isReachable[p.run.Previous] {
+		if isReachable[p.previous] {
 			isReachable[p.anchor] = true
 			usable = append(usable, p.pack)
 		} else {

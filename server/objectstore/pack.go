@@ -25,10 +25,14 @@ const (
 	tagBytes      = 24 // after each page
 	identityBytes = 16 // of a tag
 
-	descriptionBytes = len(ids.BlockKey{}) + runs.EncodedBytes + 4 + 8*paging.MaxPartWords + 4
+	descriptionBytes = 2*len(ids.BlockKey{}) + runs.MembersBytes + 4 + 8*paging.MaxPartWords + 4
+
+	// directoryChars of the encoded description name a directory, and the rest the object. Each path element
+	// then stays within 255 bytes, even with the suffix of an unfinished upload.
+	directoryChars = 200
 )
 
-// nameEncoding is safe on file systems that ignore case, and keeps a name within 255 bytes.
+// nameEncoding is safe on file systems that ignore case.
 var nameEncoding = base32.NewEncoding("0123456789abcdefghijklmnopqrstuv").WithPadding(base32.NoPadding)
 
 // label stands for a tenant's or model's name, which may not be safe in a path.
@@ -76,7 +80,8 @@ type packID struct {
 	scope
 	epoch    uint32
 	anchor   ids.BlockKey
-	run      runs.Run
+	run      runs.Members
+	previous ids.BlockKey   // anchor of the pack with the first block's parent, or zero
 	position uint32         // of the anchor in its chain
 	parts    paging.PartSet // of each block, including those that have no page at its position
 	nonce    uint32         // makes the name unique, so that no pack is ever overwritten
@@ -85,22 +90,24 @@ type packID struct {
 // name returns the name of the pack's object.
 func (p *packID) name() string {
 	b := p.run.Append(slices.Clone(p.anchor[:]))
+	b = append(b, p.previous[:]...)
 	b = binary.LittleEndian.AppendUint32(b, p.position)
 	for i := range paging.MaxPartWords {
 		b = binary.LittleEndian.AppendUint64(b, p.parts.Word(i))
 	}
 	b = binary.LittleEndian.AppendUint32(b, p.nonce)
-	return fmt.Sprintf("%s%x/%x-%x-%d/%d-%s",
-		packsDir, p.tenant[:], p.model[:], p.namespace[:], p.generation, p.epoch, nameEncoding.EncodeToString(b))
+	description := nameEncoding.EncodeToString(b)
+	return fmt.Sprintf("%s%x/%x-%x-%d/%d-%s/%s", packsDir, p.tenant[:], p.model[:], p.namespace[:], p.generation,
+		p.epoch, description[:directoryChars], description[directoryChars:])
 }
 
 // parsePackName is the inverse of packID.name. It accepts only names that name could have returned.
 func parsePackName(name string) (p packID, ok bool) {
 	fields := strings.FieldsFunc(name, func(r rune) bool { return r == '/' || r == '-' })
-	if len(fields) != 7 {
+	if len(fields) != 8 {
 		return p, false
 	}
-	b, err := nameEncoding.DecodeString(fields[6])
+	b, err := nameEncoding.DecodeString(fields[6] + fields[7])
 	if err != nil || len(b) != descriptionBytes {
 		return p, false
 	}
@@ -115,7 +122,8 @@ func parsePackName(name string) (p packID, ok bool) {
 	p.epoch = uint32(epoch)
 
 	p.anchor, b = ids.BlockKey(b), b[len(p.anchor):]
-	p.run, b = runs.Decode(b), b[runs.EncodedBytes:]
+	p.run, b = runs.DecodeMembers(b), b[runs.MembersBytes:]
+	p.previous, b = ids.BlockKey(b), b[len(p.previous):]
 	p.position, b = binary.LittleEndian.Uint32(b), b[4:]
 	for i := range paging.MaxPartWords {
 		p.parts, b = p.parts.WithWord(i, binary.LittleEndian.Uint64(b)), b[8:]

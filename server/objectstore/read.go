@@ -9,10 +9,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -35,47 +33,9 @@ func (s *Store) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, parts [
 		return
 	}
 
-	keys := cluster.ClaimKeys(ns, hashes)
-	view := s.index.in(ns, s.node.Hierarchy.Generation(ns))
-	s.places.Continue(keys, func(end runs.Place, keys []ids.BlockKey) (longest int) {
-		for _, l := range view(&end.Anchor, nil) {
-			for n := 0; n < len(keys) && l.Run.Lists(int(end.Offset)+n+1, &keys[n]); n++ {
-				longest = max(longest, n+1)
-			}
-		}
-		return longest
-	})
-
-	places := make([][]runs.Place, len(keys))
-	runs.Find(view, keys, 0, len(keys), func(i int, at runs.Place, _ *pack) {
-		if at.Offset > 0 && !slices.Contains(places[i], at) {
-			places[i] = append(places[i], at)
-		}
-	})
-
-	var lastFound int
-	for i := range keys {
-		if len(places[i]) > 0 {
-			s.places.Put(keys[i], places[i])
-		}
-		s.eachCopy(view, &keys[i], func(p *pack, _ int) { parts[i], lastFound = parts[i].Union(p.parts), i+1 })
-	}
-	if lastFound == len(keys) {
-		s.places.PutEnd(keys[lastFound-1])
-	}
-}
-
-// eachCopy calls f with each pack that starts with a block, or in which Locate has found it.
-func (s *Store) eachCopy(view runs.Index[*pack], key *ids.BlockKey, f func(p *pack, offset int)) {
-	for _, l := range view(key, nil) {
-		f(l.Holder, 0)
-	}
-	for _, at := range s.places.Get(*key) {
-		for _, l := range view(&at.Anchor, nil) {
-			if l.Run.Lists(int(at.Offset), key) {
-				f(l.Holder, int(at.Offset))
-			}
-		}
+	generation := s.node.Hierarchy.Generation(ns)
+	for i, key := range cluster.ClaimKeys(ns, hashes) {
+		s.index.eachCopy(ns, generation, &key, func(p *pack, _ int) { parts[i] = parts[i].Union(p.parts) })
 	}
 }
 
@@ -112,7 +72,7 @@ func (s *Store) Split(id paging.NamespaceID, pages []tier.RemotePage) (requests 
 	return requests
 }
 
-// Read implements transport.Store, for pages that Locate has found.
+// Read implements transport.Store.
 func (s *Store) Read(
 	ctx context.Context,
 	id paging.NamespaceID,
@@ -135,10 +95,10 @@ func (s *Store) planRanges(
 	done func(i int, sum uint64, err error),
 ) (ranges []packRange) {
 	var ns *paging.Namespace
-	var view runs.Index[*pack]
+	var generation uint64
 	if s.epoch.Load() != 0 {
 		ns, _ = s.node.Hierarchy.Namespace(id)
-		view = s.index.in(id, s.node.Hierarchy.Generation(id))
+		generation = s.node.Hierarchy.Generation(id)
 	}
 
 	var order []*pack
@@ -157,7 +117,7 @@ func (s *Store) planRanges(
 		}
 
 		if ns != nil {
-			s.eachCopy(view, new(cluster.ClaimKey(id, page.Hash)), choose)
+			s.index.eachCopy(id, generation, new(cluster.ClaimKey(id, page.Hash)), choose)
 		}
 		if !found {
 			done(i, 0, paging.ErrNotFound)

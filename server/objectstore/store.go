@@ -76,7 +76,7 @@ type Node struct {
 	Purges      func() paging.PurgeList
 	AdoptPurges func(paging.PurgeList)
 
-	// Changed is called when the result of Reach may have changed.
+	// Changed is called when the result of Runs may have changed.
 	Changed func(anchor ids.BlockKey)
 }
 
@@ -86,7 +86,6 @@ type Store struct {
 	node Node
 
 	index    index
-	places   runs.PlaceCache
 	carrier  *transport.StoreCarrier
 	keeper   keeper
 	uploader uploader
@@ -123,7 +122,7 @@ func New(cfg Config) *Store {
 	s := &Store{
 		cfg:      cfg,
 		watchdog: watched,
-		index:    index{limit: cfg.MaxPacks, byAnchor: map[ids.BlockKey][]*pack{}},
+		index:    index{limit: cfg.MaxPacks, byAnchor: map[ids.BlockKey][]*pack{}, byMember: map[uint64]*pack{}},
 		signal:   make(chan struct{}, 1),
 		toDelete: make(chan []bucket.Object, 1),
 		polling:  make(chan struct{}, 1),
@@ -395,12 +394,12 @@ func (s *Store) list(ctx context.Context, purges paging.PurgeList) (found listin
 	return found, nil
 }
 
-// Reach returns reach with the stored runs under an anchor. s may be nil.
-func (s *Store) Reach(anchor ids.BlockKey, reach runs.Reach) runs.Reach {
+// Runs returns the stored runs under an anchor, which must not be modified. s may be nil.
+func (s *Store) Runs(anchor ids.BlockKey) []*runs.Members {
 	if s == nil {
-		return reach
+		return nil
 	}
-	return s.index.reach(anchor, reach)
+	return s.index.runsUnder(anchor)
 }
 
 // EachAnchor calls f with the anchors of a tenant's packs. s may be nil.

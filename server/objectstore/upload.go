@@ -203,9 +203,10 @@ func (s *Store) findKept(ctx context.Context, blocks []paging.BlockID) map[pagin
 			break
 		}
 	}
-	victims := map[string]bool{}
+	victims := map[packID]bool{}
 	for _, o := range s.keeper.victims() {
-		victims[o.Name] = true
+		id, _ := parsePackName(o.Name)
+		victims[id] = true
 	}
 
 	isKept := make(map[paging.BlockID]bool, len(blocks))
@@ -277,22 +278,20 @@ func (s *Store) upload(ctx context.Context, blocks []paging.BlockID) error {
 // draft is a pack that has not been uploaded.
 type draft struct {
 	packID
-	layout   *paging.Layout
-	hashes   []paging.BlockHash
-	previous ids.BlockKey // anchor of the pack with the first block's parent
-	bytes    int64        // of its pages
+	layout *paging.Layout
+	hashes []paging.BlockHash
+	bytes  int64 // of its pages
 }
 
 // chainEnd says where the blocks that follow a block can be found or put.
 type chainEnd struct {
-	stored []runs.Listing[*pack] // the packs that have the block
-	anchor ids.BlockKey          // of one of those, or of draft
-	draft  *draft                // nil if it is stored
+	anchor ids.BlockKey // of a pack that has the block, or of draft
+	draft  *draft       // nil if it is stored
 }
 
 // cutPacks returns the packs that would store the missing blocks of set, parents first, and the packed
-// anchors of those that have the others. It ignores the packs that are named in victims.
-func (s *Store) cutPacks(set blockSet, victims map[string]bool) (drafts []*draft, used []byte) {
+// anchors of those that have the others. It ignores the packs in victims.
+func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft, used []byte) {
 	blocks := slices.SortedFunc(maps.Values(set), func(a, b tier.BlockState) int {
 		return cmp.Or(slices.Compare(a.ID.Namespace[:], b.ID.Namespace[:]), cmp.Compare(a.Position, b.Position))
 	})
@@ -309,22 +308,17 @@ func (s *Store) cutPacks(set blockSet, victims map[string]bool) (drafts []*draft
 			current = scopeOf(id, ns, s.node.Hierarchy.Generation(id))
 		}
 
-		// The block is stored if a pack starts with it, or one that has its parent continues with it.
 		key, parent := ids.KeyOfBlock(b.ID), ends[paging.BlockID{Namespace: b.ID.Namespace, Hash: b.Parent}]
-		end := chainEnd{stored: s.index.in(current.namespace, current.generation)(&key, nil)}
-		end.stored = slices.DeleteFunc(end.stored, func(l runs.Listing[*pack]) bool { return victims[l.Holder.name()] })
-		if len(end.stored) > 0 {
-			used = append(used, key[:]...)
-		}
-		for _, l := range parent.stored {
-			if offset := int(b.Position) - int(l.Holder.position); offset > 0 && l.Run.Lists(offset, &key) {
-				end.stored = append(end.stored, l)
+		missing, startsPack := b.Parts.Minus(b.Pageless), false
+		var end chainEnd
+		s.index.eachCopy(current.namespace, current.generation, &key, func(p *pack, offset int) {
+			if !victims[p.packID] {
+				missing, end.anchor = missing.Minus(p.parts), p.anchor
+				startsPack = startsPack || offset == 0
 			}
-		}
-
-		missing := b.Parts.Minus(b.Pageless)
-		for _, l := range end.stored {
-			missing, end.anchor = missing.Minus(l.Holder.parts), l.Holder.anchor
+		})
+		if startsPack {
+			used = append(used, key[:]...)
 		}
 		if missing.IsEmpty() {
 			ends[b.ID] = end
@@ -336,7 +330,8 @@ func (s *Store) cutPacks(set blockSet, victims map[string]bool) (drafts []*draft
 			int(b.Position) == int(d.position)+len(d.hashes) && d.parts == parts && d.bytes+bytes <= limit
 		if !continues {
 			id := packID{scope: current, anchor: key, position: b.Position, parts: parts, nonce: rand.Uint32()}
-			d = &draft{packID: id, layout: &ns.Layout, previous: parent.anchor}
+			d = &draft{packID: id, layout: &ns.Layout}
+			d.previous = parent.anchor
 			drafts = append(drafts, d)
 		}
 		d.hashes, d.bytes = append(d.hashes, b.ID.Hash), d.bytes+bytes
@@ -348,7 +343,7 @@ func (s *Store) cutPacks(set blockSet, victims map[string]bool) (drafts []*draft
 
 // uploadPack stores one pack.
 func (s *Store) uploadPack(ctx context.Context, d *draft) error {
-	d.run = runs.Of(cluster.ClaimKeys(d.namespace, d.hashes), d.previous)
+	d.run = runs.MembersOf(cluster.ClaimKeys(d.namespace, d.hashes))
 	_, size := d.offsets(d.layout)
 	if size > s.cfg.inFlightBytes() {
 		return errTooLarge

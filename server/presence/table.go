@@ -23,11 +23,10 @@ const (
 	valueMask   = onDevices<<1 - 1
 
 	// remoteGroup is the group number of an entry for the remote runs under an anchor. Its value is
-	// the length of the longest one, plus reachesBack if one of them names a previous run.
+	// the length of the longest one.
 	remoteGroup = 32
-	reachesBack = 1 << 6
 
-	// The last 1/filterDivisor of a table is a Bloom filter of the blocks inside peers' runs. Each sets
+	// The last 1/filterDivisor of a table is a Bloom filter of the blocks inside remote runs. Each sets
 	// filterProbes bits of one word.
 	filterDivisor = 4
 	filterProbes  = 6

@@ -2,6 +2,7 @@ package presence
 
 import (
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -97,24 +98,18 @@ func (t *tenant) SetBlock(p tier.Presence) {
 	}
 }
 
-// setRemote records how far the remote runs under an anchor reach, and which blocks peers list there.
+// setRemote records how far the remote runs under an anchor reach, and which blocks they list.
 func (t *tenant) setRemote(anchor ids.BlockKey, onPeers []*runs.Members, store *objectstore.Store) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	var reach runs.Reach
-	for _, run := range onPeers {
-		reach.Blocks = max(reach.Blocks, run.Len())
+	// The store is read under the lock, so that the last call writes its latest state.
+	reach := 0
+	for _, run := range slices.Concat(onPeers, store.Runs(anchor)) {
+		reach = max(reach, run.Len())
 		t.addToFilterLocked(run)
 	}
-
-	// The store is read under the lock, so that the last call writes its latest state.
-	reach = store.Reach(anchor, reach)
-	value := uint64(reach.Blocks)
-	if reach.Backward {
-		value |= reachesBack
-	}
-	t.setLocked(anchor.Digest(), remoteGroup, value)
+	t.setLocked(anchor.Digest(), remoteGroup, uint64(reach))
 }
 
 // addToFilterLocked adds the blocks after a run's anchor to the filter.

@@ -1717,8 +1717,8 @@ type LookupRequest struct {
 	Mode FetchMode `protobuf:"varint,5,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Leave the call out of the hit rate, because it serves no prompt or repeats another one.
 	Uncounted bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
-	// Hashes of up to 31 blocks just before the first one, 32 bytes each. Optional; they help to find
-	// the first blocks on other nodes.
+	// Hashes of up to 31 blocks just before the first one, 32 bytes each. The node ignores them,
+	// because it finds a block by its hash alone.
 	PrecedingHashes []byte `protobuf:"bytes,7,opt,name=preceding_hashes,json=precedingHashes,proto3" json:"preceding_hashes,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

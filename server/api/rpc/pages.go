@@ -3,7 +3,6 @@ package rpc
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"math"
 	"sync"
 	"time"
@@ -155,21 +154,11 @@ func (p *pagesService) decodeLookup(
 	if err != nil {
 		return tier.FetchRequest{}, err
 	}
-	packed := m.GetPrecedingHashes()
-	if len(packed)%paging.HashBytes != 0 || len(packed) >= paging.RunBlocks*paging.HashBytes {
-		return tier.FetchRequest{}, fmt.Errorf(
-			"preceding_hashes has %d bytes, want 32 for each of at most %d blocks: %w",
-			len(packed),
-			paging.RunBlocks-1,
-			paging.ErrInvalid,
-		)
-	}
-	preceding, _ := paging.UnpackHashes(packed) // the length is valid
 
 	mode, err := decodeMode(m.GetMode())
 	return tier.FetchRequest{
 		Namespace: c.namespace, Hashes: c.hashes, FirstBlock: int(m.GetFirstBlock()), Parts: c.parts, Mode: mode,
-		Preceding: preceding, SkipHitStats: m.GetUncounted(),
+		SkipHitStats: m.GetUncounted(),
 	}, err
 }
 

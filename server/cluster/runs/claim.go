@@ -1,9 +1,8 @@
 // Package runs lists blocks by run. A run is listed under the key of its first block, its anchor, with a
 // fingerprint of each further block.
 //
-// A Table cuts a node's blocks into runs, each of which is a Claim in the directory. A claim's fingerprints
-// are long enough to identify a block. A Run is the shorter form that fits in the name of a pack in the
-// object store; Find reads those.
+// A Table cuts a node's blocks into runs, each of which is a Claim in the directory. The name of a pack in the
+// object store lists its run in the same way.
 //
 // The package has no clock and does no I/O, so simulations run the same code as the daemon.
 package runs
@@ -42,6 +41,14 @@ type Members [paging.RunBlocks - 1]Fingerprint
 
 // MembersBytes is the size of encoded Members.
 const MembersBytes = len(Members{}) * len(Fingerprint{})
+
+// MembersOf returns the members of a run of at most paging.RunBlocks blocks, whose first is the anchor.
+func MembersOf(keys []ids.BlockKey) (m Members) {
+	for i := range keys[1:] {
+		m[i] = FingerprintOf(&keys[i+1])
+	}
+	return m
+}
 
 // Len returns the number of blocks, including the anchor.
 func (m *Members) Len() int {

@@ -95,33 +95,6 @@ func TestClaimsListExactlyTheStoredBlocks(t *testing.T) {
 	}
 }
 
-// A reader finds the packs of a chain from any block on, unless it starts inside the last one. It stops where
-// it branches off.
-func TestFindFollowsRunsInBothDirections(t *testing.T) {
-	chain := make([]ids.BlockKey, 3*paging.RunBlocks)
-	for i := range chain {
-		chain[i][0] = byte(i + 1)
-	}
-	packs, previous := map[ids.BlockKey]Run{}, ids.BlockKey{}
-	for keys := range slices.Chunk(chain, paging.RunBlocks) {
-		packs[keys[0]], previous = Of(keys, previous), keys[0]
-	}
-	index := func(anchor *ids.BlockKey, out []Listing[bool]) []Listing[bool] {
-		if run, ok := packs[*anchor]; ok {
-			out = append(out, Listing[bool]{Run: &run})
-		}
-		return out
-	}
-
-	for first := range 2*paging.RunBlocks + 1 {
-		keys, found := slices.Concat(chain[first:70], []ids.BlockKey{{1: 1}}), map[int]bool{}
-		Find(index, keys, 0, len(keys), func(i int, _ Place, _ bool) { found[i] = true })
-		if len(found) != 70-first || found[70-first] {
-			t.Fatalf("a reader that starts at block %d finds %d blocks, want %d", first, len(found), 70-first)
-		}
-	}
-}
-
 // The index charges TableBytesPerBlock, which must cover runs of one block however they came about.
 func TestTableStaysWithinItsCharge(t *testing.T) {
 	const blocks = 4000

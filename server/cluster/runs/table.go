@@ -218,11 +218,7 @@ func (t *Table) Claim(k ids.BlockKey) (c Claim, rank claimset.Rank) {
 		return c, rank
 	}
 
-	c.Parts = r.parts
-	for j := range r.keys[1:] {
-		c.Run[j] = FingerprintOf(&r.keys[j+1])
-	}
-	return c, r.rank
+	return Claim{Parts: r.parts, Run: MembersOf(r.keys)}, r.rank
 }
 
 // Anchor returns the block under which k is claimed, or false if k is not in the table.

@@ -179,34 +179,45 @@ func (d *directory) Put(ctx context.Context, name string, data []byte) error {
 		return dir.Sync()
 	}
 
-	// A concurrent Delete may remove the new directory while it is still empty.
+	// A concurrent Delete may remove a new directory while it is still empty.
 	return d.detach(ctx, func() (err error) {
 		for range maxPutAttempts {
 			if err = d.inParent(name, true /* create */, write); !errors.Is(err, paging.ErrNotFound) {
 				break
 			}
 		}
+		if err != nil {
+			d.removeEmptyParents(name)
+		}
 		return err
 	})
 }
 
 func (d *directory) Delete(ctx context.Context, name string) error {
-	unlink := func(flags int) func(*os.File, string) error {
-		return func(dir *os.File, base string) error { return unix.Unlinkat(int(dir.Fd()), base, flags) }
-	}
-
 	return d.detach(ctx, func() error {
-		err := d.inParent(name, false /* create */, unlink(0))
-		if errors.Is(err, unix.ENOENT) || errors.Is(err, paging.ErrNotFound) {
-			return nil
+		err := d.unlink(name, 0)
+		if err != nil && !errors.Is(err, unix.ENOENT) && !errors.Is(err, paging.ErrNotFound) {
+			return err
 		}
-
-		// Remove the object's directory too, which fails unless that is empty.
-		if err == nil {
-			_ = d.inParent(path.Dir(name), false /* create */, unlink(unix.AT_REMOVEDIR))
-		}
-		return err
+		d.removeEmptyParents(name)
+		return nil
 	})
+}
+
+func (d *directory) unlink(name string, flags int) error {
+	return d.inParent(name, false /* create */, func(dir *os.File, base string) error {
+		return unix.Unlinkat(int(dir.Fd()), base, flags)
+	})
+}
+
+// removeEmptyParents removes the two directories above an object, which are those of a pack and its generation.
+// The kernel refuses unless they are empty, so no object can be lost.
+func (d *directory) removeEmptyParents(name string) {
+	for range 2 {
+		if name = path.Dir(name); name == "." || d.unlink(name, unix.AT_REMOVEDIR) != nil {
+			return
+		}
+	}
 }
 
 func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) error {

@@ -1,6 +1,8 @@
 package bucket
 
 import (
+	"errors"
+	"os"
 	"sync"
 	"testing"
 )
@@ -37,5 +39,29 @@ func TestListToleratesRemovedDirectories(t *testing.T) {
 		if err := b.Delete(t.Context(), "a/b"); err != nil {
 			t.Fatal(err)
 		}
+	}
+}
+
+func TestDeleteLeavesNoEmptyDirectories(t *testing.T) {
+	root := t.TempDir()
+	b, err := Open("file://" + root)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	// The writers share a directory, which each delete may remove.
+	var writers sync.WaitGroup
+	for _, name := range []string{"generation/a/pack", "generation/b/pack"} {
+		writers.Go(func() {
+			for range 20 {
+				if err := errors.Join(b.Put(t.Context(), name, nil), b.Delete(t.Context(), name)); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+	writers.Wait()
+	if entries, err := os.ReadDir(root); len(entries) > 0 || err != nil {
+		t.Errorf("got %v, %v; want an empty directory", entries, err)
 	}
 }

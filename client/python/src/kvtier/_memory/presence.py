@@ -28,7 +28,6 @@ _GROUP_MASK = (1 << _GROUP_PARTS) - 1
 _ON_DEVICES = 1 << 2 * _GROUP_PARTS
 _VALUE_MASK = 2 * _ON_DEVICES - 1
 _REMOTE_GROUP = 32
-_REACHES_BACK = 1 << 6
 _FILTER_DIVISOR = 4
 _GROUP_STEP = 0x9E3779B97F4A7C15
 _MIX = 0xBF58476D1CE4E5B9
@@ -190,9 +189,7 @@ class PresenceTable:
         reaches = self._values(digests[-last - RUN_BLOCKS :] + query.remote_offset).ravel()
         covered = np.zeros(len(reaches), np.bool_)
         for anchor in reaches.nonzero()[0].tolist():
-            reach = int(reaches[anchor])
-            start = max(anchor - RUN_BLOCKS + 1, 0) if reach & _REACHES_BACK else anchor
-            covered[start : anchor + reach % _REACHES_BACK] = True
+            covered[anchor : anchor + int(reaches[anchor])] = True
 
         # Other lists may lack the anchor of a block's run.
         return covered[-last:] if is_chain else covered[-last:] | self._in_filter(digests[-last:, 0] + query.seed)
