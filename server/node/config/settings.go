@@ -8,7 +8,6 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvtier/kvtier/internal/units"
-	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // tenantsKey is the only setting that has no flag. It can be set only in the file.
@@ -64,7 +63,7 @@ func (c *Config) Settings() (all []Setting) {
 	f.Var(&c.NVMeWriteBudget, "nvme-write-budget", "page bytes written to each disk per day; 0 is unlimited")
 	f.Var(&c.IndexBytes, "index-memory",
 		"memory limit of the block index; 0 means the largest of 512MiB, 1/32 of --ram and 1/4096 of all disks")
-	f.StringVar(&c.Policy, "policy", c.Policy, "eviction `policy`: "+strings.Join(policy.Names(), ", "))
+	f.StringVar(&c.Policy, "policy", c.Policy, "eviction `policy`: "+strings.Join(servedPolicies, ", "))
 	f.DurationVar(&c.FlushAfter, "flush-after", c.FlushAfter,
 		"delay before an unused page is written to disk while RAM is under half full")
 	f.Var(&c.StagingBytes, "staging", "default staging memory per engine; 0 means 1/8 of --ram, up to 64MiB")
