@@ -128,6 +128,7 @@ linters:
             - "${base-path}/paging/*.go"
             - "${base-path}/tier/policy/**"
             - "${base-path}/server/sessions/placement/**"
+            - "${base-path}/server/cluster/topology/**"
             - "${base-path}/server/sessions/migrate/**"
             - "${base-path}/server/cluster/directory/state/**"
             - "!${base-path}/paging/streamcopy_amd64.go" # pools its buffers

@@ -29,7 +29,7 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/runs"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // ReplicaConfig configures one replica process of "bench directory".
@@ -240,14 +240,14 @@ func (r *replica) GetReplicaStatus(
 
 // Members implements directory.Peers. It reports every node as alive, so that restarts do not
 // change the voter set.
-func (r *replica) Members() []placement.Member {
+func (r *replica) Members() []topology.Member {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	var out []placement.Member
+	var out []topology.Member
 	for id := range r.addresses {
-		out = append(out, placement.Member{ID: id, Seen: true})
+		out = append(out, topology.Member{ID: id, Seen: true})
 	}
-	slices.SortFunc(out, func(a, b placement.Member) int { return int(a.ID[0]) - int(b.ID[0]) })
+	slices.SortFunc(out, func(a, b topology.Member) int { return int(a.ID[0]) - int(b.ID[0]) })
 	return out
 }
 

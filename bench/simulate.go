@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/bench/report"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
@@ -68,11 +68,11 @@ const (
 
 // leastLoaded picks a holder with the production replica selection logic.
 func leastLoaded(holders []int, load []int64) int {
-	sources := make([]placement.Source, len(holders))
+	sources := make([]topology.Source, len(holders))
 	for i, node := range holders {
-		sources[i] = placement.Source{RoundTrip: simulatedDistance, QueuedBytes: load[node] * simulatedBlockBytes}
+		sources[i] = topology.Source{RoundTrip: simulatedDistance, QueuedBytes: load[node] * simulatedBlockBytes}
 	}
-	best, _ := placement.ChooseSource(sources, simulatedBlockBytes)
+	best, _ := topology.ChooseSource(sources, simulatedBlockBytes)
 	return holders[best]
 }
 

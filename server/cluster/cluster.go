@@ -19,16 +19,16 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/changefeed"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
 // Members is the gossip layer, which provides hints about node liveness and addresses.
 type Members interface {
-	View() *placement.View
+	View() *topology.View
 	// Changed returns a channel that is closed when the view next changes.
 	Changed() <-chan struct{}
 	// Address returns this node's advertised gossip address.
@@ -40,7 +40,7 @@ type Members interface {
 	// GossipBlocked reports whether other nodes respond on their peer port but not to gossip.
 	GossipBlocked() bool
 	// Probe tests the direct path to a node's gossip port.
-	Probe(node placement.NodeInfo) error
+	Probe(node topology.NodeInfo) error
 	// Refused counts packets that were not valid gossip of this cluster.
 	Refused() int64
 	// Duplicates delivers other peer addresses at which this node's ID has been seen.
@@ -441,4 +441,4 @@ func (p *directoryPeers) ReplicaStatus(
 }
 
 // Members implements directory.Peers.
-func (p *directoryPeers) Members() []placement.Member { return (*Node)(p).membersWithLinks() }
+func (p *directoryPeers) Members() []topology.Member { return (*Node)(p).membersWithLinks() }

@@ -13,7 +13,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 const (
@@ -49,7 +49,7 @@ type linkMonitor struct {
 
 // link is the state of the link to one peer. Guarded by linkMonitor.mu.
 type link struct {
-	placement.Link
+	topology.Link
 	peer         probeTarget
 	probing      bool
 	probedAt     time.Time // when the latest probe ended
@@ -62,7 +62,7 @@ type link struct {
 
 // probeTarget is a node that gossip knows.
 type probeTarget struct {
-	placement.NodeInfo
+	topology.NodeInfo
 	alive   bool // only live nodes are probed
 	suspect bool // other traffic to it has just failed
 }
@@ -106,7 +106,7 @@ func (m *linkMonitor) run(ctx context.Context, targets func() []probeTarget, mem
 }
 
 // startDueProbes updates the set of peers, and returns the links that the caller must probe now.
-func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[placement.NodeInfo]*link {
+func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[topology.NodeInfo]*link {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -133,7 +133,7 @@ func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[p
 	m.links = links
 
 	slices.SortFunc(due, func(a, b *link) int { return a.probedAt.Compare(b.probedAt) })
-	started := map[placement.NodeInfo]*link{}
+	started := map[topology.NodeInfo]*link{}
 	for _, l := range due[:min(len(due), maxProbesPerTick)] {
 		l.probing = true
 		started[l.peer.NodeInfo] = l
@@ -225,13 +225,13 @@ func (m *linkMonitor) recordGossipProbe(l *link, err error) {
 }
 
 // state returns the state of the link to a live peer, and the zero value for any other node.
-func (m *linkMonitor) state(id ids.NodeID) placement.Link {
+func (m *linkMonitor) state(id ids.NodeID) topology.Link {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if l := m.links[id]; l != nil && l.peer.alive {
 		return l.Link
 	}
-	return placement.Link{}
+	return topology.Link{}
 }
 
 // brokenLinks describes each broken direction of a link to a live peer. self is this node's name.
@@ -273,7 +273,7 @@ func (n *Node) probeTargets() (targets []probeTarget) {
 }
 
 // membersWithLinks returns the nodes that gossip knows, with the state of this node's links to them.
-func (n *Node) membersWithLinks() []placement.Member {
+func (n *Node) membersWithLinks() []topology.Member {
 	members := n.members.View().Members(time.Now())
 	for i := range members {
 		members[i].Link = n.links.state(members[i].ID)

@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // This file holds a Node's periodic work: every node announces its namespaces to the directory, and
@@ -176,14 +176,14 @@ func (n *Node) announceAll(renew bool) error {
 // runLeaderTasks updates node states and removes expired namespaces.
 func (n *Node) runLeaderTasks(now time.Time) {
 	// Collect the node records and the expired namespaces under one read lock.
-	var records []placement.NodeRecord
+	var records []topology.NodeRecord
 	var expiredNamespaces []paging.NamespaceID
 	var expiredBefore int64
 	n.Directory().Read(func(s *dirstate.State) {
 		directoryNowMillis := s.NowMillis()
 		for _, node := range s.AllNodes() {
-			records = append(records, placement.NodeRecord{
-				ID: node.ID, Incarnation: node.Incarnation, Status: placement.NodeStatus(node.State),
+			records = append(records, topology.NodeRecord{
+				ID: node.ID, Incarnation: node.Incarnation, Status: topology.NodeStatus(node.State),
 				StatusAge:  time.Duration(directoryNowMillis-node.SinceMillis) * time.Millisecond,
 				Claims:     node.Claims,
 				Drained:    node.Drained(),
@@ -207,7 +207,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 	})
 
 	// Stop at the first failed proposal. The remaining work is found again on a later tick.
-	timeouts := placement.NodeTimeouts{
+	timeouts := topology.NodeTimeouts{
 		DownAfter:   n.cfg.DownAfter,
 		GracePeriod: n.cfg.GracePeriod,
 		ForgetAfter: nodeRecordTTL,
@@ -218,7 +218,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		timeouts.CutOffAfter = cutOffTimeout
 	}
 	members, uptime := n.membersWithLinks(), now.Sub(n.opened)
-	for _, action := range placement.NextNodeActions(records, members, n.cfg.ID, uptime, timeouts) {
+	for _, action := range topology.NextNodeActions(records, members, n.cfg.ID, uptime, timeouts) {
 		if !n.applyNodeAction(action) {
 			return
 		}
@@ -236,7 +236,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 }
 
 // applyNodeAction proposes the commands for an action and reports whether they were committed.
-func (n *Node) applyNodeAction(action placement.NodeAction) bool {
+func (n *Node) applyNodeAction(action topology.NodeAction) bool {
 	id := action.Node.ID
 	name := n.Directory().NodeName(id)
 	incarnation := uint64(action.Node.Incarnation)
@@ -249,13 +249,13 @@ func (n *Node) applyNodeAction(action placement.NodeAction) bool {
 
 	var commands []*kvtierv1.DirectoryCommand
 	switch action.Kind {
-	case placement.MarkUp:
+	case topology.MarkUp:
 		commands = setState(kvtierv1.NodeState_NODE_STATE_UP)
-	case placement.MarkDown:
+	case topology.MarkDown:
 		commands = setState(kvtierv1.NodeState_NODE_STATE_DOWN)
-	case placement.MarkDeparted:
+	case topology.MarkDeparted:
 		commands = setState(kvtierv1.NodeState_NODE_STATE_LEFT)
-	case placement.DropClaims:
+	case topology.DropClaims:
 		for from := uint32(0); from < dirstate.Shards; from += shardsPerDrop {
 			commands = append(commands, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{
 				DropClaims: &kvtierv1.DropClaims{
@@ -266,7 +266,7 @@ func (n *Node) applyNodeAction(action placement.NodeAction) bool {
 				},
 			}})
 		}
-	case placement.Forget:
+	case topology.Forget:
 		commands = []*kvtierv1.DirectoryCommand{
 			{Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: id[:]}}},
 		}

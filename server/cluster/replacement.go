@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // This file handles nodes that are permanently gone. An operator can remove such a node, or a new
@@ -188,7 +188,7 @@ func (n *Node) PendingVoterChange(voters directory.VoterHealth) (change string) 
 	})
 
 	// An even number of voters means that a change is halfway done.
-	wantVoters := placement.ExpectedVoters(running, undrained)
+	wantVoters := topology.ExpectedVoters(running, undrained)
 	if change == "" && (len(voters.Healthy) < wantVoters || voters.Total()%2 == 0) {
 		change = fmt.Sprintf("the voters are changing: %d of %d are healthy, and the target is %d",
 			len(voters.Healthy), voters.Total(), wantVoters)

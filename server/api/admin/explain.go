@@ -19,7 +19,7 @@ import (
 	"github.com/kvtier/kvtier/server/api/locate"
 	"github.com/kvtier/kvtier/server/cluster"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -473,7 +473,7 @@ func (e *blockEvidence) collectPeerHistory(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, s.Locator.QueryTimeout)
 	defer cancel()
 
-	var others []placement.NodeInfo
+	var others []topology.NodeInfo
 	for _, info := range s.Cluster.Node().Members().View().Nodes {
 		if info.ID != s.Identity.Node {
 			others = append(others, info)
@@ -499,7 +499,7 @@ func (e *blockEvidence) collectPeerHistory(ctx context.Context) {
 	s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
 		for _, r := range state.Nodes() {
 			if r.ID != s.Identity.Node &&
-				!slices.ContainsFunc(others, func(o placement.NodeInfo) bool { return o.ID == r.ID }) {
+				!slices.ContainsFunc(others, func(o topology.NodeInfo) bool { return o.ID == r.ID }) {
 				e.historyComplete = false
 				e.unresponsive = cmp.Or(r.Name, r.ID.Short())
 			}

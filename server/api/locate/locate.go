@@ -18,8 +18,8 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/node/aliases"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -37,19 +37,19 @@ type Locator struct {
 
 // NodeBlocks is what one node holds of each block of a chain.
 type NodeBlocks struct {
-	Node  placement.NodeInfo
+	Node  topology.NodeInfo
 	Parts []paging.PartSet
 	Tiers []paging.Tier // slowest tier of each block; nil if only claims are known
 }
 
 // Self describes the local node.
-func (l *Locator) Self() placement.NodeInfo {
+func (l *Locator) Self() topology.NodeInfo {
 	if l.Cluster.Node() != nil {
 		if info, ok := l.Cluster.Node().Members().View().Find(l.NodeID); ok {
 			return info
 		}
 	}
-	return placement.NodeInfo{ID: l.NodeID, Name: l.NodeName, Seen: true}
+	return topology.NodeInfo{ID: l.NodeID, Name: l.NodeName, Seen: true}
 }
 
 // Namespace looks up a namespace locally and then in the directory. It does not check the tenant.

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // Gossip simulates membership on a Fabric. A node sees the nodes that it can reach, directly or
@@ -18,7 +18,7 @@ type Gossip struct {
 	seed   uint64
 
 	mu     sync.Mutex
-	nodes  map[int]placement.NodeInfo // every node ever started
+	nodes  map[int]topology.NodeInfo // every node ever started
 	up     map[int]bool
 	mute   map[int]bool
 	frozen bool
@@ -36,7 +36,7 @@ func NewGossip(fabric *Fabric, seed uint64) *Gossip {
 	return &Gossip{
 		fabric: fabric,
 		seed:   seed,
-		nodes:  map[int]placement.NodeInfo{},
+		nodes:  map[int]topology.NodeInfo{},
 		up:     map[int]bool{},
 		mute:   map[int]bool{},
 	}
@@ -87,13 +87,13 @@ type Member struct {
 	duplicates chan string
 
 	mu       sync.Mutex
-	view     *placement.View
+	view     *topology.View
 	changed  chan struct{}
 	noticeAt map[int]time.Time // when this member will notice each pending change
 }
 
 // Join starts node i's gossip.
-func (g *Gossip) Join(i int, info placement.NodeInfo) *Member {
+func (g *Gossip) Join(i int, info topology.NodeInfo) *Member {
 	info.Seen = true
 	g.mu.Lock()
 	g.nodes[i], g.up[i] = info, true
@@ -105,7 +105,7 @@ func (g *Gossip) Join(i int, info placement.NodeInfo) *Member {
 		rng:        rand.New(rand.NewPCG(g.seed, uint64(i)<<32|uint64(info.Incarnation))),
 		stop:       make(chan struct{}),
 		duplicates: make(chan string, 1),
-		view:       &placement.View{},
+		view:       &topology.View{},
 		changed:    make(chan struct{}),
 		noticeAt:   map[int]time.Time{},
 	}
@@ -144,7 +144,7 @@ func (m *Member) updateView() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	next := &placement.View{Version: m.view.Version + 1}
+	next := &topology.View{Version: m.view.Version + 1}
 	viewChanged := false
 	const maxIndexGap = 16                        // allows for unused indexes
 	for i := range len(m.g.nodes) + maxIndexGap { // index order is also ID order
@@ -190,7 +190,7 @@ func (m *Member) updateView() {
 }
 
 // View implements cluster.Members.
-func (m *Member) View() *placement.View {
+func (m *Member) View() *topology.View {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.view
@@ -223,7 +223,7 @@ func (*Member) Refused() int64 { return 0 }
 func (*Member) GossipBlocked() bool { return false }
 
 // Probe implements cluster.Members.
-func (m *Member) Probe(node placement.NodeInfo) error {
+func (m *Member) Probe(node topology.NodeInfo) error {
 	m.g.mu.Lock()
 	defer m.g.mu.Unlock()
 	for i, other := range m.g.nodes {

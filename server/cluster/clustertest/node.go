@@ -17,9 +17,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/changefeed"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -171,7 +171,7 @@ func (n *Node) clusterConfig() cluster.Config {
 		MigrationBandwidth: n.env.MigrationBandwidth,
 		SpillBandwidth:     n.env.SpillBandwidth,
 		Gossip: func(address string) (cluster.Members, error) {
-			info := placement.NodeInfo{ID: n.ID, Incarnation: n.Incarnation, Name: name, PeerAddress: address}
+			info := topology.NodeInfo{ID: n.ID, Incarnation: n.Incarnation, Name: name, PeerAddress: address}
 			return n.env.Gossip.Join(n.Index, info), nil
 		},
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // These tests check that a replica that is slow because it has a lot of work is not mistaken for
@@ -72,7 +72,7 @@ func TestLongRestore(t *testing.T) {
 				tc.start(t, leader, joinExisting)
 				tc.awaitVoters(t, 3)
 				tc.awaitSameState(t, 5*time.Second)
-				transfer := tc.configChange(placement.TransferLeadership, leader)
+				transfer := tc.configChange(topology.TransferLeadership, leader)
 				err := tc.node(oldLeader).applyChange(tc.node(oldLeader).current.Load(), transfer, 0)
 				if err != nil {
 					t.Fatal(err)

@@ -27,7 +27,7 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
 	"github.com/kvtier/kvtier/server/cluster/runs"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // testCluster runs directory replicas, connects them with in-memory pipes and injects faults. These
@@ -124,7 +124,7 @@ func (n *testNode) ReplicaStatus(ctx context.Context, id ids.NodeID, confirm boo
 	return d.ReplicaStatus(ctx, confirm), nil
 }
 
-func (n *testNode) Members() []placement.Member {
+func (n *testNode) Members() []topology.Member {
 	n.cluster.mu.Lock()
 	delay := n.cluster.membersDelay
 	n.cluster.mu.Unlock()
@@ -133,9 +133,9 @@ func (n *testNode) Members() []placement.Member {
 	n.cluster.mu.Lock()
 	defer n.cluster.mu.Unlock()
 
-	var out []placement.Member
+	var out []topology.Member
 	for id, peer := range n.cluster.nodes {
-		m := placement.Member{ID: id, Seen: peer.up && !n.cluster.linkDown[linkBetween(n.id, id)]}
+		m := topology.Member{ID: id, Seen: peer.up && !n.cluster.linkDown[linkBetween(n.id, id)]}
 		if !m.Seen {
 			m.AbsentFor = n.cluster.downtime
 		}
@@ -249,8 +249,8 @@ func (tc *testCluster) node(id ids.NodeID) *Directory {
 }
 
 // configChange returns a configuration change for the replica that a node runs.
-func (tc *testCluster) configChange(kind placement.ChangeKind, id ids.NodeID) placement.Change {
-	return placement.Change{Kind: kind, Node: id, Instance: tc.node(id).current.Load().id.instance}
+func (tc *testCluster) configChange(kind topology.ChangeKind, id ids.NodeID) topology.Change {
+	return topology.Change{Kind: kind, Node: id, Instance: tc.node(id).current.Load().id.instance}
 }
 
 // Values for the bootstrap parameter of start.
@@ -572,7 +572,7 @@ func TestInterruptedHandOver(t *testing.T) {
 			tc.setBlackhole(oldLeader, others[0], true)
 			d := tc.node(oldLeader)
 			for range 1 + connPoolSize { // use up the stale pooled connections
-				err := d.applyChange(d.current.Load(), tc.configChange(placement.TransferLeadership, others[0]), 0)
+				err := d.applyChange(d.current.Load(), tc.configChange(topology.TransferLeadership, others[0]), 0)
 				if err == nil {
 					t.Error("leadership was transferred to an unresponsive node")
 				}
@@ -610,7 +610,7 @@ func TestLeadershipFlaps(t *testing.T) {
 			if to == last {
 				to = statetest.NodeID(1 + (changes+1)%3)
 			}
-			err := d.applyChange(d.current.Load(), tc.configChange(placement.TransferLeadership, to), 0)
+			err := d.applyChange(d.current.Load(), tc.configChange(topology.TransferLeadership, to), 0)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -15,9 +15,9 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Peers provides the directory with connections and membership. It must be safe for concurrent use.
@@ -31,7 +31,7 @@ type Peers interface {
 	// ReplicaStatus calls ReplicaStatus on another node.
 	ReplicaStatus(ctx context.Context, node ids.NodeID, confirmQuorum bool) (*ReplicaStatus, error)
 	// Members returns the nodes known to gossip, including this one, and this node's links to them.
-	Members() []placement.Member
+	Members() []topology.Member
 }
 
 // Config configures a Directory. Zero values select the defaults.

@@ -17,7 +17,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // repairAndAwaitRejoin waits until a node reports a disk failure, calls repair, and waits until the
@@ -58,7 +58,7 @@ func TestFollowerCannotSaveItsTerm(t *testing.T) {
 		// Break one follower's disk, and start a new term by making the other follower the leader.
 		tc.disk(others[0]).setBroken(syscall.EROFS)
 		d := tc.node(oldLeader)
-		err := d.applyChange(d.current.Load(), tc.configChange(placement.TransferLeadership, others[1]), 0)
+		err := d.applyChange(d.current.Load(), tc.configChange(topology.TransferLeadership, others[1]), 0)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -348,7 +348,7 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 		disk.snapshots = unreadableSnapshots{healthy}
 		tc.start(t, leader, joinExisting)
 		tc.awaitSameState(t, 10*time.Second)
-		transfer := tc.configChange(placement.TransferLeadership, leader)
+		transfer := tc.configChange(topology.TransferLeadership, leader)
 		if d := tc.node(tc.leader(t, 5*time.Second)); d != tc.node(leader) {
 			testutil.EventuallyWithin(t, 10*time.Second, "the handover to the node with the bad disk",
 				func() bool { return d.applyChange(d.current.Load(), transfer, 0) == nil })

@@ -13,7 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // leaderInterval is how often the leader commits a tick (an empty command) and reviews the Raft
@@ -139,10 +139,10 @@ func (d *Directory) runningInstances(r *replica) map[ids.NodeID]uint64 {
 
 // followerStatus reports whether a replica is caught up and has responded within the election
 // timeout.
-func (d *Directory) followerStatus(r *replica, l *leaderState, id replicaID) placement.Replica {
+func (d *Directory) followerStatus(r *replica, l *leaderState, id replicaID) topology.Replica {
 	lastContact, matchIndex := r.transport.lastContact(id.raftID())
 	if time.Since(lastContact) < d.cfg.ElectionTimeout && matchIndex >= l.previousIndex {
-		return placement.Replica{ID: id.node, Instance: id.instance, CaughtUp: true}
+		return topology.Replica{ID: id.node, Instance: id.instance, CaughtUp: true}
 	}
 
 	// A new leader has not observed its followers yet, so a follower counts as behind only since
@@ -151,7 +151,7 @@ func (d *Directory) followerStatus(r *replica, l *leaderState, id replicaID) pla
 	if last.Before(l.since) {
 		last = l.since
 	}
-	return placement.Replica{ID: id.node, Instance: id.instance, BehindFor: time.Since(last)}
+	return topology.Replica{ID: id.node, Instance: id.instance, BehindFor: time.Since(last)}
 }
 
 // absentTimeouts is the number of election timeouts for which a leader that cannot commit stays isolated.
@@ -190,8 +190,8 @@ func tickCommand(digest bool) *kvtierv1.DirectoryCommand {
 func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids.NodeID]uint64) bool {
 	servers, index := r.configuration()
 
-	// Describe the current configuration for placement.NextChange.
-	var replicas []placement.Replica
+	// Describe the current configuration for topology.NextChange.
+	var replicas []topology.Replica
 	caughtUpAt := map[replicaID]time.Time{}
 	for _, s := range servers {
 		follower := d.followerStatus(r, leader, s.replicaID)
@@ -203,7 +203,7 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 	}
 
 	// A node can be added only once its Raft ID is known.
-	var members []placement.Member
+	var members []topology.Member
 	for _, m := range d.cfg.Peers.Members() {
 		if m.Instance = running[m.ID]; m.Instance != 0 {
 			members = append(members, m)
@@ -223,7 +223,7 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 		}
 	})
 
-	change, needed := placement.NextChange(replicas, members, d.cfg.ID, d.cfg.ReplaceAfter)
+	change, needed := topology.NextChange(replicas, members, d.cfg.ID, d.cfg.ReplaceAfter)
 
 	// The configuration is stable, so tell RetireVoter's callers which nodes are now safe to stop.
 	if !needed {
@@ -236,19 +236,19 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 	}
 
 	// After a leadership transfer, further changes are up to the new leader.
-	return d.makeChange(r, index, change) && change.Kind != placement.TransferLeadership
+	return d.makeChange(r, index, change) && change.Kind != topology.TransferLeadership
 }
 
 // confirmFollowers waits for a new response from each follower that a change relies on, and reports
 // whether all of them responded. A follower that has just died still counts as caught up for an
 // election timeout, and a quorum that needs it could not even undo the change.
-func (d *Directory) confirmFollowers(r *replica, replicas []placement.Replica, c placement.Change) bool {
-	if c.Kind == placement.AddReplica || c.Kind == placement.RemoveReplica {
+func (d *Directory) confirmFollowers(r *replica, replicas []topology.Replica, c topology.Change) bool {
+	if c.Kind == topology.AddReplica || c.Kind == topology.RemoveReplica {
 		return true // non-voters do not affect the quorum
 	}
 
 	decidedAt := time.Now()
-	unconfirmed := func(f placement.Replica) bool {
+	unconfirmed := func(f topology.Replica) bool {
 		lastContact, _ := r.transport.lastContact(replicaID{f.ID, f.Instance}.raftID())
 		reliedOn := f.CaughtUp && (f.Voter || f.ID == c.Node)
 		return reliedOn && !lastContact.After(decidedAt)
@@ -270,7 +270,7 @@ func (d *Directory) confirmFollowers(r *replica, replicas []placement.Replica, c
 }
 
 // makeChange applies and logs a change, and reports whether it succeeded.
-func (d *Directory) makeChange(r *replica, index uint64, change placement.Change) bool {
+func (d *Directory) makeChange(r *replica, index uint64, change topology.Change) bool {
 	if err := d.applyChange(r, change, index); err != nil {
 		d.log.Warn("failed to change the directory configuration",
 			"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(), "error", err)
@@ -284,19 +284,19 @@ func (d *Directory) makeChange(r *replica, index uint64, change placement.Change
 }
 
 // applyChange makes a change, provided that the configuration is still at index.
-func (d *Directory) applyChange(r *replica, c placement.Change, index uint64) error {
+func (d *Directory) applyChange(r *replica, c topology.Change, index uint64) error {
 	id := replicaID{c.Node, c.Instance}.raftID()
 	address := raft.ServerAddress(id)
 	switch c.Kind {
-	case placement.AddReplica:
+	case topology.AddReplica:
 		return r.raft.AddNonvoter(id, address, index, d.cfg.StallTimeout).Error()
-	case placement.Promote:
+	case topology.Promote:
 		return r.raft.AddVoter(id, address, index, d.cfg.StallTimeout).Error()
-	case placement.Demote:
+	case topology.Demote:
 		return r.raft.DemoteVoter(id, index, d.cfg.StallTimeout).Error()
-	case placement.RemoveReplica:
+	case topology.RemoveReplica:
 		return r.raft.RemoveServer(id, index, d.cfg.StallTimeout).Error()
-	case placement.TransferLeadership:
+	case topology.TransferLeadership:
 		return r.raft.LeadershipTransferToServer(id, address).Error()
 	}
 	return fmt.Errorf("directory: unknown change kind %d", c.Kind)
@@ -351,15 +351,15 @@ func (v *retiringVoters) isRetiring(id ids.NodeID) bool {
 }
 
 // markRetired records which nodes are safe to stop, once the configuration is stable.
-func (v *retiringVoters) markRetired(replicas []placement.Replica, self ids.NodeID) {
+func (v *retiringVoters) markRetired(replicas []topology.Replica, self ids.NodeID) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	for id, entry := range v.nodes {
-		i := slices.IndexFunc(replicas, func(r placement.Replica) bool { return r.ID == id })
+		i := slices.IndexFunc(replicas, func(r topology.Replica) bool { return r.ID == id })
 		switch {
 		case time.Since(entry.requestedAt) >= retireTTL:
 			delete(v.nodes, id)
-		case (i < 0 || replicas[i].Drained) && placement.CanStopDrained(replicas, self):
+		case (i < 0 || replicas[i].Drained) && topology.CanStopDrained(replicas, self):
 			entry.safeAt = time.Now()
 		}
 	}

@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // Raft is content with a leader that can dial a majority of the voters. But every node also dials the
@@ -29,7 +29,7 @@ const (
 // fewer. It reports whether it did.
 func (d *Directory) handOverIfCutOff(r *replica, leader *leaderState) bool {
 	members := d.cfg.Peers.Members()
-	if !slices.ContainsFunc(members, func(m placement.Member) bool { return m.Link.Broken() }) {
+	if !slices.ContainsFunc(members, func(m topology.Member) bool { return m.Link.Broken() }) {
 		leader.cutOffSince = time.Time{}
 		return false
 	}
@@ -59,9 +59,9 @@ func (d *Directory) handOverIfCutOff(r *replica, leader *leaderState) bool {
 
 	isEligible := func(node ids.NodeID) bool { return eligible[node].node == node }
 	statuses := d.pollReplicas(d.ctx, isEligible, statusOnly, max(d.cfg.ElectionTimeout, leaderInterval/2))
-	var successors []placement.Successor
+	var successors []topology.Successor
 	for _, node := range voters {
-		successor := placement.Successor{ID: node}
+		successor := topology.Successor{ID: node}
 		for _, encoded := range statuses[node].GetLinkedNodes() {
 			if id, ok := dirstate.DecodeNodeID(encoded); ok {
 				successor.Linked = append(successor.Linked, id)
@@ -70,15 +70,15 @@ func (d *Directory) handOverIfCutOff(r *replica, leader *leaderState) bool {
 		successors = append(successors, successor)
 	}
 
-	best, found := placement.BetterLeader(successors, members, voters, d.cfg.ID)
+	best, found := topology.BetterLeader(successors, members, voters, d.cfg.ID)
 	if !found {
 		return false
 	}
 
 	leader.cutOffSince = time.Time{} // also delays the next attempt if this one fails
 	to := eligible[successors[best].ID]
-	return d.makeChange(r, index, placement.Change{
-		Kind:     placement.TransferLeadership,
+	return d.makeChange(r, index, topology.Change{
+		Kind:     topology.TransferLeadership,
 		Node:     to.node,
 		Instance: to.instance,
 		Reason:   "more nodes can reach it",
@@ -97,7 +97,7 @@ func (d *Directory) linkedNodes() (linked [][]byte) {
 
 // CutOffFromMostVoters reports whether this node's links to a majority of the voters are broken.
 func (d *Directory) CutOffFromMostVoters() bool {
-	return placement.CutOffFromMostVoters(d.cfg.Peers.Members(), d.Status().VoterIDs)
+	return topology.CutOffFromMostVoters(d.cfg.Peers.Members(), d.Status().VoterIDs)
 }
 
 // refusesCandidate reports whether this replica withholds its pre-vote because its link to the
@@ -113,7 +113,7 @@ func (d *Directory) refusesCandidate(candidate raft.ServerID) bool {
 
 // isLinkBroken reports whether this node's link to another is broken in either direction.
 func (d *Directory) isLinkBroken(node ids.NodeID) bool {
-	return slices.ContainsFunc(d.cfg.Peers.Members(), func(m placement.Member) bool {
+	return slices.ContainsFunc(d.cfg.Peers.Members(), func(m topology.Member) bool {
 		return m.ID == node && m.Link.Broken()
 	})
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // A cluster of two nodes has one voter. When a third node joins, all three become voters.
@@ -100,7 +100,7 @@ func TestTwoVotersShrinkToOne(t *testing.T) {
 		testutil.EventuallyWithin(t, 10*time.Second, "a third replica",
 			func() bool { return tc.node(first).Status().Replicas == 3 })
 		d := tc.node(first)
-		err := d.applyChange(d.current.Load(), tc.configChange(placement.Promote, statetest.NodeID(2)), 0)
+		err := d.applyChange(d.current.Load(), tc.configChange(topology.Promote, statetest.NodeID(2)), 0)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -19,8 +19,8 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/internal/loglimit"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // With these settings, a 64-node cluster detects a failure in 4 to 6 s.
@@ -74,7 +74,7 @@ type Members struct {
 	list          *memberlist.Memberlist
 	delegate      *delegate
 	events        *events
-	view          atomic.Pointer[placement.View]
+	view          atomic.Pointer[topology.View]
 	ctx           context.Context // ends with Close
 	cancel        context.CancelFunc
 	loops         sync.WaitGroup
@@ -131,7 +131,7 @@ func Open(cfg Config) (*Members, error) {
 	m.conflicts = &conflicts{self: cfg.ID.String(), duplicates: make(chan string, 1)}
 	m.delegate.meta.Store(&ownMeta)
 	m.ctx, m.cancel = context.WithCancel(context.Background())
-	m.view.Store(&placement.View{})
+	m.view.Store(&topology.View{})
 	conf.Delegate = m.delegate
 	conf.Events = m.events
 	conf.Conflict = m.conflicts
@@ -346,7 +346,7 @@ func (m *Members) viewLoop() {
 }
 
 // publish replaces the view and notifies the callers of Changed.
-func (m *Members) publish(v *placement.View) {
+func (m *Members) publish(v *topology.View) {
 	m.view.Store(v)
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -356,8 +356,8 @@ func (m *Members) publish(v *placement.View) {
 
 // nextView applies changes to a view. Failed nodes stay in it for a day, so that their downtime is
 // known.
-func nextView(old *placement.View, changes map[string]change, now time.Time) *placement.View {
-	nodes := map[ids.NodeID]placement.NodeInfo{}
+func nextView(old *topology.View, changes map[string]change, now time.Time) *topology.View {
+	nodes := map[ids.NodeID]topology.NodeInfo{}
 
 	// Views are immutable, so build a new one. Nodes that failed more than forgetAfter ago are left
 	// out.
@@ -402,11 +402,11 @@ func nextView(old *placement.View, changes map[string]change, now time.Time) *pl
 		nodes[id] = node
 	}
 
-	view := &placement.View{Version: old.Version + 1, Nodes: make([]placement.NodeInfo, 0, len(nodes))}
+	view := &topology.View{Version: old.Version + 1, Nodes: make([]topology.NodeInfo, 0, len(nodes))}
 	for _, node := range nodes {
 		view.Nodes = append(view.Nodes, node)
 	}
-	slices.SortFunc(view.Nodes, func(a, b placement.NodeInfo) int { return bytes.Compare(a.ID[:], b.ID[:]) })
+	slices.SortFunc(view.Nodes, func(a, b topology.NodeInfo) int { return bytes.Compare(a.ID[:], b.ID[:]) })
 	return view
 }
 
@@ -512,7 +512,7 @@ var (
 
 // Probe tests the direct path to a node's gossip port, which gossip itself replaces silently with one
 // through other nodes. It takes at most a few seconds.
-func (m *Members) Probe(node placement.NodeInfo) error {
+func (m *Members) Probe(node topology.NodeInfo) error {
 	address, err := netip.ParseAddrPort(node.GossipAddress)
 	if err != nil {
 		return fmt.Errorf("its gossip address is invalid: %w", err)
@@ -537,7 +537,7 @@ func (m *Members) Probe(node placement.NodeInfo) error {
 }
 
 // View returns the current view, which is never nil.
-func (m *Members) View() *placement.View { return m.view.Load() }
+func (m *Members) View() *topology.View { return m.view.Load() }
 
 // Changed returns a channel that is closed when the view next changes.
 func (m *Members) Changed() <-chan struct{} {

@@ -19,7 +19,7 @@ import (
 	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -258,7 +258,7 @@ func TestLongSplitHeals(t *testing.T) {
 func TestLostNodeWhoseAddressIsTaken(t *testing.T) {
 	id := func(i byte) ids.NodeID { return ids.NodeID{i} }
 	m := &Members{cfg: Config{ID: id(1)}}
-	m.view.Store(&placement.View{Nodes: []placement.NodeInfo{
+	m.view.Store(&topology.View{Nodes: []topology.NodeInfo{
 		{ID: id(1), PeerAddress: "a:1", Seen: true},
 		{ID: id(2), PeerAddress: "a:1"},
 		{ID: id(3), PeerAddress: "a:2"},

@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // WantedPage is one page of a FetchRequest.
@@ -288,7 +288,7 @@ func (c *fetchCall) bestSourceLocked(i int, tried uint64) *remote {
 	wanted := &c.req.Pages[i]
 
 	// Stack buffers avoid an allocation per page.
-	var candidateBuf [8]placement.Source
+	var candidateBuf [8]topology.Source
 	var peers [8]*remote
 	candidates := candidateBuf[:0]
 	sources := peers[:0]
@@ -306,7 +306,7 @@ func (c *fetchCall) bestSourceLocked(i int, tried uint64) *remote {
 		sources = append(sources, source)
 	}
 
-	best, ok := placement.ChooseSource(candidates, int64(wanted.Bytes))
+	best, ok := topology.ChooseSource(candidates, int64(wanted.Bytes))
 	if !ok {
 		return nil
 	}

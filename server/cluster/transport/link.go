@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // dialPatience is how long a request waits for a new connection before it tries elsewhere.
@@ -41,7 +41,7 @@ type link struct {
 	controlDial chan struct{} // held while dialing the control connection; capacity 1
 
 	// Guarded by peerLinks.mu.
-	health    placement.Health
+	health    topology.Health
 	lastErr   error // of the latest failure
 	withdrawn bool  // the peer no longer advertises the address
 	control   *control

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/tier/speed"
 )
 
@@ -70,18 +70,18 @@ func (p *remote) cost(bytes int) int64 {
 
 // candidate describes the source for selection. Requests to the store cost money and read whole ranges,
 // so it does not share a prompt with a peer that works.
-func (p *remote) candidate() placement.Source {
-	rank := placement.RankPeer
+func (p *remote) candidate() topology.Source {
+	rank := topology.RankPeer
 	if p.isStore() {
-		rank = placement.RankStore
+		rank = topology.RankStore
 	} else if p.degraded.Load() {
-		rank = placement.RankDegraded
+		rank = topology.RankDegraded
 	}
 
 	excluded := p.carrier.isUnhealthy()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return placement.Source{
+	return topology.Source{
 		Node: p.id, RoundTrip: p.mu.rtt, QueuedBytes: p.assignedBytes.Load() + p.mu.backlog,
 		BytesPerSecond: p.mu.bytesPerSecond, Excluded: excluded, Rank: rank,
 	}

@@ -8,8 +8,8 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/internal/fairslots"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -56,7 +56,7 @@ type StoreCarrier struct {
 	requests fairslots.Pool
 
 	// Guarded by remote.mu.
-	health      placement.Health
+	health      topology.Health
 	lastErr     error
 	pausedAt    time.Time // when it became unhealthy
 	rateSamples int
@@ -89,7 +89,7 @@ func (s *StoreCarrier) Estimate(blocks int, bytes int64) (latency, transfer time
 	s.remote.mu.Lock()
 	defer s.remote.mu.Unlock()
 	if rate := s.remote.mu.bytesPerSecond * float64(min(requests, int64(s.requests.Slots))); rate > 0 {
-		transfer = (&placement.Source{BytesPerSecond: rate}).TimeFor(bytes)
+		transfer = (&topology.Source{BytesPerSecond: rate}).TimeFor(bytes)
 	}
 	return s.remote.mu.rtt, transfer
 }

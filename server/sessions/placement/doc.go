@@ -1,5 +1,4 @@
-// Package placement holds the cluster's placement policies: planning drains and rebalances, choosing
-// Raft voters, marking nodes up or down, and picking a page's source.
+// Package placement plans drains and rebalances.
 //
 // Everything here is a pure function of its arguments, without goroutines, clocks or I/O, so any
 // server package may import it. Plans are based on a snapshot; their executor must recheck each

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // ledger is the planner's projection of the cluster after the steps planned so far. It refers to
@@ -68,7 +69,7 @@ func newLedger(usage *Usage, opts Options) (*ledger, error) {
 		entry := &l.nodes[i]
 		*entry = nodeEntry{
 			usage:       node,
-			isTarget:    node.Status == Up,
+			isTarget:    node.Status == topology.Up,
 			unevictable: node.Used.minus(node.Evictable),
 			traffic:     node.HitBytesPerSecond,
 			heapIndex:   -1,
@@ -172,7 +173,7 @@ func bandwidthOf(n *NodeUsage) int64 {
 	if n.BytesPerSecond > 0 {
 		return n.BytesPerSecond
 	}
-	return defaultBytesPerSecond
+	return topology.DefaultBytesPerSecond
 }
 
 // Minimum denominators for load, so that tiny shares do not turn noise into imbalance.

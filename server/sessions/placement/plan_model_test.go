@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // clusterModel executes plans on a copy of a Usage. It shares no logic with the planner's ledger,
@@ -146,7 +147,7 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 	checkFits := func(id ids.NodeID, targetTiers TierBytes) {
 		t.Helper()
 		n := model.node[id]
-		if n.Status != Up {
+		if n.Status != topology.Up {
 			t.Errorf("target %d is not up", id[0])
 		}
 		held := n.Used.minus(n.Evictable).plus(targetTiers)

@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/datadriven"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // TestPlans runs the scripts in testdata/plans. The "usage" command describes a cluster with lines
@@ -118,7 +119,7 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 		fields := strings.Fields(line)
 		switch fields[0] {
 		case "node":
-			node := NodeUsage{ID: ids.NodeID{byte(atoi(t, fields[1]))}, Name: "n" + fields[1], Status: Up}
+			node := NodeUsage{ID: ids.NodeID{byte(atoi(t, fields[1]))}, Name: "n" + fields[1], Status: topology.Up}
 			for _, word := range fields[2:] {
 				key, value, _ := strings.Cut(word, "=")
 				switch key {
@@ -129,9 +130,9 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 				case "evictable":
 					node.Evictable = parseTiers(t, value)
 				case "draining":
-					node.Status = Draining
+					node.Status = topology.Draining
 				case "down":
-					node.Status = Down
+					node.Status = topology.Down
 				case "bytes-per-sec":
 					node.BytesPerSecond = atoi(t, value)
 				case "hit-bytes-per-sec":

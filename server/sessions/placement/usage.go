@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // Indexes into TierBytes, from fast to slow.
@@ -39,8 +40,8 @@ func (b TierBytes) minus(c TierBytes) TierBytes {
 // NodeUsage is the planner's view of a node.
 type NodeUsage struct {
 	ID     ids.NodeID
-	Name   string     // display name; defaults to the short ID
-	Status NodeStatus // only Up nodes receive data
+	Name   string              // display name; defaults to the short ID
+	Status topology.NodeStatus // only Up nodes receive data
 
 	Budget TierBytes
 	Used   TierBytes

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
@@ -182,7 +183,7 @@ func (r *Runner) estimateCopyRate(
 	opts *kvtierv1.PlanOptions,
 ) (speed int64) {
 	for i := range u.Nodes {
-		if n := &u.Nodes[i]; node == r.cfg.Self && n.ID != node && n.Status == placement.Up {
+		if n := &u.Nodes[i]; node == r.cfg.Self && n.ID != node && n.Status == topology.Up {
 			node = n.ID
 		}
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
@@ -556,7 +557,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 	for i := range usage.Nodes {
 		if since, ok := d.failingSince[route{toNodeID(p.GetNode()), usage.Nodes[i].ID}]; ok &&
 			time.Since(since) >= nodeDownTimeout {
-			usage.Nodes[i].Status = placement.Down
+			usage.Nodes[i].Status = topology.Down
 		}
 	}
 

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -336,12 +337,12 @@ func (r *Runner) gatherUsage(
 
 		calls.Go(func() {
 			resp, err := r.getNodeUsage(ctx, n.ID, &kvtierv1.GetNodeUsageRequest{HotWindowMs: o.GetHotWindowMs()})
-			node := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: placement.NodeStatus(n.State)}
+			node := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: topology.NodeStatus(n.State)}
 			decodeUsage(&node, resp)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
-				node.Status = placement.Down
+				node.Status = topology.Down
 				unresponsive = append(unresponsive, unresponsiveNote(&n, slices.Contains(onlyNodes, n.ID)))
 			}
 			u.Nodes, shared[n.ID] = append(u.Nodes, node), resp.GetShared()

@@ -1,4 +1,4 @@
-package placement
+package topology
 
 import (
 	"time"
@@ -42,13 +42,13 @@ func (s *Source) TimeFor(bytes int64) time.Duration {
 func (s *Source) secondsFor(bytes int64) float64 {
 	bytesPerSecond := s.BytesPerSecond
 	if bytesPerSecond <= 0 {
-		bytesPerSecond = defaultBytesPerSecond
+		bytesPerSecond = DefaultBytesPerSecond
 	}
 	return s.RoundTrip.Seconds() + float64(max(s.QueuedBytes, 0)+bytes)/bytesPerSecond
 }
 
-// defaultBytesPerSecond is assumed when the throughput is unknown.
-const defaultBytesPerSecond = 1e9
+// DefaultBytesPerSecond is assumed when the throughput is unknown.
+const DefaultBytesPerSecond = 1e9
 
 // ChooseSource returns the index of the source expected to deliver a page soonest, preferring earlier
 // ones on a tie. It returns false if all are excluded.
