@@ -24,6 +24,7 @@ from vllm.lora.request import LoRARequest
 from kvtier._integration import weights as digests
 from kvtier._integration.loader import Loader
 from kvtier.vllm import loaded, plugin
+from kvtier.vllm.weights import WeightTracker
 
 # ruff: noqa: F811
 
@@ -266,6 +267,28 @@ def test_engine_without_a_digest_is_private_after_a_reset(
     monkeypatch.setattr(SimulatedWorker, "get_model", get_model)
     engine = start(node)
     assert "outside its parameters" in vllm_log.text
+    assert hit(engine, prompt(100)) == 96
+    assert engine.run(prompt(100, seed=1)) == [0]
+
+
+@pytest.mark.parametrize("setup", ["rebalancing", "data-parallel experts", "offloaded layers"])
+def test_engine_whose_parameters_move_is_private_after_a_reset(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, setup: str
+) -> None:
+    """vLLM runs these setups only on GPUs, so only the connector sees them in the configuration."""
+    start(node).run(prompt(100), prompt(100, seed=1))
+    track = WeightTracker.__init__
+
+    def track_setup(tracker: WeightTracker, config: Any, **kwargs: Any) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(config.parallel_config, "enable_eplb", setup == "rebalancing")
+            patch.setattr(config.offload_config.prefetch, "offload_group_size", 2 * (setup == "offloaded layers"))
+            patch.setattr(config.parallel_config, "data_parallel_size", 2)
+            patch.setattr(type(config.model_config), "is_moe", setup == "data-parallel experts")
+            track(tracker, config, **kwargs)
+
+    monkeypatch.setattr(WeightTracker, "__init__", track_setup)
+    engine = start(node)
     assert hit(engine, prompt(100)) == 96
     assert engine.run(prompt(100, seed=1)) == [0]
 

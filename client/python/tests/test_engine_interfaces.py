@@ -63,7 +63,8 @@ NOT_CHECKED = {
     # PyTorch's tensors, devices, process groups and stores.
     *("as_strided", "clone", "contiguous", "copy_", "data_ptr", "device", "element_size", "index_copy_", "int"),
     *("is_contiguous", "new_zeros", "numel", "numpy", "pin_memory", "stride", "to", "type", "unflatten", "zero_"),
-    *("synchronize", "rank", "compare_set", "multi_get", "wait", "dim", "named_modules", "named_parameters", "weight"),
+    *("synchronize", "rank", "compare_set", "multi_get", "wait", "dim", "modules", "named_modules", "named_parameters", "weight"),
+    *("cpu", "double"),
     *("digest", "hexdigest", "labels", "inc", "set"),  # blake3 and Prometheus
     *("to_dict", "architectures", "_commit_hash", "resolved"),  # Hugging Face's, and optional if private
     *("page_table", "read_through", "files", "problem", "weights", "prepare_step"),  # kvtier's own, passed through vLLM
@@ -90,6 +91,7 @@ def is_adapter(module: str) -> bool:
 def reachable(module: str) -> set[str]:
     """Return a module and the adapters' modules that it imports, directly or not."""
     imported = {name for name in imported_modules(MODULES[module]) if is_adapter(name)}
+    imported.discard("kvtier.vllm.inplace.plugin")  # always registered, but inactive without the connector
     return {module}.union(*map(reachable, imported))
 
 

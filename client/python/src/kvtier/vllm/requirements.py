@@ -13,7 +13,7 @@ _CONFIG: Requirements = {
     "vllm.config:VllmConfig": (
         *("model_config", "cache_config", "parallel_config", "load_config", "lora_config", "attention_config"),
         *("speculative_config", "kv_transfer_config", "num_hash_lookahead_tokens>=0.33"),
-        *("device_config", "ec_transfer_config", "instance_id"),
+        *("device_config", "ec_transfer_config", "offload_config", "instance_id"),
     ),
     "vllm.config:ModelConfig": (
         *("model", "model_weights", "served_model_name", "revision", "seed", "architectures", "hf_config", "dtype"),
@@ -24,6 +24,8 @@ _CONFIG: Requirements = {
     "vllm.config:CacheConfig": ("enable_prefix_caching", "enable_extensible_kv_cache>=0.34"),
     "vllm.config:ParallelConfig": ("data_parallel_index", "data_parallel_size", "enable_eplb"),
     "vllm.config:LoadConfig": ("load_format", "model_loader_extra_config"),
+    "vllm.config:OffloadConfig": ("prefetch",),
+    "vllm.config:PrefetchOffloadConfig": ("offload_group_size",),
     "vllm.config:DeviceConfig": ("device_type",),
     "vllm.config:LoRAConfig": ("lora_dtype", "target_modules", "enable_tower_connector_lora"),
     "vllm.config:MultiModalConfig": ("mm_processor_cache_gb",),
@@ -118,7 +120,7 @@ _CONNECTOR: Requirements = {
     "vllm.config:KVEventsConfig": ("enable_kv_cache_events",),
     "vllm.config:KVTransferConfig": ("kv_connector", "kv_role", "engine_id", "kv_load_failure_policy"),
     "vllm.envs:": ("VLLM_SSM_CONV_STATE_LAYOUT",),
-    "vllm.platforms:current_platform": ("is_cpu", "is_cuda"),
+    "vllm.platforms:current_platform": ("is_cpu", "is_cuda", "fp8_dtype"),
     "vllm.distributed.parallel_state:": ("get_pp_group", "get_tensor_model_parallel_rank"),
     "vllm.distributed.parallel_state:GroupCoordinator": ("rank_in_group",),
     # Scheduling.

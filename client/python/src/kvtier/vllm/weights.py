@@ -61,10 +61,7 @@ class WeightTracker:
         self.revision = identity.content_revision(vllm_config)
         problem = self._startup_problem()
 
-        # Experts that move, or that belong to other engines, make a digest meaningless.
-        parallel = vllm_config.parallel_config
-        has_foreign_experts = parallel.data_parallel_size > 1 and vllm_config.model_config.is_moe
-        digest = None if problem or parallel.enable_eplb or has_foreign_experts else self._digest()
+        digest = None if problem or not _has_stable_parameters(vllm_config) else self._digest()
         self._can_digest = digest is not None
         if identity.loads_from_elsewhere(vllm_config):
             self.revision += f"+{digest.hex()[:32]}" if digest else ""
@@ -219,6 +216,14 @@ class WeightTracker:
         except Exception as e:
             log_failure("asking the workers for their weights", e)
             return []
+
+
+def _has_stable_parameters(vllm_config: Any) -> bool:
+    """Return whether the workers' parameters hold all weights, in fixed places, so that a digest is meaningful."""
+    parallel = vllm_config.parallel_config
+    has_foreign_experts = parallel.data_parallel_size > 1 and vllm_config.model_config.is_moe
+    layers_share_buffers = vllm_config.offload_config.prefetch.offload_group_size > 0
+    return not (parallel.enable_eplb or has_foreign_experts or layers_share_buffers)
 
 
 def _has_other_connectors(vllm_config: Any) -> bool:

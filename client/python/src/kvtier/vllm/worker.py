@@ -182,7 +182,9 @@ class Worker:
         self.finish_step(late=True)  # with speculative decoding, vLLM skips wait_for_save on early pipeline stages
         self._plan = plan
         if plan.describe:
-            info = WorkerInfo(self._described, self._max_virtual_blocks(), self._problem, self._connectors, self.comparer.obstacle)
+            info = WorkerInfo(
+                self._described, self._max_virtual_blocks(), self._problem, self._connectors, self.comparer.obstacle
+            )
             self._reports.put(StepReport(workers=[info]))
         if plan.layout is not None:
             self.link.layout = plan.layout
