@@ -63,8 +63,8 @@ NOT_CHECKED = {
     # PyTorch's tensors, devices, process groups and stores.
     *("as_strided", "clone", "contiguous", "copy_", "data_ptr", "device", "element_size", "index_copy_", "int"),
     *("is_contiguous", "new_zeros", "numel", "numpy", "pin_memory", "stride", "to", "type", "unflatten", "zero_"),
-    *("synchronize", "rank", "compare_set", "multi_get", "wait", "dim", "modules", "named_modules", "named_parameters", "weight"),
-    *("cpu", "double"),
+    *("synchronize", "rank", "compare_set", "multi_get", "wait", "dim", "named_modules", "named_parameters", "weight"),
+    *("cpu", "double", "modules"),
     *("digest", "hexdigest", "labels", "inc", "set"),  # blake3 and Prometheus
     *("to_dict", "architectures", "_commit_hash", "resolved"),  # Hugging Face's, and optional if private
     *("page_table", "read_through", "files", "problem", "weights", "prepare_step"),  # kvtier's own, passed through vLLM
