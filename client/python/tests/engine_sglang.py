@@ -799,5 +799,4 @@ def test_pages_inside_a_run_are_found_on_a_peer(backend: Any, nodes: Nodes) -> N
     hashes = keys(6, seed=91)
     assert all(writer.batch_set_v1(hashes, indices(list(range(6)))))
 
-    info = types.SimpleNamespace(prefix_keys=hashes[:2])
-    eventually("the hits", lambda: reader.batch_exists(hashes[2:4] + keys(1, seed=92), info) == 2)
+    eventually("the hits", lambda: reader.batch_exists(hashes[2:4] + keys(1, seed=92)) == 2)

@@ -1716,12 +1716,9 @@ type LookupRequest struct {
 	// How the caller will fetch. With SET, stored blocks after the first gap do not count as misses.
 	Mode FetchMode `protobuf:"varint,5,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Leave the call out of the hit rate, because it serves no prompt or repeats another one.
-	Uncounted bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
-	// Hashes of up to 31 blocks just before the first one, 32 bytes each. The node ignores them,
-	// because it finds a block by its hash alone.
-	PrecedingHashes []byte `protobuf:"bytes,7,opt,name=preceding_hashes,json=precedingHashes,proto3" json:"preceding_hashes,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	Uncounted     bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LookupRequest) Reset() {
@@ -1794,13 +1791,6 @@ func (x *LookupRequest) GetUncounted() bool {
 		return x.Uncounted
 	}
 	return false
-}
-
-func (x *LookupRequest) GetPrecedingHashes() []byte {
-	if x != nil {
-		return x.PrecedingHashes
-	}
-	return nil
 }
 
 // LookupResponse is the response of Lookup.
@@ -4872,7 +4862,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12#\n" +
 	"\rsibling_sizes\x18\x02 \x03(\rR\fsiblingSizes\x12+\n" +
-	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\x83\x02\n" +
+	"\x11namespace_version\x18\x03 \x01(\x04R\x10namespaceVersion\"\xd8\x01\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -4880,8 +4870,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vfirst_block\x18\x04 \x01(\rR\n" +
 	"firstBlock\x12(\n" +
 	"\x04mode\x18\x05 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1c\n" +
-	"\tuncounted\x18\x06 \x01(\bR\tuncounted\x12)\n" +
-	"\x10preceding_hashes\x18\a \x01(\fR\x0fprecedingHashes\"p\n" +
+	"\tuncounted\x18\x06 \x01(\bR\tuncounted\"p\n" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +

@@ -26,6 +26,10 @@ const (
 
 	readBufferBytes = 512 << 10
 	maxPutAttempts  = 8
+
+	// abandonedAfter is how long a directory must have been empty before a listing removes it. A younger
+	// one is probably about to receive an upload.
+	abandonedAfter = time.Minute
 )
 
 var readBuffers = sync.Pool{New: func() any { return new([readBufferBytes]byte) }}
@@ -220,6 +224,19 @@ func (d *directory) removeEmptyParents(name string) {
 	}
 }
 
+// removeIfAbandoned removes an empty directory that a crash during Put or Delete has left. Every listing
+// would otherwise open it.
+func (d *directory) removeIfAbandoned(name string) {
+	_ = d.inParent(name, false /* create */, func(dir *os.File, base string) error {
+		var st unix.Stat_t
+		err := unix.Fstatat(int(dir.Fd()), base, &st, unix.AT_SYMLINK_NOFOLLOW)
+		if err != nil || time.Since(time.Unix(st.Mtim.Unix())) < abandonedAfter {
+			return err
+		}
+		return unix.Unlinkat(int(dir.Fd()), base, unix.AT_REMOVEDIR)
+	})
+}
+
 func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) error {
 	for pending := []string{dir}; len(pending) > 0; pending = pending[1:] {
 		var objects []Object
@@ -227,6 +244,11 @@ func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) e
 		next := pending[0]
 		err := d.detach(ctx, func() (err error) {
 			objects, subdirs, err = d.readDir(next)
+
+			// A listing of the root may be of a prefix that belongs to someone else.
+			if isEmpty := err == nil && len(objects)+len(subdirs) == 0; isEmpty && dir != "" && next != dir {
+				d.removeIfAbandoned(path.Clean(next))
+			}
 			return err
 		})
 		if errors.Is(err, paging.ErrNotFound) {

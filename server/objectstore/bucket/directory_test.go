@@ -3,8 +3,10 @@ package bucket
 import (
 	"errors"
 	"os"
+	"path/filepath"
 	"sync"
 	"testing"
+	"time"
 )
 
 // Deleting the last object of a directory removes that, perhaps while another call has it open.
@@ -63,5 +65,32 @@ func TestDeleteLeavesNoEmptyDirectories(t *testing.T) {
 	writers.Wait()
 	if entries, err := os.ReadDir(root); len(entries) > 0 || err != nil {
 		t.Errorf("got %v, %v; want an empty directory", entries, err)
+	}
+}
+
+func TestListRemovesAbandonedDirectories(t *testing.T) {
+	for name, c := range map[string]struct {
+		listed  string
+		age     time.Duration
+		remains bool
+	}{
+		"left by a crash":         {"packs/", 2 * abandonedAfter, false},
+		"awaiting an upload":      {"packs/", 0, true},
+		"in an unverified prefix": {"", 2 * abandonedAfter, true},
+	} {
+		root := t.TempDir()
+		empty := filepath.Join(root, "packs/generation/pack")
+		modified := time.Now().Add(-c.age)
+		b, err := Open("file://" + root)
+		if err := errors.Join(err, os.MkdirAll(empty, 0o700), os.Chtimes(empty, modified, modified)); err != nil {
+			t.Fatal(err)
+		}
+
+		if err := b.List(t.Context(), c.listed, func(Object) bool { return true }); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := os.Stat(empty); (err == nil) != c.remains {
+			t.Errorf("%s: got %v, want remains=%v", name, err, c.remains)
+		}
 	}
 }

@@ -519,7 +519,6 @@ class Client:
         mode: Mode = Mode.PREFIX,
         counted: bool = True,
         ask_node: bool = False,
-        preceding: Hashes = b"",
     ) -> Prefix:
         """Report which blocks are cached, without loading or pinning them.
 
@@ -536,9 +535,6 @@ class Client:
             counted: Count the misses in the node's hit rate. Pass False if the lookup is not for an
                 inference request, or if another rank makes the same lookup.
             ask_node: Make an RPC even if the presence index has an answer.
-            preceding: The hashes just before `hashes`, for a caller that cannot pass the whole chain.
-                An object store lists blocks by run, so the first ones may miss there without the last 31.
-                It is ignored if first_block is set.
 
         Returns:
             The usable prefix length and the tier of each block, both from first_block on.
@@ -559,16 +555,12 @@ class Client:
             "mode": enum_value(mode),
             "uncounted": not counted,
         }
-        earlier = _pack_preceding(hashes, first_block)
-        if preceding and not first_block:
-            earlier = pack_hashes(preceding)[(1 - RUN_BLOCKS) * BLOCK_HASH_BYTES :]
         if not ask_node:
             report = counted or mode is not Mode.SET  # the node records nothing for a mere existence check
-            found = self._lookup_in_index(ns, request, earlier, parts, report, prefix_only=False, is_chain=False)
+            found = self._lookup_in_index(ns, request, b"", parts, report, prefix_only=False, is_chain=False)
             if found is not None:
                 return found
 
-        request["preceding_hashes"] = earlier
         conn = self._connection()
         response: pb.LookupResponse = conn.unary(
             conn.pages.Lookup, pb.LookupRequest(**request), "lookup", call_timeout or self.timeouts.call

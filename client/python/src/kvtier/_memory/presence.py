@@ -118,8 +118,8 @@ class PresenceTable:
     ) -> tuple[int, bytes] | None:
         """Return the usable prefix and each block's tier, or None if only the node can tell.
 
-        hashes start at chain position first, and preceding holds the earlier hashes of that block's
-        run. Without is_chain, they may be any blocks in any order. With prefix_only, which needs
+        hashes start at chain position first. With is_chain, preceding holds the earlier hashes of that
+        block's run. Without it, hashes may be any blocks in any order. With prefix_only, which needs
         is_chain, tiers beyond the prefix may be NONE.
         """
         version, peers = self._header[_VERSION], self._header[_PEERS]

@@ -25,7 +25,6 @@ from kvtier._integration.compat import SGLANG_STORAGE
 from kvtier._integration.logs import log_failure
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
-from kvtier._memory.presence import RUN_BLOCKS
 from kvtier.errors import InvalidError
 from kvtier.sglang import callers, weights
 from kvtier.sglang.keys import clear, hash_keys, identify, track_flushes
@@ -52,10 +51,10 @@ _SGLANG_KEY_PREFIXES = ("hicache_", "prefetch_")
 T = TypeVar("T")
 
 
-def _preceding(extra_info: Any, count: int) -> bytes:
-    """Return the last hashes before a batch. SGLang names them only with hicache_storage_pass_prefix_keys."""
+def _parent(extra_info: Any) -> bytes:
+    """Return the hash before a batch. SGLang names it only with hicache_storage_pass_prefix_keys."""
     prefix = getattr(extra_info, "prefix_keys", None)
-    return hash_keys(prefix[-count:]) if prefix else b""
+    return hash_keys(prefix[-1:]) if prefix else b""
 
 
 class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
@@ -147,21 +146,17 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         """Return the number of leading keys that are stored."""
-        return leading_hits(self._lookup(KV, keys, extra_info))
+        return leading_hits(self._lookup(KV, keys))
 
-    def _lookup(self, name: str, keys: list[str], extra_info: Any) -> list[bool]:
+    def _lookup(self, name: str, keys: list[str]) -> list[bool]:
         if not keys:
             return []
 
         def lookup() -> list[bool]:
             if self._pool(name).logical:
                 return [True] * len(keys)
-            found = self._client.lookup(
-                self._namespace(name),
-                hash_keys(keys),
-                counted=self._counts_toward_hit_rate(name),
-                preceding=_preceding(extra_info, RUN_BLOCKS),
-            )
+            counted = self._counts_toward_hit_rate(name)
+            found = self._client.lookup(self._namespace(name), hash_keys(keys), counted=counted)
             return [tier is not Tier.NONE for tier in found.tiers]
 
         return self._errors_as_miss("lookup", lookup, [False] * len(keys))
@@ -175,7 +170,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         return self._load(KV, keys, host_indices)
 
     def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
-        return self._store(KV, keys, host_indices, _preceding(extra_info, 1))
+        return self._store(KV, keys, host_indices, _parent(extra_info))
 
     def _load(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
         """Load pages into a pool and return each key's success. Errors become misses."""
@@ -214,7 +209,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             if policy not in _POLICIES:
                 continue  # SGLang does not rely on a pool that is left out of the result
             trailing = max(1, len(transfer.keys or ())) if policy == "trailing_pages" else 0
-            lengths = restorable_lengths(self._lookup(str(transfer.name), keys[:kv_hit_pages], extra_info), trailing)
+            lengths = restorable_lengths(self._lookup(str(transfer.name), keys[:kv_hit_pages]), trailing)
             if lengths:
                 hits[transfer.name] = lengths[-1]
             restorable.intersection_update(lengths)

@@ -276,22 +276,20 @@ class RegisterNamespaceResponse(_message.Message):
     def __init__(self, namespace_id: _Optional[bytes] = ..., sibling_sizes: _Optional[_Iterable[int]] = ..., namespace_version: _Optional[int] = ...) -> None: ...
 
 class LookupRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "first_block", "mode", "uncounted", "preceding_hashes")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "first_block", "mode", "uncounted")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
-    PRECEDING_HASHES_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     parts: _containers.RepeatedScalarFieldContainer[int]
     first_block: int
     mode: FetchMode
     uncounted: bool
-    preceding_hashes: bytes
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., first_block: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., uncounted: bool = ..., preceding_hashes: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., first_block: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., uncounted: bool = ...) -> None: ...
 
 class LookupResponse(_message.Message):
     __slots__ = ("usable_blocks", "usable_tokens", "tiers")

@@ -14,12 +14,11 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import itertools
 import os
 import queue
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from functools import partial
@@ -33,7 +32,6 @@ from vllm.v1.kv_offload.tiering import base
 from kvtier._integration.logs import log_failure, use_vllm_logger
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
-from kvtier._memory.presence import RUN_BLOCKS
 from kvtier._util.threads import start_pool
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.hostrows import HostRows, find_mapping_fd
@@ -101,28 +99,6 @@ class _Lookup:
     found: bool | None = None
 
 
-def _in_chain_order(keys: list[Any], requests: list[list[Any]]) -> Iterator[tuple[list[Any], list[Any]]]:
-    """Split keys into pieces of the requests' chains, and yield each after the keys that precede it.
-
-    An object store's chunks are found only in that order. vLLM skips the chunks that it has, and scans
-    sliding windows backwards.
-    """
-    remaining, group_of = dict.fromkeys(keys), offload.get_offload_group_idx
-    for request in requests:
-        for _, group in itertools.groupby(sorted(request, key=group_of), group_of):
-            earlier: list[Any] = []
-            for is_wanted, consecutive in itertools.groupby(group, remaining.__contains__):
-                piece = list(consecutive)
-                if is_wanted:
-                    yield earlier[-RUN_BLOCKS:], piece
-                earlier += piece
-        for key in request:
-            remaining.pop(key, None)
-
-    if remaining:
-        yield [], list(remaining)
-
-
 class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
     """Implements SecondaryTierManager. Created by vLLM in the scheduler process."""
 
@@ -182,7 +158,6 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._request_keys: dict[str, set[Any]] = {}
         self._began_after: dict[str, int] = {}  # by request; see Client.latest_purge
         self._queued_lookups: list[tuple[Any, int, bytes]] = []  # key, sequence and salt
-        self._queued_requests: dict[str, Any] = {}  # the contexts of their requests, by ID
         self._batches_in_flight = self._last_sequence = 0
         self._jobs: dict[int, tuple[Any, Future[Any]]] = {}
         spec_events = getattr(offloading_spec, "kv_events_config", None)
@@ -216,7 +191,6 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             self._last_sequence += 1
             lookup = self._lookups[key] = _Lookup(self._last_sequence, lookup.requests if lookup is not None else set())
             self._queued_lookups.append((key, lookup.sequence, self._salts.get(req_context.req_id)))
-            self._queued_requests[req_context.req_id] = req_context
 
         lookup.requests.add(req_context.req_id)
         self._request_keys.setdefault(req_context.req_id, set()).add(key)
@@ -227,25 +201,23 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
     def on_schedule_end(self, context: Any) -> None:
         self._collect_lookups()
         batch = [lookup for lookup in self._queued_lookups if self._is_current(*lookup[:2])]
-        requests = [compat.offload_keys(request) for request in self._queued_requests.values()]
-        self._queued_lookups, self._queued_requests = [], {}
+        self._queued_lookups = []
         if batch:
             self._batches_in_flight += 1
-            self._lookup_thread.submit(self._lookup_batch, batch, requests)
+            self._lookup_thread.submit(self._lookup_batch, batch)
 
     def _is_current(self, key: Any, sequence: int) -> bool:
         """Return whether a lookup is still wanted and has not been replaced by a newer one."""
         lookup = self._lookups.get(key)
         return lookup is not None and lookup.sequence == sequence
 
-    def _lookup_batch(self, batch: list[tuple[Any, int, bytes]], requests: list[list[Any]]) -> None:
+    def _lookup_batch(self, batch: list[tuple[Any, int, bytes]]) -> None:
         found: set[Any] = set()
         try:
             for salt in {salt for _, _, salt in batch}:
-                for earlier, keys in _in_chain_order([key for key, _, other in batch if other == salt], requests):
-                    hashes, preceding = salted_hashes(keys, salt), salted_hashes(earlier, salt)
-                    tiers = self._client.lookup(self._namespace(), hashes, mode=Mode.SET, preceding=preceding).tiers
-                    found.update(key for key, tier in zip(keys, tiers, strict=True) if tier is not Tier.NONE)
+                keys = [key for key, _, other in batch if other == salt]
+                tiers = self._client.lookup(self._namespace(), salted_hashes(keys, salt), mode=Mode.SET).tiers
+                found.update(key for key, tier in zip(keys, tiers, strict=True) if tier is not Tier.NONE)
         except Exception as e:  # always deliver a result, because requests wait for it
             log_failure("lookup", e)
         self._lookup_results.put([(key, sequence, key in found) for key, sequence, _ in batch])
