@@ -112,7 +112,7 @@ linters:
             - "$all"
             - "!$test"
             - "!${base-path}/bench/**"
-            - "!${base-path}/cmd/kvtier/internal/benchcmd/**"
+            - "!${base-path}/cmd/internal/benchcmd/**"
           deny:
             - pkg: github.com/kvtier/kvtier/bench
               desc: only the bench commands import benchmarks

@@ -8,13 +8,20 @@ before:
     - python3 -m pip wheel -q --disable-pip-version-check --no-deps -w bin/wheels ./client/python
 
 builds:
-  - main: ./cmd/kvtier
+  - &build
+    id: kvtier
+    binary: kvtier
+    main: ./cmd/kvtier
     env: [CGO_ENABLED=0]
     goos: [linux]
     goarch: [amd64, arm64]
     flags: [-trimpath]
     ldflags: ["-s -w -X main.version={{ .Version }}"]
     mod_timestamp: "{{ .CommitTimestamp }}"
+  - <<: *build
+    id: kvtier-bench
+    binary: kvtier-bench
+    main: ./cmd/kvtier-bench
 
 archives:
   - files: [LICENSE, README.md, CHANGELOG.md, SECURITY.md, deploy/kvtier.service]

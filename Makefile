@@ -42,8 +42,8 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
 # --- Build and run
 
-build: ## Build bin/kvtier, which loads the CUDA driver at run time if there is one
-	$(GO) build -ldflags '$(LDFLAGS)' -o bin/kvtier ./cmd/kvtier
+build: ## Build bin/kvtier, which loads the CUDA driver at run time if there is one, and bin/kvtier-bench
+	$(GO) build -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvtier ./cmd/kvtier-bench
 
 static: ## Build bin/kvtier-static, a static binary without CUDA or RDMA support
 	$(GO) build -tags nocuda -ldflags '$(LDFLAGS)' -o bin/kvtier-static ./cmd/kvtier
@@ -61,11 +61,11 @@ demo-migration: build $(ENGINES)/ready $(NGINX) ## Drain a node mid-conversation
 demo-failover: build $(ENGINES)/ready ## Kill a vLLM server and its node mid-reply, and continue on another
 	$(ENGINE_PYTHON) examples/failover_demo.py --kvtier bin/kvtier
 
-bench: build ## Run the single-node benchmarks ("kvtier bench --help" lists the others)
-	bin/kvtier bench local
-	bin/kvtier bench commit
-	bin/kvtier bench nvme
-	bin/kvtier bench index
+bench: build ## Run the single-node benchmarks ("kvtier-bench --help" lists the others)
+	bin/kvtier-bench local
+	bin/kvtier-bench commit
+	bin/kvtier-bench nvme
+	bin/kvtier-bench index
 
 # These targets write JSON to RESULTS. To publish a run, set it to docs/benchmarks and run bench-plots.
 RESULTS    ?= bin/results
@@ -153,7 +153,7 @@ FAILPOINT_FLAGS := -tags e2e,failpoint -overlay bin/failpoints/overlay.json
 
 test-failpoints:
 	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
-	$(GO) build $(FAILPOINT_FLAGS) -o bin/failpoints/kvtier ./cmd/kvtier
+	$(GO) build $(FAILPOINT_FLAGS) -o bin/failpoints/ ./cmd/kvtier ./cmd/kvtier-bench
 	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -run Failpoint $(TESTFLAGS) \
 		$$(find ./bench ./server ./tier -name failpoint_test.go -printf '%h\n')
 

@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// CommitConfig configures "bench commit".
+// CommitConfig configures "kvtier-bench commit".
 type CommitConfig struct {
 	PageBytes  int64
 	BatchBytes int64 // bytes per commit
@@ -220,7 +220,7 @@ func (b *commitBench) runBaseline(round int) {
 	b.baselineBytes += int64(b.pages) * b.cfg.PageBytes
 }
 
-// CommitReport is the result of "bench commit".
+// CommitReport is the result of "kvtier-bench commit".
 type CommitReport struct {
 	PageBytes                    int64            `json:"page_bytes"`
 	BatchPages                   int              `json:"batch_pages"`

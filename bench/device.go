@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/internal/units"
 )
 
-// DeviceConfig configures "bench device".
+// DeviceConfig configures Device.
 type DeviceConfig struct {
 	// Device is the device to measure. The caller closes it.
 	Device gpu.Device
@@ -42,7 +42,7 @@ type DeviceCopies struct {
 	WrongPages                  int64   `json:"wrong_pages"` // after a round trip
 }
 
-// DeviceReport is the result of "bench device".
+// DeviceReport is the result of Device.
 type DeviceReport struct {
 	Driver     string         `json:"driver"`
 	Device     string         `json:"device"`

@@ -22,7 +22,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// DirectoryConfig configures "bench directory".
+// DirectoryConfig configures "kvtier-bench directory".
 type DirectoryConfig struct {
 	Claims             int64 // claims to preload
 	ExtraClaims        int64 // claims added to measure throughput, then released
@@ -30,10 +30,11 @@ type DirectoryConfig struct {
 	Failovers          int   // number of leader kills
 	FullBudget         int64 // claim budget of the stage that overfills the directory
 	// ApplyTimeout limits the wait for all nodes to apply the claims. The default is 30 s.
-	ApplyTimeout time.Duration
-	Program      string // kvtier binary; defaults to the current executable
-	TempDir      string
-	Progress     report.Progress
+	ApplyTimeout   time.Duration
+	Program        string // kvtier binary
+	ReplicaProgram string // kvtier-bench binary; defaults to the current executable
+	TempDir        string
+	Progress       report.Progress
 }
 
 // DirectoryNodes is the number of Raft replicas in the directory benchmark.
@@ -124,11 +125,11 @@ func (b *directoryRun) launch(i int) error {
 		proc.incarnation = old.incarnation + 1
 	}
 
-	program := b.cfg.Program
+	program := b.cfg.ReplicaProgram
 	if program == "" {
 		var err error
 		if program, err = os.Executable(); err != nil {
-			return fmt.Errorf("locate the kvtier binary: %w", err)
+			return fmt.Errorf("locate the kvtier-bench binary: %w", err)
 		}
 	}
 
@@ -143,7 +144,7 @@ func (b *directoryRun) launch(i int) error {
 		return err
 	}
 
-	proc.cmd = exec.Command(program, "bench", "directory-replica",
+	proc.cmd = exec.Command(program, "directory-replica",
 		"--node", strconv.Itoa(i+1),
 		"--dir", filepath.Join(dir, "raft"),
 		"--incarnation", strconv.Itoa(proc.incarnation),
@@ -604,7 +605,7 @@ func (b *directoryRun) restart(ctx context.Context, i int) error {
 	return errors.Join(err, b.awaitVoters(ctx))
 }
 
-// DirectoryReport is the result of "bench directory".
+// DirectoryReport is the result of "kvtier-bench directory".
 type DirectoryReport struct {
 	PreloadedClaims int64            `json:"preloaded"` // claims
 	PreloadSeconds  float64          `json:"preload_s"`

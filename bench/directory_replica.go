@@ -32,7 +32,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
-// ReplicaConfig configures one replica process of "bench directory".
+// ReplicaConfig configures one replica process of "kvtier-bench directory".
 type ReplicaConfig struct {
 	Node        int    // 1, 2, 3
 	Dir         string // Raft log directory, preserved across restarts
@@ -94,7 +94,7 @@ func claimKey(node int, i int64) (k ids.BlockKey) {
 // replicaID returns the node ID of a replica. Its first byte is the node number.
 func replicaID(node int) ids.NodeID { return ids.NodeID{0: byte(node), 15: 0xbe} }
 
-// replica is a child process of "bench directory". It runs the production directory, claimer and
+// replica is a child process of "kvtier-bench directory". It runs the production directory, claimer and
 // peer transport without the rest of a node, and executes the parent's replicaRequests.
 //
 // A claim is a directory record stating that a node holds a block. A replica stores no blocks: it

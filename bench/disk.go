@@ -152,7 +152,7 @@ func (b *diskBench) readRaw(size int) error {
 	})
 }
 
-// DiskReport is the result of "bench disk". Rates are medians over rounds.
+// DiskReport is the result of "kvtier-bench disk". Rates are medians over rounds.
 type DiskReport struct {
 	PageBytes          int64   `json:"page_bytes"`
 	Bytes              int64   `json:"bytes"` // data set size

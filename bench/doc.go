@@ -1,4 +1,4 @@
-// Package bench implements the benchmarks behind "kvtier bench".
+// Package bench implements the benchmarks behind "kvtier-bench".
 //
 // Every benchmark follows three rules. Page contents derive from the page's identity, so the reader
 // detects any mix-up. Hits count only after the client has verified them. A measurement alternates

@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/internal/units"
 )
 
-// This file is "bench remote" between two machines, each of which runs one node of a temporary cluster.
+// This file is "kvtier-bench remote" between two machines, each of which runs one node of a temporary cluster.
 
 // ServeRemote starts a node at the IP address host, stores the data set and calls ready with the node's
 // peer address. It serves the pages until ctx ends.
@@ -75,7 +75,32 @@ func withHostNode(
 	return run(b)
 }
 
-// HostsReport is the result of "bench remote" between two machines.
+// medianRate fetches the data set once to warm up, and then once per round.
+func (b *transferBench) medianRate(ctx context.Context, step func()) (float64, error) {
+	rates := make([]float64, b.cfg.Rounds+1)
+	for round := range rates {
+		var err error
+		if rates[round], err = b.fetchRate(ctx); err != nil {
+			return 0, err
+		}
+		step()
+	}
+	return report.Median(rates[1:]), nil
+}
+
+// fetchRate fetches the data set once and returns the bytes per second. A wrong page is an error.
+func (b *transferBench) fetchRate(ctx context.Context) (float64, error) {
+	b.elapsed = 0
+	if err := b.fetch(ctx); err != nil {
+		return 0, err
+	}
+	if b.wrongPages > 0 {
+		return 0, fmt.Errorf("%d wrong pages", b.wrongPages)
+	}
+	return float64(len(b.hashes)) * float64(b.cfg.PageBytes) / b.elapsed.Seconds(), nil
+}
+
+// HostsReport is the result of "kvtier-bench remote" between two machines.
 type HostsReport struct {
 	PageBytes      int64   `json:"page_bytes"`
 	Bytes          int64   `json:"bytes"` // per round

@@ -18,7 +18,7 @@ import (
 	"github.com/kvtier/kvtier/tier/ram"
 )
 
-// IndexConfig configures "bench index".
+// IndexConfig configures "kvtier-bench index".
 type IndexConfig struct {
 	Pages    int
 	TempDir  string
@@ -210,7 +210,7 @@ func heapBytes() int64 {
 	return int64(m.HeapAlloc)
 }
 
-// IndexReport is the result of "bench index".
+// IndexReport is the result of "kvtier-bench index".
 type IndexReport struct {
 	Pages        int64   `json:"pages"`
 	BytesPerPage float64 `json:"bytes_per_page"` // heap for indexes and eviction policies

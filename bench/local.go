@@ -17,7 +17,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// LocalConfig configures "bench local".
+// LocalConfig configures "kvtier-bench local".
 type LocalConfig struct {
 	PageBytes int64
 	Chains    int // number of resident 64-block chains
@@ -382,7 +382,7 @@ func (l *localBench) measureCopies(
 	return latency.Quantiles(), nil
 }
 
-// LocalReport is the result of "bench local".
+// LocalReport is the result of "kvtier-bench local".
 type LocalReport struct {
 	PageBytes      int64             `json:"page_bytes"`
 	ResidentBlocks int               `json:"resident_blocks"`

@@ -20,7 +20,7 @@ import (
 	"github.com/kvtier/kvtier/server/node/config"
 )
 
-// MigrateConfig configures "bench migrate".
+// MigrateConfig configures "kvtier-bench migrate".
 type MigrateConfig struct {
 	PageBytes         int64
 	Bytes             int64 // size of the session used to measure throughput
@@ -597,7 +597,7 @@ func (w *sessionWriter) verify(ctx context.Context) error {
 	return errors.Join(w.bench.dropBlocks(ctx, 0, w.hashes), w.bench.dropBlocks(ctx, 1, w.hashes))
 }
 
-// MigrateReport is the result of "bench migrate".
+// MigrateReport is the result of "kvtier-bench migrate".
 type MigrateReport struct {
 	PageBytes       int64   `json:"page_bytes"`
 	Bytes           int64   `json:"bytes"` // size of the large session

@@ -20,7 +20,7 @@ import (
 	"github.com/kvtier/kvtier/tier/nvme"
 )
 
-// NVMeConfig configures "bench nvme".
+// NVMeConfig configures "kvtier-bench nvme".
 type NVMeConfig struct {
 	Bytes    int64 // data set size; a multiple of 64 MiB
 	Rounds   int
@@ -470,7 +470,7 @@ func measureRate(bytes int, do func() error) (float64, error) {
 	return float64(bytes) / time.Since(start).Seconds(), err
 }
 
-// NVMeReport is the result of "bench nvme".
+// NVMeReport is the result of "kvtier-bench nvme".
 type NVMeReport struct {
 	PageBytes                int64            `json:"page_bytes"`
 	Bytes                    int64            `json:"bytes"` // data set size

@@ -8,7 +8,7 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// PolicyConfig configures "bench policy".
+// PolicyConfig configures "kvtier-bench policy".
 type PolicyConfig struct {
 	Trace       string // as for OpenTrace
 	Seed        uint64 // of a generated workload
@@ -47,7 +47,7 @@ func Policy(cfg PolicyConfig, warnings io.Writer) (*PolicyReport, error) {
 	}, nil
 }
 
-// PolicyReport is the result of "bench policy".
+// PolicyReport is the result of "kvtier-bench policy".
 type PolicyReport struct {
 	Trace        string  `json:"trace"`
 	Policy       string  `json:"policy"`

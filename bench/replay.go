@@ -17,7 +17,7 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// ReplayConfig configures "bench replay".
+// ReplayConfig configures "kvtier-bench replay".
 type ReplayConfig struct {
 	Trace *Trace
 	// Requests is the number of requests to replay. Zero means all.

@@ -31,7 +31,7 @@ type BytesByPath struct {
 	NVMeRead   int64 `json:"nvme_read"`   // read from disk to serve requests
 }
 
-// ReplayReport is the result of "bench replay".
+// ReplayReport is the result of "kvtier-bench replay".
 type ReplayReport struct {
 	Trace               string           `json:"trace"`
 	Requests            int64            `json:"requests"`

@@ -2,7 +2,6 @@ package bench_test
 
 import (
 	"encoding/json"
-	"errors"
 	"flag"
 	"os"
 	"path/filepath"
@@ -35,12 +34,10 @@ func sampleReports() map[string]report.Report {
 		"disk":      &bench.DiskReport{},
 		"commit":    &bench.CommitReport{},
 		"index":     &bench.IndexReport{},
-		"crash":     &bench.CrashReport{FirstErrors: []string{"x"}},
 		"directory": &bench.DirectoryReport{},
 		"device":    &bench.DeviceReport{Copies: []bench.DeviceCopies{{PageBytes: 4096}}},
 		"transfer":  &bench.TransferReport{},
 		"migrate":   &bench.MigrateReport{},
-		"drain":     &bench.DrainReport{},
 	}
 }
 
@@ -110,7 +107,6 @@ func TestDocumentedKeys(t *testing.T) {
 		"index":   "pages bytes_per_page load_s",
 		"device":  "driver device copies",
 		"migrate": "bytes seconds copy_seconds ratio_to_copy pause_ms bytes_sent bytes_lacking wrong_pages",
-		"drain":   "bytes failed_fetches hit_rate_drop bandwidth bandwidth_limit",
 		"demo-nodes": "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit " +
 			"recovered_pages fetch_us seconds remote_hit_blocks hit_without_directory recovery_ms",
 		"demo": "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit " +
@@ -187,22 +183,16 @@ func TestReplayReportErr(t *testing.T) {
 	}
 }
 
-func TestMigrateAndDrainReportErr(t *testing.T) {
+func TestMigrateReportErr(t *testing.T) {
 	migration := bench.MigrateReport{BytesSent: 105, BytesMissing: 100, PauseMS: 500, RatioToCopy: 3}
-	drain := bench.DrainReport{Fetches: 100, Bandwidth: 100 << 20, BandwidthLimit: 100 << 20}
-	if err := errors.Join(migration.Err(), drain.Err()); err != nil {
+	if err := migration.Err(); err != nil {
 		t.Fatalf("slow but correct runs must pass: %v", err)
 	}
 
 	for want, r := range map[string]report.Report{
-		"3 wrong pages":                   &bench.MigrateReport{WrongPages: 3},
-		"2 blocks were missing":           &bench.MigrateReport{AbsentBlocks: 2},
-		"106 bytes sent for 100":          &bench.MigrateReport{BytesSent: 106, BytesMissing: 100},
-		"1 of 100 fetches failed":         &bench.DrainReport{Fetches: 100, FailedFetches: 1},
-		"4 lost blocks and 0 wrong pages": &bench.DrainReport{LostBlocks: 4},
-		"0 lost blocks and 5 wrong pages": &bench.DrainReport{WrongPages: 5},
-		"more than 1.05 times the limit":  &bench.DrainReport{Bandwidth: 106, BandwidthLimit: 100},
-		"less than half of the limit":     &bench.DrainReport{Bandwidth: 49, BandwidthLimit: 100},
+		"3 wrong pages":          &bench.MigrateReport{WrongPages: 3},
+		"2 blocks were missing":  &bench.MigrateReport{AbsentBlocks: 2},
+		"106 bytes sent for 100": &bench.MigrateReport{BytesSent: 106, BytesMissing: 100},
 	} {
 		if err := r.Err(); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("Err() = %v, want an error containing %q", err, want)

@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// SimulateConfig configures "bench replay --simulate".
+// SimulateConfig configures "kvtier-bench replay --simulate".
 type SimulateConfig struct {
 	Trace       *Trace
 	Policy      string
@@ -76,7 +76,7 @@ func leastLoaded(holders []int, load []int64) int {
 	return holders[best]
 }
 
-// SimulateReport is the result of "bench replay --simulate". Capacity is per node. MaxHitRate assumes
+// SimulateReport is the result of "kvtier-bench replay --simulate". Capacity is per node. MaxHitRate assumes
 // a single cache with the combined capacity.
 type SimulateReport struct {
 	PolicyReport

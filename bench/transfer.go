@@ -24,7 +24,7 @@ import (
 	"github.com/kvtier/kvtier/server/node/config"
 )
 
-// TransferConfig configures "bench remote", "bench links", "bench stream" and "bench disk".
+// TransferConfig configures the benchmarks remote, stream and disk.
 type TransferConfig struct {
 	PageBytes int64
 	Bytes     int64 // bytes per round
@@ -182,7 +182,6 @@ type transferBench struct {
 	tcpCopy       *baseline.TCPCopy
 	link          *harness.SlowLink // nil for loopback
 	pairArgs      []string          // further arguments for the nodes of openPair
-	onFill        func(bytes int64) // optional progress callback for fill
 
 	elapsed, baselineElapsed, cpu, baselineCPU time.Duration // current round
 
@@ -310,9 +309,6 @@ func (b *transferBench) fill(ctx context.Context) error {
 		client.CommitOptions{Durable: b.durable},
 		func(row, part int, dst []byte) error {
 			b.content.Fill(dst, b.pageID(b.hashes[row], part))
-			if b.onFill != nil {
-				b.onFill(int64(row) * b.cfg.PageBytes)
-			}
 			return nil
 		},
 	)
@@ -550,7 +546,7 @@ func (b *transferBench) verifyAndRelease(ctx context.Context, lease *client.Leas
 	return lease.Release(ctx)
 }
 
-// TransferReport is the result of "bench remote" and "bench stream". Rates and ratios are medians
+// TransferReport is the result of "kvtier-bench remote" and "kvtier-bench stream". Rates and ratios are medians
 // over rounds. CPU time includes both sender and receiver.
 type TransferReport struct {
 	PageBytes                 int64   `json:"page_bytes"`

@@ -41,7 +41,7 @@ func OpenInput(name string) (Input, error) {
 	total := len(trace.Requests)
 	n := requestsThatFit(trace.Requests)
 	if n == 0 {
-		return Input{}, fmt.Errorf("trace %s: the first prompt exceeds the demo's %d blocks; use kvtier bench replay",
+		return Input{}, fmt.Errorf("trace %s: the first prompt exceeds the demo's %d blocks; use kvtier-bench replay",
 			name, demoMaxBlocks)
 	}
 	if name == bench.AgentWorkload || name == bench.ChatWorkload {

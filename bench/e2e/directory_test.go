@@ -8,7 +8,7 @@ import (
 	"github.com/kvtier/kvtier/bench"
 )
 
-// A small run of "bench directory" finds no wrong claims and takes every measurement.
+// A small run of "kvtier-bench directory" finds no wrong claims and takes every measurement.
 func TestDirectoryWorkload(t *testing.T) {
 	skipIfShort(t)
 	r, err := bench.Directory(
@@ -20,6 +20,7 @@ func TestDirectoryWorkload(t *testing.T) {
 			Failovers:          1,
 			FullBudget:         125,
 			Program:            daemonBinary(t),
+			ReplicaProgram:     benchBinary(t),
 			TempDir:            t.TempDir(),
 		},
 	)

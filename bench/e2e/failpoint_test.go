@@ -17,14 +17,18 @@ import (
 )
 
 // smallReplayArgs runs a scaled-down replay with 4 KiB pages.
-const smallReplayArgs = "bench replay -o json --block-bytes 4KiB --ram 4MiB --nvme 64MiB"
+const smallReplayArgs = "replay -o json --block-bytes 4KiB --ram 4MiB --nvme 64MiB"
 
-// runWithFailpoint runs a kvtier command with the given failpoints enabled, decodes its report and
+// runWithFailpoint runs a demo or a replay with the given failpoints enabled, decodes its report and
 // returns its exit code. KVTIER_BIN must be built with the overlay; see "make test-failpoints".
 func runWithFailpoint(t *testing.T, failpoints, args string, report any) int {
 	t.Helper()
 	argv := append(strings.Fields(args), "--temp-dir", clusterTempDir(t))
-	cmd := exec.CommandContext(t.Context(), daemonBinary(t), argv...)
+	program := daemonBinary(t)
+	if argv[0] == "replay" {
+		program = benchBinary(t)
+	}
+	cmd := exec.CommandContext(t.Context(), program, argv...)
 	cmd.Env = append(os.Environ(), "KVTIER_FAILPOINTS="+failpoints)
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout = &stdout
@@ -57,7 +61,7 @@ func TestFailpointsAreDetected(t *testing.T) {
 		{"skip-device-copy", "skip-device-copy", "demo -o json", wrongPages},
 		{"read-adjacent-slot in the cluster demo", "read-adjacent-slot", "demo --nodes 3 -o json", wrongPages},
 		{"reuse-leased-slot", "reuse-leased-slot",
-			"bench replay -o json --trace agent --requests 200 --block-bytes 4KiB --ram 2MiB --nvme 64MiB --clients 4",
+			"replay -o json --trace agent --requests 200 --block-bytes 4KiB --ram 2MiB --nvme 64MiB --clients 4",
 			func(r *bench.ReplayReport) int64 { return r.WrongPages + r.LeaseViolations }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -76,29 +80,32 @@ func TestFailpointsAreDetected(t *testing.T) {
 // The failpoint commits a page's index record before its data is written. That only causes damage
 // if a kill lands between the two, so run several rounds.
 func TestFailpointCommitBeforeWrite(t *testing.T) {
-	const crashArgs = "bench crash -o json --seed 1 --rounds "
-	countErrors := func(r *bench.CrashReport) int64 { return r.CorruptPages + r.WrongPages + r.LostDurableBlocks }
-	var r, control bench.CrashReport
-	code := runWithFailpoint(t, "commit-before-write", crashArgs+"10", &r)
-	if countErrors(&r) == 0 || code != 1 {
-		t.Errorf("%d errors, exit %d; want errors and exit 1\n%+v", countErrors(&r), code, r)
+	countErrors := func(rounds int) int64 {
+		c := runCrashRounds(t, 1 /* seed */, rounds)
+		return c.stats.CorruptPages.Load() + c.stats.WrongPages.Load() + c.lostDurableBlocks
 	}
-	if code := runWithFailpoint(t, "", crashArgs+"2", &control); code != 0 || countErrors(&control) != 0 {
-		t.Errorf("without the failpoint: %d errors, exit %d\n%+v", countErrors(&control), code, control)
+	if n := countErrors(2); n != 0 {
+		t.Errorf("%d errors without the failpoint", n)
+	}
+
+	t.Setenv("KVTIER_FAILPOINTS", "commit-before-write")
+	if countErrors(10) == 0 {
+		t.Error("no errors with the failpoint")
 	}
 }
 
-// The failpoint drops claim releases, and "bench directory" must report the claims that remain.
+// The failpoint drops claim releases, and "kvtier-bench directory" must report the claims that remain.
 func TestFailpointDropClaimReleases(t *testing.T) {
 	t.Setenv("KVTIER_FAILPOINTS", "drop-claim-releases")
 	r, err := bench.Directory(
 		t.Context(),
 		bench.DirectoryConfig{
-			Claims:       3000,
-			ExtraClaims:  600,
-			ApplyTimeout: 20 * time.Second,
-			Program:      daemonBinary(t),
-			TempDir:      t.TempDir(),
+			Claims:         3000,
+			ExtraClaims:    600,
+			ApplyTimeout:   20 * time.Second,
+			Program:        daemonBinary(t),
+			ReplicaProgram: benchBinary(t),
+			TempDir:        t.TempDir(),
 		},
 	)
 	if err != nil {

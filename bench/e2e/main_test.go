@@ -43,21 +43,26 @@ func daemonBinary(t *testing.T) string {
 	return path
 }
 
-var buildDaemon = sync.OnceValues(func() (path string, err error) {
+// benchBinary returns the kvtier-bench beside the daemon.
+func benchBinary(t *testing.T) string {
+	t.Helper()
+	return filepath.Join(filepath.Dir(daemonBinary(t)), "kvtier-bench")
+}
+
+var buildDaemon = sync.OnceValues(func() (_ string, err error) {
 	if buildDir, err = os.MkdirTemp("", "kvtier-test-"); err != nil {
 		return "", err
 	}
 
-	path = filepath.Join(buildDir, "kvtier")
-	args := []string{"build", "-o", path}
+	args := []string{"build", "-o", buildDir}
 	if raceEnabled {
 		args = append(args, "-race", "-tags", "pebblegozstd")
 	}
-	out, err := exec.Command("go", append(args, "github.com/kvtier/kvtier/cmd/kvtier")...).CombinedOutput()
+	out, err := exec.Command("go", append(args, "github.com/kvtier/kvtier/cmd/...")...).CombinedOutput()
 	if err != nil {
 		return "", fmt.Errorf("build kvtier: %w\n%s", err, out)
 	}
-	return path, nil
+	return filepath.Join(buildDir, "kvtier"), nil
 })
 
 func skipIfShort(t *testing.T) {

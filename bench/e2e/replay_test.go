@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/harness"
-	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -179,35 +178,6 @@ func TestStartDaemonErrors(t *testing.T) {
 	}
 }
 
-func TestCrashRounds(t *testing.T) {
-	t.Parallel()
-	seed := testutil.Seed(t)
-	rounds := testutil.Rounds(5, 1)
-	if !testing.Short() {
-		rounds = max(rounds, 20)
-	}
-
-	r, err := bench.Crash(
-		t.Context(),
-		bench.CrashConfig{
-			Rounds:  rounds,
-			Seed:    seed,
-			Node:    harness.NodeConfig{Program: daemonBinary(t)},
-			TempDir: t.TempDir(),
-		},
-	)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	if err := r.Err(); err != nil {
-		t.Errorf("%v\n%+v", err, r)
-	}
-	if r.DurableBlocks == 0 || r.RecoveredBlocks == 0 {
-		t.Errorf("no durable or recovered blocks: %+v", r)
-	}
-}
-
 func TestLocalIsZeroCopy(t *testing.T) {
 	r, err := bench.Local(
 		t.Context(),
@@ -227,24 +197,6 @@ func TestLocalIsZeroCopy(t *testing.T) {
 	measured := r.Fetch64US.P50 != 0 && r.EmptyCallUS.P50 != 0 && r.Ratio != 0
 	if err := r.Err(); err != nil || !measured {
 		t.Errorf("got error %v and report %+v, want no error and nonzero measurements", err, r)
-	}
-}
-
-func TestPressureBenchmark(t *testing.T) {
-	if testing.Short() {
-		t.Skip("starts four daemons")
-	}
-
-	node := harness.NodeConfig{Program: daemonBinary(t)}
-	r, err := bench.Pressure(
-		t.Context(),
-		bench.PressureConfig{PromptBytes: 64 << 20, Rounds: 1, Node: node, TempDir: t.TempDir()},
-	)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if r.WithDisk.HotRAMHitRate == 0 || r.ColdFetchPages != 16384 || r.ShortBehindLongUS == 0 {
-		t.Errorf("incomplete report: %+v", r)
 	}
 }
 

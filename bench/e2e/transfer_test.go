@@ -5,7 +5,6 @@ package e2e
 import (
 	"context"
 	"errors"
-	"os"
 	"testing"
 
 	"github.com/kvtier/kvtier/bench"
@@ -70,23 +69,7 @@ func TestDiskWorkload(t *testing.T) {
 	}
 }
 
-// Real nodes find each other's links, and a fetch misses nothing when one is cut.
-func TestLinks(t *testing.T) {
-	skipIfShort(t)
-	if os.Geteuid() != 0 {
-		t.Skip("network namespaces need root")
-	}
-
-	r, err := bench.Links(t.Context(), bench.TransferConfig{
-		PageBytes: 256 << 10, Bytes: 128 << 20, Rounds: 1, Connections: 8,
-		Node: harness.NodeConfig{Program: daemonBinary(t)}, TempDir: t.TempDir(),
-	})
-	if err != nil || r.LinkLossBytesPerSecond <= 0 {
-		t.Errorf("got %+v, %v", r, err)
-	}
-}
-
-// The two halves of "bench remote --host" find each other, and the source serves one reader after another.
+// The two halves of "kvtier-bench remote --host" find each other, and the source serves one reader after another.
 func TestRemoteBetweenHosts(t *testing.T) {
 	skipIfShort(t)
 	cfg := bench.TransferConfig{

@@ -40,7 +40,7 @@ VLLM_SCENARIOS = {"overflow": "Cache overflows", "shared": "Second engine", "res
 
 
 class Comparison(NamedTuple):
-    """A `kvtier bench` command, with the JSON keys of its throughput and of its baseline's."""
+    """A `kvtier-bench` command, with the JSON keys of its throughput and of its baseline's."""
 
     title: str
     baseline: str
@@ -76,7 +76,7 @@ class Results:
         if self.vllm["problems"]:
             raise SystemExit(f"vllm.json is not a valid comparison: {self.vllm['problems']}")
 
-        # `bench migrate` reports times, so convert them to rates like those of the other benchmarks.
+        # `kvtier-bench migrate` reports times, so convert them to rates like those of the other benchmarks.
         for run in self.kvtier["runs"]["migrate"]:
             run["bytes_per_s"], run[TCP_KEY] = run["bytes"] / run["seconds"], run["bytes"] / run["copy_seconds"]
         self.systems = {system["system"]: system for group in self.peers["groups"].values() for system in group}
@@ -128,7 +128,7 @@ def conditions_text(r: Results) -> str:
         f"Measured on {machine['date']} with build `{machine['kvtier']}`, on {machine['cpus']} CPUs ({machine['cpu']})"
         f" and {machine['memory_bytes'] / 2**30:.0f} GiB of RAM.\n"
         f"The load average at the start was {machine['load_average']:.1f}.\n"
-        f"Ranges of `kvtier bench` cover at least {len(r.kvtier['runs']['directory'])} runs."
+        f"Ranges of `kvtier-bench` cover at least {len(r.kvtier['runs']['directory'])} runs."
     )
 
 
@@ -172,7 +172,7 @@ def baselines_table(r: Results) -> str:
         )
         for row in COMPARISONS
     ]
-    return format_table(("Measurement", "`kvtier bench`", "GB/s", "Baseline, GB/s", "Ratio"), rows)
+    return format_table(("Measurement", "`kvtier-bench`", "GB/s", "Baseline, GB/s", "Ratio"), rows)
 
 
 def latency_table(r: Results) -> str:

@@ -1,4 +1,4 @@
-"""Run the `kvtier bench` commands of docs/benchmarks.md and collect their JSON output.
+"""Run the `kvtier-bench` commands of docs/benchmarks.md and collect their JSON output.
 
     KVTIER_TRACES=DIRECTORY make bench-record
 
@@ -47,7 +47,7 @@ UNTIMED_COMMANDS = (
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary")
+    parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary, beside kvtier-bench")
     parser.add_argument("--runs", type=int, default=5, help="runs of each timed benchmark")
     parser.add_argument("--json", type=Path, required=True, help="file for the results")
     args = parser.parse_args()
@@ -59,9 +59,9 @@ def main() -> None:
     result = {"conditions": results.conditions(args.kvtier), "runs": {}}
     commands = UNTIMED_COMMANDS + TIMED_COMMANDS * args.runs
     for number, command in enumerate(commands, 1):
-        print(f"[{number}/{len(commands)}] kvtier bench {command}", file=sys.stderr)
+        print(f"[{number}/{len(commands)}] kvtier-bench {command}", file=sys.stderr)
         words = [str(trace) if word == TRACE else word for word in command.split()]
-        output = subprocess.check_output([args.kvtier, "bench", *words, "-o=json"], timeout=TIMEOUT_SECONDS)
+        output = subprocess.check_output([f"{args.kvtier}-bench", *words, "-o=json"], timeout=TIMEOUT_SECONDS)
         result["runs"].setdefault(command, []).append(json.loads(output))
         results.write(args.json, result)  # keep partial results if the run is interrupted
 

@@ -1,4 +1,4 @@
-// Command kvtier runs, administers and benchmarks nodes of the KV-cache tiering service.
+// Command kvtier runs and administers nodes of the KV-cache tiering service.
 //
 // It exits with 0 on success, 1 on failure, and 2 for a usage or configuration error.
 package main
@@ -6,7 +6,7 @@ package main
 import (
 	"os"
 
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 )
 
 func main() {
@@ -14,5 +14,5 @@ func main() {
 		version = moduleVersion()
 	}
 	cli.Version = version
-	os.Exit(run(os.Args[1:], os.Stdout, os.Stderr))
+	os.Exit(cli.Run(newRoot(os.Stdout, os.Stderr), os.Args[1:]))
 }

@@ -17,7 +17,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/internal/benchcmd"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/golden"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/api/metrics"
@@ -115,6 +116,7 @@ func writeCLIReference(w io.Writer) {
 	}
 
 	writeCommand(newRoot(io.Discard, io.Discard))
+	writeCommand(benchcmd.NewRoot(io.Discard, io.Discard))
 	fmt.Fprint(w, "\n## Connection flags\n")
 	writeFlagTable(w, connection.PersistentFlags(), nil)
 }

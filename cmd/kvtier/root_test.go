@@ -2,9 +2,6 @@ package main
 
 import (
 	"bytes"
-	"encoding/json"
-	"errors"
-	"fmt"
 	"io"
 	"os"
 	"path/filepath"
@@ -13,11 +10,18 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
-	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 )
 
 const snapshotFixture = "../../server/cluster/directory/state/testdata/v1/snapshot"
+
+const (
+	exitOK     = cli.ExitOK
+	exitFailed = cli.ExitFailed
+	exitUsage  = cli.ExitUsage
+)
+
+func run(args []string, stdout, stderr io.Writer) int { return cli.Run(newRoot(stdout, stderr), args) }
 
 // kvtier runs a command line and returns its exit code and what it printed.
 func kvtier(t *testing.T, args ...string) (code int, stdout, stderr string) {
@@ -37,13 +41,10 @@ func TestExitCodes(t *testing.T) {
 	}{
 		{"", exitOK, "kvtier demo"},
 		{"--version", exitOK, "version"},
-		{"bench policy --policy lru --capacity 100", exitOK, "block hit rate"},
-		{"bench policy --policy lru --capacity 100 -o json", exitOK, `"token_hit"`},
 		{"status", exitFailed, "is a node running there"},
 		{"tiers -o json", exitFailed, "absent.sock"},
 		{"blocks list", exitFailed, "absent.sock"},
 		{"stauts", exitUsage, `did you mean "status"?`},
-		{"bench polcy", exitUsage, `did you mean "policy"?`},
 		{"zzzzzzzz", exitUsage, "see kvtier --help"},
 		{"status now", exitUsage, "takes no argument"},
 		{"status --sockt x", exitUsage, "unknown flag"},
@@ -56,20 +57,9 @@ func TestExitCodes(t *testing.T) {
 		{"blocks list --tier tape", exitUsage, "not one of hbm, ram, nvme"},
 		{"blocks list --namespace 12", exitUsage, "4 to 64 hex digits"},
 		{"blocks list --limit -1", exitUsage, "negative"},
-		{"bench policy --policy lfru", exitUsage, "want one of"},
-		{"bench policy --capacity 0", exitUsage, "at least 1"},
-		{"bench policy --trace /absent", exitUsage, "/absent"},
 		{"demo --trace /absent", exitUsage, "/absent"},
 		{"demo --trace root.go", exitUsage, "line 1"},
 		{"demo --ui --trace chat", exitUsage, "cannot be used with --ui"},
-		{"bench replay --ram lots", exitUsage, "lots"},
-		{"bench replay --kill-at 2", exitUsage, "--kill-at"},
-		{"bench replay --simulate --trace agent --requests 500 --nodes 3 -o json", exitOK, `"remote_hit_blocks"`},
-		{"bench replay --simulate --ram 1GiB", exitUsage, "--ram cannot be used"},
-		{"bench replay --nodes 3", exitUsage, "requires --simulate"},
-		{"bench replay --simulate --nodes 0", exitUsage, "--nodes"},
-		{"bench replay --simulate --route nearest", exitUsage, "want one of random"},
-		{"bench replay --simulate --policy lfru", exitUsage, "want one of"},
 		{"snapshot inspect " + snapshotFixture, exitOK, "left"},
 		{"snapshot inspect " + snapshotFixture + " -o json", exitOK, `"complete": true`},
 		{"drain", exitUsage, "requires one argument, a node"},
@@ -81,14 +71,10 @@ func TestExitCodes(t *testing.T) {
 		{"rebalance apply /absent", exitUsage, "/absent"},
 		{"rebalance plan --bytes -1", exitUsage, "not be negative"},
 		{"rebalance status", exitFailed, "absent.sock"},
-		{"bench remote --page-bytes 1", exitUsage, "--page-bytes"},
 		{"snapshot inspect " + snapshotFixture, exitOK, "sessions"},
 		{"snapshot inspect root_test.go", exitUsage, "not a directory snapshot"},
 		{"snapshot inspect /absent", exitUsage, "/absent"},
 		{"snapshot inspect", exitUsage, "requires one argument"},
-		{"bench replay --damage 3", exitUsage, "--kill-at"},
-		{"bench crash --rounds 0", exitUsage, "at least 1"},
-		{"bench commit --page-bytes 1GiB", exitUsage, "--page-bytes"},
 		{"serve --config /absent", exitUsage, "/absent"},
 		{"serve --print-config --dir /a --dir=/b", exitUsage, "--dir is given more than once"},
 		{"-o json status --output table", exitUsage, "--output is given more than once"},
@@ -106,60 +92,9 @@ func TestExitCodes(t *testing.T) {
 	}
 }
 
-func TestExitCodeDependsOnErrorType(t *testing.T) {
-	for _, c := range []struct {
-		err  error
-		code int
-	}{
-		{nil, exitOK},
-		{errors.New("x"), exitFailed},
-		{paging.ErrInvalid, exitFailed},
-		{cli.Usagef("x"), exitUsage},
-		{fmt.Errorf("wrapped: %w", cli.Usagef("x")), exitUsage},
-	} {
-		var b bytes.Buffer
-		if got := exitCode(c.err, &b); got != c.code {
-			t.Errorf("%v: exit %d, want %d", c.err, got, c.code)
-		}
-		if c.err != nil && !strings.HasPrefix(b.String(), "kvtier: ") {
-			t.Errorf("%v: printed %q, want the program name as a prefix", c.err, b.String())
-		}
-	}
-}
-
-func TestSentinelIsPrintedOnlyIfItIsTheCause(t *testing.T) {
-	for line, want := range map[string]string{
-		"remove: node c is still running: invalid argument":    "remove: node c is still running",
-		"save: no quorum; start the other voters: unavailable": "save: no quorum; start the other voters",
-		"open /dev/x: invalid argument":                        "open /dev/x: invalid argument",
-		"the plan of node c: not found":                        "the plan of node c: not found",
-	} {
-		if got := trimSentinel(line); got != want {
-			t.Errorf("got %q, want %q", got, want)
-		}
-	}
-}
-
-func TestPolicyMatchesKnownHitRates(t *testing.T) {
-	// With unlimited capacity, these are the maximum hit rates of the chat workload.
-	code, stdout, stderr := kvtier(t, "bench", "policy", "--policy", "lru", "--capacity", "1000000", "-o", "json")
-	var r struct {
-		Hit      float64 `json:"hit"`
-		TokenHit float64 `json:"token_hit"`
-	}
-	if err := json.Unmarshal([]byte(stdout), &r); err != nil || code != exitOK {
-		t.Fatalf("exit %d, %v: %s", code, err, stderr)
-	}
-	if r.Hit != .3700 || r.TokenHit != .3625 {
-		t.Errorf("hit %v, token_hit %v, want .3700 and .3625", r.Hit, r.TokenHit)
-	}
-}
-
 func TestCommandsHaveHelp(t *testing.T) {
 	for _, args := range []string{
 		"serve", "status", "tiers", "blocks", "blocks list", "blocks inspect", "doctor", "demo",
-		"bench", "bench policy", "bench replay", "bench local", "bench nvme", "bench commit", "bench index",
-		"bench crash", "bench directory", "bench remote", "bench stream",
 		"cert", "cert ca", "cert issue", "cert gossip-key",
 		"snapshot", "snapshot inspect", "cluster", "cluster recover",
 	} {
@@ -170,13 +105,13 @@ func TestCommandsHaveHelp(t *testing.T) {
 	}
 }
 
-// Every command has examples, and they parse. The bench subcommands share those of their parent.
+// Every command has examples, and they parse.
 func TestExamplesParse(t *testing.T) {
 	root := newRoot(io.Discard, io.Discard)
 	var walk func(cmd *cobra.Command)
 	walk = func(cmd *cobra.Command) {
 		isLeaf := cmd.Runnable() && !cmd.HasSubCommands()
-		needsExample := isLeaf && !cmd.Hidden && cmd.Parent().Name() != "bench"
+		needsExample := isLeaf && !cmd.Hidden
 		if needsExample && cmd.Example == "" {
 			t.Errorf("%s has no example", cmd.CommandPath())
 		}

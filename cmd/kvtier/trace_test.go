@@ -59,25 +59,3 @@ func TestCapacityChecksItsInputs(t *testing.T) {
 		}
 	}
 }
-
-// The benchmarks count tokens in blocks of the size that the trace was recorded with.
-func TestBenchmarksUseRecordedBlockSize(t *testing.T) {
-	t.Chdir(t.TempDir())
-	const trace = `{"input_length": 32, "hash_ids": [1, 2], "block_tokens": 16}
-{"input_length": 32, "hash_ids": [1, 3], "block_tokens": 16}`
-	if err := os.WriteFile("recorded", []byte(trace), 0o600); err != nil {
-		t.Fatal(err)
-	}
-
-	for _, test := range []commandCase{
-		{"policy -o json", exitOK, `"token_hit": 0.25`},
-		{"replay --simulate", exitOK, "blocks of 16 tokens"},
-		{"policy --block-tokens 512", exitUsage, "contradicts the trace"},
-		{"replay --block-tokens 512", exitUsage, "contradicts the trace"},
-	} {
-		code, stdout, stderr := kvtier(t, strings.Fields("bench "+test.args+" --trace recorded")...)
-		if code != test.code || !strings.Contains(stdout+stderr, test.want) {
-			t.Errorf("bench %s: exit %d, want %d with %q\n%s%s", test.args, code, test.code, test.want, stdout, stderr)
-		}
-	}
-}

@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 

@@ -8,7 +8,7 @@ import (
 
 	tea "charm.land/bubbletea/v2"
 
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 )
 
 // topScreen is the interactive form of top. It implements tea.Model.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -13,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/bench/report"
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/tier/policy"
 )
@@ -27,11 +28,12 @@ type benchmark struct {
 	run func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error)
 }
 
-// newBench returns the "bench" command. Its shared flags are parsed only after the subcommands are
+// NewRoot returns the "kvtier-bench" command. Its shared flags are parsed only after the subcommands are
 // built, so each benchmark receives them indirectly, through nodeConfig and tempDir.
-func newBench(out *cli.Output, stderr io.Writer) *cobra.Command {
+func NewRoot(stdout, stderr io.Writer) *cobra.Command {
+	out := &cli.Output{W: stdout}
 	cmd := &cobra.Command{
-		Use:   "bench",
+		Use:   "kvtier-bench",
 		Short: "Run benchmarks and compare each result with its baseline",
 		Long: `Each benchmark starts its own nodes in a temporary directory. Without --full it needs at
 most a minute and 6 GiB. Measurements alternate with their baseline within one run.
@@ -42,27 +44,28 @@ exceeded limit.
 
 With -o json the result is one object. Sizes are in bytes, rates in bytes per second,
 ratios and hit rates are fractions, and *_us fields are in microseconds.`,
-		Example: "  kvtier bench local\n  kvtier bench replay --ram 1GiB -o json",
-		Args:    cli.NoArgs,
-		RunE:    cli.ShowHelp,
+		Example: "  kvtier-bench local\n  kvtier-bench replay --ram 1GiB -o json",
 	}
+	cli.InitRoot(cmd, out, stderr)
 
 	full := cmd.PersistentFlags().Bool("full", false, "use a larger data set and more rounds")
 	tempDir := cmd.PersistentFlags().String("temp-dir", "",
 		"parent `directory` for temporary files (default: $TMPDIR or /tmp)")
-	program := cmd.PersistentFlags().String("program", "", "the kvtier `binary` to run as the node; default: this one")
-	if err := cmd.PersistentFlags().MarkHidden("program"); err != nil {
-		panic(err)
+	program := cmd.PersistentFlags().String("kvtier", "",
+		"the kvtier `binary` to run as a node (default: the one beside this program, or else in $PATH)")
+	cmd.PersistentPreRun = func(*cobra.Command, []string) {
+		if *program == "" {
+			*program = findKvtier()
+		}
 	}
 
 	nodeConfig := func() harness.NodeConfig { return harness.NodeConfig{Program: *program} }
 	for _, b := range append([]benchmark{
 		policyBenchmark(stderr), replayBenchmark(nodeConfig, tempDir, stderr),
 		localBenchmark(nodeConfig, tempDir), commitBenchmark(nodeConfig, tempDir),
-		pressureBenchmark(nodeConfig, tempDir),
-		deviceBenchmark(), objectStoreBenchmark(tempDir),
+		objectStoreBenchmark(tempDir),
 		nvmeBenchmark(tempDir), diskBenchmark(nodeConfig, tempDir), indexBenchmark(tempDir),
-		crashBenchmark(nodeConfig, tempDir), directoryBenchmark(program, tempDir),
+		directoryBenchmark(program, tempDir),
 	}, transferBenchmarks(nodeConfig, tempDir, stderr)...) {
 		sub := &cobra.Command{Use: b.use, Short: b.short, Long: b.long, Args: cli.NoArgs}
 		if b.bind != nil {
@@ -83,6 +86,17 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 	}
 	cmd.AddCommand(newDirectoryReplica(os.Stdin, out.W))
 	return cmd
+}
+
+// findKvtier returns the kvtier binary beside this program, or else a name to look for in $PATH.
+func findKvtier() string {
+	if self, err := os.Executable(); err == nil {
+		sibling := filepath.Join(filepath.Dir(self), "kvtier")
+		if _, err := os.Stat(sibling); err == nil {
+			return sibling
+		}
+	}
+	return "kvtier"
 }
 
 func policyBenchmark(stderr io.Writer) benchmark {
@@ -119,7 +133,7 @@ const traceUsage = "JSON Lines trace `file` (plain or gzip), or " +
 
 const blockTokensUsage = "tokens per block of the trace (default: as recorded, or inferred from the prompts)"
 
-// shortReplayRequests is the length of "bench replay" without --trace, --requests and --full.
+// shortReplayRequests is the length of "kvtier-bench replay" without --trace, --requests and --full.
 const shortReplayRequests = 500
 
 func replayBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string, stderr io.Writer) benchmark {
@@ -208,7 +222,7 @@ With --simulate no node is started. Only eviction and replica selection are simu
 	}
 }
 
-// checkReplay validates the flags of "bench replay".
+// checkReplay validates the flags of "kvtier-bench replay".
 func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
 	if min(int64(cfg.Clients), blockBytes) < 1 ||
 		min(cfg.BlockTokens, cfg.Requests, cfg.DurableEvery, cfg.DamageFlips) < 0 {
@@ -276,56 +290,6 @@ func commitBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benc
 				cfg.Bytes = 32 << 30
 			}
 			return bench.Commit(ctx, cfg)
-		},
-	}
-}
-
-func pressureBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
-	return benchmark{
-		use: "pressure", short: "Measure hit rates and fairness on a full node with mixed page sizes",
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-			cfg := bench.PressureConfig{
-				PromptBytes: 256 << 20,
-				Rounds:      5,
-				Node:        nodeConfig(),
-				TempDir:     *tempDir,
-				Progress:    onProgress,
-			}
-			if full {
-				cfg.Rounds = 25
-			}
-			return bench.Pressure(ctx, cfg)
-		},
-	}
-}
-
-func crashBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
-	var rounds int
-	var seed uint64
-	return benchmark{
-		use: "crash", short: "Repeatedly kill a node under write load and verify recovery",
-		long: `Kill a node with SIGKILL at random points under write load and restart it. Verify that all
-durable blocks survive, no page is corrupt, no uncommitted block is served and no space
-leaks. The seed determines the load but not the exact timing of the kills.`,
-		bind: func(cmd *cobra.Command) {
-			cmd.Flags().IntVar(&rounds, "rounds", 20, "number of kills; multiplied by 10 with --full")
-			cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the load")
-		},
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-			if rounds < 1 {
-				return nil, cli.Usagef("--rounds: want at least 1")
-			}
-			cfg := bench.CrashConfig{
-				Rounds:   rounds,
-				Seed:     seed,
-				Node:     nodeConfig(),
-				TempDir:  *tempDir,
-				Progress: onProgress,
-			}
-			if full {
-				cfg.Rounds *= 10
-			}
-			return bench.Crash(ctx, cfg)
 		},
 	}
 }

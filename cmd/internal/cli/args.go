@@ -55,9 +55,9 @@ func OneArg(what string) cobra.PositionalArgs {
 	}
 }
 
-// RejectRepeatedFlags returns a UsageError if args give a single-value flag more than once, which
+// rejectRepeatedFlags returns a UsageError if args give a single-value flag more than once, which
 // would silently discard all values but the last. It leaves other mistakes to root.Execute.
-func RejectRepeatedFlags(root *cobra.Command, args []string) (repeated error) {
+func rejectRepeatedFlags(root *cobra.Command, args []string) (repeated error) {
 	cmd, args, _ := root.Find(args)
 	cmd.InitDefaultHelpFlag() // also adds the inherited flags
 

@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/bench/report"
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/node/config"
 )
@@ -21,23 +21,7 @@ func transferBenchmarks(nodeConfig func() harness.NodeConfig, tempDir *string, s
 	var stream bench.TransferConfig
 	return []benchmark{
 		migrateBenchmark(nodeConfig, tempDir),
-		drainBenchmark(nodeConfig, tempDir),
 		remoteBenchmark(nodeConfig, tempDir, stderr),
-		{
-			use: "links", short: "Compare fetching from a peer over four rate-limited links and over one",
-			long: `Join two network namespaces with four veth links, which needs root and iproute2. Fetch pages
-over one link, over all four, and while one of the four is cut.`,
-			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-				cfg := bench.TransferConfig{
-					PageBytes: 256 << 10, Bytes: 256 << 20, Rounds: 3,
-					Node: nodeConfig(), TempDir: *tempDir, Progress: onProgress,
-				}
-				if full {
-					cfg.Bytes, cfg.Rounds = 1<<30, 5
-				}
-				return bench.Links(ctx, cfg)
-			},
-		},
 		{
 			use: "stream", short: "Compare gRPC page streaming with a checksummed TCP copy",
 			bind: func(cmd *cobra.Command) { bindPageBytes(cmd, &stream.PageBytes, 256<<10) },
@@ -148,53 +132,6 @@ func migrateBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) ben
 			}
 
 			rep, err := bench.Migrate(ctx, cfg)
-			if err != nil {
-				return nil, err
-			}
-			return rep, nil
-		},
-	}
-}
-
-// drainBenchmark drains a node under a bandwidth limit.
-func drainBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
-	var bandwidth cli.Bandwidth
-	return benchmark{
-		use: "drain", short: "Drain a node under load and verify that nothing is lost",
-		long: `Start three nodes and fill one with unique blocks, mostly on disk. Drain and stop it while a
-client of another node fetches those blocks, then verify every byte on the remaining nodes.
-
-The benchmark fails if a fetch fails, a block is lost or corrupt, or the copy rate is not
-within 0.5 to 1.05 times the limit. --full needs about two minutes and 40 GiB of disk.`,
-		bind: func(cmd *cobra.Command) {
-			cmd.Flags().Var(&bandwidth, "max-bandwidth",
-				"bandwidth limit of the drain (default 100MiB/s, or 200MiB/s with --full)")
-		},
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-			cfg := bench.DrainConfig{
-				PageBytes:      256 << 10,
-				Bytes:          1 << 30,
-				BandwidthLimit: int64(bandwidth),
-				Node:           nodeConfig(),
-				TempDir:        *tempDir,
-				Progress:       onProgress,
-			}
-
-			if full {
-				cfg.Bytes = 10 << 30
-			}
-			if bandwidth == 0 {
-				cfg.BandwidthLimit = 100 << 20
-				if full {
-					cfg.BandwidthLimit = 200 << 20
-				}
-			}
-
-			if cfg.BandwidthLimit < 1<<20 {
-				return nil, cli.Usagef("--max-bandwidth: want at least 1MiB per second")
-			}
-
-			rep, err := bench.Drain(ctx, cfg)
 			if err != nil {
 				return nil, err
 			}

@@ -8,12 +8,12 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/report"
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// simulationFlags holds the flags of "bench replay --simulate".
+// simulationFlags holds the flags of "kvtier-bench replay --simulate".
 type simulationFlags struct {
 	enabled bool
 	cfg     bench.SimulateConfig

@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/report"
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 )
 
 // directoryBenchmark measures the directory, the cluster's Raft-replicated record of which node
@@ -43,13 +43,13 @@ The exit code is 1 if a claim is missing or a released claim is still present.`,
 	}
 }
 
-// newDirectoryReplica returns the hidden command that "bench directory" runs for each replica and
+// newDirectoryReplica returns the hidden command that "kvtier-bench directory" runs for each replica and
 // controls through standard input.
 func newDirectoryReplica(stdin io.Reader, stdout io.Writer) *cobra.Command {
 	var cfg bench.ReplicaConfig
 	cmd := &cobra.Command{
 		Use:    "directory-replica",
-		Short:  "One process of bench directory",
+		Short:  "One process of the directory benchmark",
 		Hidden: true,
 		Args:   cli.NoArgs,
 		RunE:   func(cmd *cobra.Command, _ []string) error { return bench.RunReplica(cmd.Context(), cfg, stdin, stdout) },

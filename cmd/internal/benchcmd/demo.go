@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/bench/demo"
 	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/bench/report"
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 )
 
 // liveDemoNodes is the default of --nodes with --ui.

@@ -7,7 +7,7 @@ import (
 	"github.com/vbauerster/mpb/v8"
 	"github.com/vbauerster/mpb/v8/decor"
 
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 )
 
 // progressBar is a progress bar that is shown only on a terminal.
