@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/speed"
 )
 
 // This file implements the scheduler's fair queueing. A transfer moves one page. A flow is the
@@ -376,21 +377,15 @@ func (fc laneForecast) seconds(bytes int64) float64 {
 // throughput only reflects demand. The rate is then reported as unknown, and loads are assumed to
 // be fast enough.
 type rateMeter struct {
-	previous, current rateWindow // previous is complete, or zero if the rate is unknown
-	last              time.Time  // end of the latest sample
-}
-
-// rateWindow accumulates the samples of one measurement period.
-type rateWindow struct {
-	busy    time.Duration
-	bytes   int64
-	samples int
+	estimate speed.Rate
+	busy     time.Duration // of the samples
+	samples  int
 }
 
 const (
 	// A rate needs this much evidence, so that one stall is not mistaken for a slow disk.
-	rateWindowTime    = 250 * time.Millisecond
-	rateWindowSamples = 4
+	minRateTime    = 250 * time.Millisecond
+	minRateSamples = 4
 
 	// rateLifetime is how long a rate stays valid without new samples.
 	rateLifetime = 5 * time.Second
@@ -402,34 +397,27 @@ const (
 
 // record adds a successful transfer. hasBacklog is true if more work was waiting when it ended.
 func (m *rateMeter) record(start, end time.Time, bytes int64, hasBacklog bool) {
-	// Discard the old measurement if it is stale, or if this transfer was more than twice as fast.
+	// Discard the old measurement if it is stale, or if the resource has recovered.
 	elapsed := end.Sub(start)
-	rate := m.rate(end)
-	recovered := rate > 0 && float64(bytes) > 2*rate*elapsed.Seconds()
-	if recovered || end.Sub(m.last) > rateLifetime {
+	recovered := m.rate(end) > 0 && m.estimate.IsOutdatedBy(elapsed, float64(bytes))
+	if recovered || m.estimate.Age(end) > rateLifetime {
 		*m = rateMeter{}
 	}
 
-	// A fast transfer with nothing queued behind it shows that the resource is not saturated.
-	if !hasBacklog && (bytes < slowReadBytes || elapsed < slowReadTime) {
-		m.current = rateWindow{}
-		return
-	}
-
-	// Overlapping transfers must not count the same time twice.
-	m.current.busy += min(elapsed, end.Sub(m.last))
-	m.current.bytes += bytes
-	m.current.samples++
-	m.last = end
-	if m.current.busy >= rateWindowTime && m.current.samples >= rateWindowSamples {
-		m.previous, m.current = m.current, rateWindow{}
+	// A fast transfer with nothing queued behind it shows that the resource is not saturated, so the
+	// evidence for a new rate starts again.
+	if isSaturated := hasBacklog || (bytes >= slowReadBytes && elapsed >= slowReadTime); isSaturated {
+		m.busy += m.estimate.Record(start, end, float64(bytes))
+		m.samples++
+	} else if m.rate(end) == 0 {
+		*m = rateMeter{}
 	}
 }
 
 // rate returns the throughput in bytes per second, or 0 if it is unknown.
 func (m *rateMeter) rate(now time.Time) float64 {
-	if m.previous.samples == 0 || now.Sub(m.last) > rateLifetime {
+	if m.busy < minRateTime || m.samples < minRateSamples || m.estimate.Age(now) > rateLifetime {
 		return 0
 	}
-	return float64(m.previous.bytes+m.current.bytes) / (m.previous.busy + m.current.busy).Seconds()
+	return m.estimate.BytesPerSecond()
 }

@@ -12,7 +12,6 @@ package speed
 
 import (
 	"fmt"
-	"math"
 	"slices"
 	"time"
 
@@ -40,9 +39,8 @@ const (
 	// this process is not blamed on it.
 	maxStep = time.Second
 
-	averagingTime = 250 * time.Millisecond // of work, over which the throughput is averaged
-	freshFor      = 2 * time.Second        // how long a throughput is fit to judge others by
-	evidenceTTL   = 30 * time.Second       // how long an idle source stays under suspicion
+	freshFor    = 2 * time.Second  // how long a throughput is fit to judge others by
+	evidenceTTL = 30 * time.Second // how long an idle source stays under suspicion
 
 	// Small pages are limited by the cost per page, so each counts as at least this many bytes.
 	minPageBytes = 32 << 10
@@ -94,9 +92,7 @@ func (r Read) work() float64 {
 type Meter struct {
 	state State
 
-	// The throughput is work/busy. Both decay as more work is done.
-	work, busy float64
-	lastEnd    time.Time
+	rate Rate
 
 	lateFor   time.Duration // busy time of the late reads that Judge has not compared yet
 	slowFor   time.Duration // the same for those that it found slow, since it last found the source fast
@@ -121,7 +117,7 @@ func (m *Meter) Excluded() bool { return m.state == Degraded || m.state == Stall
 // Problem describes the verdict for an operator, or returns "" if the source is healthy.
 func (m *Meter) Problem() string {
 	speeds := fmt.Sprintf("it reads at %s/s, and its equals at %s/s",
-		units.FormatBytes(int64(m.rate())), units.FormatBytes(int64(m.reference)))
+		units.FormatBytes(int64(m.rate.BytesPerSecond())), units.FormatBytes(int64(m.reference)))
 	switch m.state {
 	case Slow:
 		return speeds + "; it stays in use because too few others are left"
@@ -132,14 +128,6 @@ func (m *Meter) Problem() string {
 	case Healthy:
 	}
 	return ""
-}
-
-// rate returns the throughput in bytes per second, or 0 if it is unknown.
-func (m *Meter) rate() float64 {
-	if m.busy == 0 {
-		return 0
-	}
-	return m.work / m.busy
 }
 
 // Start reports that a read has started. It is needed only to detect a stall, so a source that may
@@ -160,20 +148,15 @@ func (m *Meter) Finish(r Read) {
 		return
 	}
 
-	idle := r.Start.Sub(m.lastEnd)
+	idle := m.rate.Age(r.Start)
 	if idle > freshFor {
-		m.work, m.busy = 0, 0
+		m.rate = Rate{}
 	}
 	if idle > evidenceTTL {
 		m.lateFor, m.slowFor = 0, 0
 	}
 
-	// Overlapping reads must not count the same time twice.
-	busy := max(time.Microsecond, min(r.End.Sub(r.Start), r.End.Sub(m.lastEnd)))
-	decay := math.Exp(-busy.Seconds() / averagingTime.Seconds())
-	m.work = m.work*decay + r.work()
-	m.busy = m.busy*decay + busy.Seconds()
-	m.lastEnd = r.End
+	busy := m.rate.Record(r.Start, r.End, r.work())
 	if r.isLate() {
 		m.lateFor = min(m.lateFor+busy, maxStep)
 	}
@@ -191,7 +174,7 @@ func (m *Meter) FinishProbe(r Read) {
 	// One probe may not reach the throughput of a loaded source, so a prompt one only has to show that
 	// the source has become much faster. Without any evidence, the source gets another chance.
 	rate := r.work() / max(r.End.Sub(r.Start), time.Microsecond).Seconds()
-	hasImproved := !r.isLate() && (r.Bytes == 0 || rate >= recoveryFactor*m.rate())
+	hasImproved := !r.isLate() && (r.Bytes == 0 || rate >= recoveryFactor*m.rate.BytesPerSecond())
 	m.goodProbes++
 	if !hasImproved && rate*recoveryFactor < m.reference {
 		m.goodProbes = 0
@@ -233,7 +216,7 @@ func Judge(now time.Time, equals []*Meter) (probe []int) {
 			m.degrade(now)
 			excluded++
 		}
-		if m.state == Slow && now.Sub(m.lastEnd) > evidenceTTL {
+		if m.state == Slow && m.rate.Age(now) > evidenceTTL {
 			m.state, m.slowFor = Healthy, 0
 		}
 
@@ -272,7 +255,7 @@ func (m *Meter) checkSilence(now time.Time) {
 func (m *Meter) compare(reference float64) bool {
 	m.slowFor += m.lateFor
 	m.lateFor = 0
-	if m.rate()*slowFactor >= reference {
+	if m.rate.BytesPerSecond()*slowFactor >= reference {
 		m.slowFor = 0
 	}
 
@@ -302,8 +285,8 @@ func (m *Meter) mayProbe(now time.Time) bool {
 func medianRate(now time.Time, equals []*Meter, m *Meter) float64 {
 	var rates []float64
 	for _, other := range equals {
-		if other != m && other.state == Healthy && now.Sub(other.lastEnd) <= freshFor {
-			rates = append(rates, other.rate())
+		if other != m && other.state == Healthy && other.rate.Age(now) <= freshFor {
+			rates = append(rates, other.rate.BytesPerSecond())
 		}
 	}
 	if len(rates) == 0 {
@@ -319,7 +302,7 @@ func medianRate(now time.Time, equals []*Meter, m *Meter) float64 {
 func nextIdle(now time.Time, equals []*Meter) int {
 	next := -1
 	for i, m := range equals {
-		isIdle := m.state == Healthy && m.lateFor == 0 && m.silenceCheckedAt.IsZero() && now.Sub(m.lastEnd) > freshFor
+		isIdle := m.state == Healthy && m.lateFor == 0 && m.silenceCheckedAt.IsZero() && m.rate.Age(now) > freshFor
 		switch {
 		case isIdle && m.probing:
 			return -1

@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 )
 
 // Directory is the local replica of the cluster directory. It is safe for concurrent use.
@@ -36,7 +37,7 @@ type Directory struct {
 
 	// nodeGate limits each tenant's share of the proposals that start on this node, and leaderGate
 	// its share of those that this node commits as leader.
-	nodeGate, leaderGate proposalGate
+	nodeGate, leaderGate fairslots.Pool
 
 	current     atomic.Pointer[replica]
 	readable    atomic.Pointer[fsm]    // see readableFSM
@@ -78,8 +79,8 @@ func Open(cfg Config) (*Directory, error) {
 		snapshotRead:    make(chan struct{}, 1),
 	}
 	d.freshness.started = time.Now()
-	d.nodeGate.contendedLimit = contendedLimitOnNode
-	d.leaderGate.contendedLimit = contendedLimitOnLeader
+	d.nodeGate = fairslots.Pool{Slots: maxTenantProposals, ContendedSlots: contendedLimitOnNode}
+	d.leaderGate = fairslots.Pool{Slots: maxTenantProposals, ContendedSlots: contendedLimitOnLeader}
 	d.checkpoints = make(chan checkpoint, 1)
 	d.retiring.wake = make(chan struct{}, 1)
 	d.retiring.nodes = map[ids.NodeID]*retirement{}

@@ -10,13 +10,14 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 )
 
 // A tenant that floods the gate never delays another, and may run fewer proposals at once
 // while they compete.
 func TestProposalGate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := &proposalGate{contendedLimit: contendedLimitOnNode}
+		g := &fairslots.Pool{Slots: maxTenantProposals, ContendedSlots: contendedLimitOnNode}
 
 		// flood makes many proposals that take a second each, and returns how many start at once.
 		flood := func(whileFlooding func()) int64 {
@@ -26,7 +27,7 @@ func TestProposalGate(t *testing.T) {
 			defer cancel()
 			for range 2 * maxProposals {
 				calls.Go(func() {
-					leave, err := g.enter(ctx, "hostile")
+					leave, err := enterGate(ctx, g, "hostile")
 					if err == nil {
 						started.Add(1)
 						time.Sleep(time.Second)
@@ -43,7 +44,7 @@ func TestProposalGate(t *testing.T) {
 		}
 		checkOtherTenantNotDelayed := func() {
 			start := time.Now()
-			leave, err := g.enter(t.Context(), "other")
+			leave, err := enterGate(t.Context(), g, "other")
 			if err != nil || time.Since(start) > 0 {
 				t.Fatalf("the other tenant waited %v: %v", time.Since(start), err)
 			}
@@ -57,7 +58,7 @@ func TestProposalGate(t *testing.T) {
 		if got := flood(checkOtherTenantNotDelayed); got != contendedLimitOnNode {
 			t.Errorf("a competing tenant had %d proposals in flight, want %d", got, contendedLimitOnNode)
 		}
-		time.Sleep(2 * tenantIdleTimeout)
+		time.Sleep(2 * fairslots.IdleTimeout)
 		if got := flood(func() {}); got != maxTenantProposals {
 			t.Errorf("after the other tenant left: %d proposals in flight, want %d", got, maxTenantProposals)
 		}

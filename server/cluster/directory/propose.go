@@ -51,7 +51,7 @@ func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (
 
 	// Wait until the tenant may start another proposal. The proposal counts towards the tenant's
 	// limit until its last retry has ended.
-	leave, err := d.nodeGate.enter(ctx, tenantOf(c))
+	leave, err := enterGate(ctx, &d.nodeGate, tenantOf(c))
 	if err != nil {
 		return dirstate.Invalid, err
 	}
@@ -164,7 +164,7 @@ func (d *Directory) ProposeAsLeader(ctx context.Context, command []byte) (dirsta
 
 	// The leader receives the proposals of all nodes, so the tenants' shares are enforced again for
 	// the whole cluster.
-	leave, err := d.leaderGate.enter(ctx, tenantOf(&c))
+	leave, err := enterGate(ctx, &d.leaderGate, tenantOf(&c))
 	if err != nil {
 		return dirstate.Invalid, err
 	}

@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -31,13 +32,11 @@ type remote struct {
 
 	mu struct {
 		sync.Mutex
-		rtt            time.Duration
-		bytesPerSecond float64   // bytes per second over all connections
-		unsampledBytes int64     // received since sampledAt
-		sampledAt      time.Time // when speed was last updated
-		backlog        int64     // bytes that the peer still has to send to other nodes
-		totalBacklog   int64     // the same, including this node
-		lastUsed       time.Time
+		rtt          time.Duration
+		rate         speed.Rate // of a peer over all connections, or of one request to the store
+		backlog      int64      // bytes that the peer still has to send to other nodes
+		totalBacklog int64      // the same, including this node
+		lastUsed     time.Time
 	}
 }
 
@@ -47,14 +46,6 @@ func newRemote(t *Transport, id ids.NodeID) *remote {
 	p.carrier = p.links
 	p.mu.lastUsed = time.Now()
 	return p
-}
-
-// movingAverage updates an exponential moving average with weight 1/8.
-func movingAverage[T time.Duration | float64](average, sample T) T {
-	if average == 0 {
-		return sample
-	}
-	return average + (sample-average)/8
 }
 
 func (p *remote) isStore() bool { return p.links == nil }
@@ -83,7 +74,7 @@ func (p *remote) candidate() topology.Source {
 	defer p.mu.Unlock()
 	return topology.Source{
 		Node: p.id, RoundTrip: p.mu.rtt, QueuedBytes: p.assignedBytes.Load() + p.mu.backlog,
-		BytesPerSecond: p.mu.bytesPerSecond, Excluded: excluded, Rank: rank,
+		BytesPerSecond: p.mu.rate.BytesPerSecond(), Excluded: excluded, Rank: rank,
 	}
 }
 
@@ -123,15 +114,8 @@ func (p *remote) recordResponse(bytes int64, took time.Duration, backlog int64) 
 
 	now := time.Now()
 	p.mu.lastUsed = now
-	p.mu.unsampledBytes += bytes
-
-	// Requests on parallel connections may finish almost together. Such a short interval would
-	// inflate the rate, so its bytes carry over to the next sample.
-	interval := min(took, now.Sub(p.mu.sampledAt))
-	if p.mu.unsampledBytes > 0 && interval > 0 && interval >= took/2 {
-		p.mu.bytesPerSecond = movingAverage(p.mu.bytesPerSecond, float64(p.mu.unsampledBytes)/interval.Seconds())
-		p.mu.unsampledBytes = 0
-		p.mu.sampledAt = now
+	if bytes > 0 {
+		p.mu.rate.Record(now.Add(-took), now, float64(bytes))
 	}
 	p.setBacklogLocked(backlog)
 }
@@ -140,7 +124,8 @@ func (p *remote) recordResponse(bytes int64, took time.Duration, backlog int64) 
 func (p *remote) recordPong(took time.Duration, backlog int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.mu.rtt = movingAverage(p.mu.rtt, max(took, 1))
+	took = max(took, 1)
+	p.mu.rtt = (7*cmp.Or(p.mu.rtt, took) + took) / 8 // a moving average
 	p.setBacklogLocked(backlog)
 }
 
@@ -166,6 +151,6 @@ func (p *remote) state() PeerState {
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	s.RTT, s.BytesPerSecond = p.mu.rtt, p.mu.bytesPerSecond
+	s.RTT, s.BytesPerSecond = p.mu.rtt, p.mu.rate.BytesPerSecond()
 	return s
 }

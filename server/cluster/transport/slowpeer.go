@@ -99,7 +99,7 @@ func (t *Transport) judgeEquals(now time.Time, equals []*remote) {
 		// Forget the low throughput, or the peer would never be chosen again.
 		t.log.Info("peer is in use again", "node", p.id.Short())
 		p.mu.Lock()
-		p.mu.bytesPerSecond = 0
+		p.mu.rate = speed.Rate{}
 		p.mu.Unlock()
 	}
 }

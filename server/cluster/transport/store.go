@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/speed"
 )
 
 // StoreID stands for the object store among the holders of a page.
@@ -56,14 +57,15 @@ type StoreCarrier struct {
 	requests fairslots.Pool
 
 	// Guarded by remote.mu.
-	health      topology.Health
-	lastErr     error
-	pausedAt    time.Time // when it became unhealthy
-	rateSamples int
-	sample      *PageRequest // what a probe requests
-	wantsProbe  bool
-	probing     bool
-	probedAt    time.Time
+	health        topology.Health
+	lastErr       error
+	pausedAt      time.Time // when it became unhealthy
+	rateSamples   int
+	rateSampledAt time.Time
+	sample        *PageRequest // what a probe requests
+	wantsProbe    bool
+	probing       bool
+	probedAt      time.Time
 }
 
 // NewStoreCarrier returns a carrier that has at most the given number of requests in flight.
@@ -88,7 +90,7 @@ func (s *StoreCarrier) Estimate(blocks int, bytes int64) (latency, transfer time
 	requests := 1 + max(int64(blocks-1)/paging.RunBlocks, (bytes-1)/StoreRequestBytes)
 	s.remote.mu.Lock()
 	defer s.remote.mu.Unlock()
-	if rate := s.remote.mu.bytesPerSecond * float64(min(requests, int64(s.requests.Slots))); rate > 0 {
+	if rate := s.remote.mu.rate.BytesPerSecond() * float64(min(requests, int64(s.requests.Slots))); rate > 0 {
 		transfer = (&topology.Source{BytesPerSecond: rate}).TimeFor(bytes)
 	}
 	return s.remote.mu.rtt, transfer
@@ -149,8 +151,8 @@ func (s *StoreCarrier) check(now time.Time) {
 	if now.Sub(p.mu.lastUsed) > storeEstimateLifetime {
 		p.mu.rtt = 0
 	}
-	if now.Sub(p.mu.sampledAt) > storeEstimateLifetime {
-		p.mu.bytesPerSecond, s.rateSamples = 0, 0
+	if now.Sub(s.rateSampledAt) > storeEstimateLifetime {
+		p.mu.rate, s.rateSamples = speed.Rate{}, 0
 	}
 
 	// The fault may lie in the one object that the probes read, so let a fetch try another.
@@ -182,7 +184,7 @@ func (s *StoreCarrier) probe(sample *PageRequest) {
 	defer s.remote.mu.Unlock()
 	s.wantsProbe, s.probing, s.probedAt = false, false, time.Now()
 	if !answered { // it failed, or the pages are gone; either way the estimates cannot be confirmed
-		s.remote.mu.rtt, s.remote.mu.bytesPerSecond = 0, 0
+		s.remote.mu.rtt, s.remote.mu.rate = 0, speed.Rate{}
 	}
 }
 
@@ -225,8 +227,8 @@ func (s *StoreCarrier) read(
 		if s.health = s.health.AfterProbe(); !s.probing {
 			s.health = s.health.AfterSuccess()
 		}
-		if answered && bytes > 2*p.mu.bytesPerSecond*now.Sub(firstByteAt).Seconds() && sampledBytes == 0 {
-			p.mu.bytesPerSecond, s.rateSamples = 0, 0 // it has become faster
+		if answered && p.mu.rate.IsOutdatedBy(now.Sub(firstByteAt), bytes) && sampledBytes == 0 {
+			p.mu.rate, s.rateSamples = speed.Rate{}, 0 // it has become faster
 		}
 	case !answered && now.Sub(start) >= rateSampleTime:
 		// The caller gave up. Expect as long a wait again, until a probe knows better.
@@ -247,15 +249,19 @@ func (s *StoreCarrier) recordRate(start, end time.Time, bytes float64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	if !start.Before(p.mu.sampledAt) {
-		p.mu.sampledAt = end
+	if !start.Before(s.rateSampledAt) {
+		s.rateSampledAt = end
 		s.rateSamples++
+	}
+	if s.rateSamples < minRateSamples {
+		return
 	}
 
 	// Believe a recovery at once, because few requests go to a store that seems slow.
-	if rate := bytes / end.Sub(start).Seconds(); s.rateSamples >= minRateSamples {
-		p.mu.bytesPerSecond = max(movingAverage(p.mu.bytesPerSecond, rate), rate/2)
+	if p.mu.rate.IsOutdatedBy(end.Sub(start), bytes) {
+		p.mu.rate = speed.Rate{}
 	}
+	p.mu.rate.Add(end.Sub(start), bytes)
 }
 
 // storeStream is the stream of one request to the store.

@@ -4,12 +4,17 @@ package fairslots
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"sync"
+	"time"
 )
 
 // Operator is the owner of work that an operator has requested. It goes before any tenant's.
 const Operator = ""
+
+// IdleTimeout is explained at Pool.ContendedSlots.
+const IdleTimeout = 10 * time.Second
 
 // Pool is a semaphore whose free slots go to the owner that holds the fewest. A sole owner can use
 // all slots. It is safe for concurrent use.
@@ -22,8 +27,13 @@ type Pool struct {
 	// is an equal part, but at least one slot. The Operator's is all of Slots.
 	Overcommit bool
 
+	// ContendedSlots, if set, is for short work that queues again elsewhere. While there are several owners,
+	// each gets at once, but at most, this many slots or an equal part, whichever is less. An owner counts until
+	// it has been idle for IdleTimeout.
+	ContendedSlots int
+
 	mu     sync.Mutex
-	owners map[string]*owner // those that hold or wait for a slot
+	owners map[string]*owner // those that hold or wait for a slot, and see ContendedSlots
 	held   int
 	turn   uint64 // counts the grants
 }
@@ -32,6 +42,7 @@ type owner struct {
 	name     string
 	held     int
 	lastTurn uint64
+	leftAt   time.Time
 	waiters  []chan struct{} // first in, first out; closed on a grant
 }
 
@@ -41,6 +52,10 @@ func (p *Pool) Acquire(ctx context.Context, name string) (release func(), err er
 	p.mu.Lock()
 	if p.owners == nil {
 		p.owners = map[string]*owner{}
+	}
+	if p.ContendedSlots > 0 {
+		expired := time.Now().Add(-IdleTimeout)
+		maps.DeleteFunc(p.owners, func(_ string, o *owner) bool { return o.isIdle() && o.leftAt.Before(expired) })
 	}
 	o := cmp.Or(p.owners[name], &owner{name: name})
 	p.owners[name] = o
@@ -58,7 +73,8 @@ func (p *Pool) Acquire(ctx context.Context, name string) (release func(), err er
 			o.held--
 			p.held--
 		}
-		if o.held == 0 && len(o.waiters) == 0 {
+		o.leftAt = time.Now()
+		if o.isIdle() && p.ContendedSlots == 0 {
 			delete(p.owners, name)
 		}
 		p.grantLocked()
@@ -85,8 +101,7 @@ func (p *Pool) grantLocked() {
 	for {
 		var next *owner
 		for _, o := range p.owners {
-			eligible := len(o.waiters) > 0 && (p.held < p.Slots || o.held < p.guaranteedLocked(o))
-			if eligible && (next == nil || o.goesBefore(next)) {
+			if len(o.waiters) > 0 && p.admitsLocked(o) && (next == nil || o.goesBefore(next)) {
 				next = o
 			}
 		}
@@ -103,16 +118,21 @@ func (p *Pool) grantLocked() {
 	}
 }
 
-// guaranteedLocked returns how many slots o may hold even if the pool is full.
-func (p *Pool) guaranteedLocked(o *owner) int {
+// admitsLocked reports whether o may take another slot.
+func (p *Pool) admitsLocked(o *owner) bool {
+	share := max(1, p.Slots/len(p.owners))
 	switch {
-	case !p.Overcommit:
-		return 0
+	case p.ContendedSlots > 0 && len(p.owners) > 1:
+		return o.held < min(p.ContendedSlots, share)
+	case p.held < p.Slots:
+		return true
 	case o.name == Operator:
-		return p.Slots
+		share = p.Slots
 	}
-	return max(1, p.Slots/len(p.owners))
+	return p.Overcommit && o.held < share
 }
+
+func (o *owner) isIdle() bool { return o.held == 0 && len(o.waiters) == 0 }
 
 func (o *owner) goesBefore(other *owner) bool {
 	if o.name == Operator || other.name == Operator {
