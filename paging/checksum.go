@@ -2,6 +2,7 @@ package paging
 
 import (
 	"encoding/binary"
+	"sync"
 
 	"github.com/zeebo/xxh3"
 )
@@ -46,8 +47,8 @@ func checksumWithScratch(sums, page []byte) uint64 {
 }
 
 // CopyChecksum copies src into dst, which must be at least as long, and returns the checksum. It
-// never hashes src itself, so the checksum matches the stored bytes even if another process
-// modifies src during the copy.
+// hashes a private copy, because other processes may modify both. The checksum is therefore that of
+// the bytes that it wrote, and any change to dst, however early, makes it fail.
 func CopyChecksum(dst, src []byte) uint64 {
 	dst = dst[:len(src)]
 	if len(src) <= smallChunks*ChunkBytes {
@@ -66,59 +67,49 @@ func copyLarge(dst, src []byte) uint64 {
 	return copyWithScratch(make([]byte, 8*((len(src)+ChunkBytes-1)/ChunkBytes)), dst, src)
 }
 
-// CopyChecksum alternates between copying and hashing. A 256 KiB step is still in the CPU cache
-// when it is hashed. For copies of 1 MiB or more, Go uses non-temporal stores. These nearly double
-// copy throughput on AMD Zen 4, where small steps would be 25% slower, so large pages use 1 MiB
-// steps. On Intel Sapphire Rapids that choice costs up to 17%.
-const (
-	copyStep      = 4 * ChunkBytes
-	copyLargeStep = 16 * ChunkBytes
-)
-
-// copyWithScratch copies src to dst step by step and returns the checksum of dst.
+// copyWithScratch copies src to dst and returns the checksum of the bytes that it wrote.
 func copyWithScratch(sums, dst, src []byte) uint64 {
 	if sum, ok := tryStreamCopy(sums, dst, src); ok {
 		return sum
 	}
-
-	step := copyStep
-	if len(src) >= copyLargeStep {
-		step = copyLargeStep
-	}
-	sum, _ := checksumPieces(sums, dst, step, func(piece []byte, offset int) error { // the callback cannot fail
+	sum, _ := fillWithScratch(sums, dst, func(piece []byte, offset int) error { // the callback cannot fail
 		copy(piece, src[offset:])
 		return nil
 	})
 	return sum
 }
 
-// ChecksumInSteps returns the Checksum of page while the caller fills or sends it. It calls visit
-// with consecutive pieces and their offsets, and hashes every piece right afterwards, while the
-// piece is still in the CPU cache. It stops at the first error.
-func ChecksumInSteps(page []byte, visit func(piece []byte, offset int) error) (uint64, error) {
-	return checksumPieces(make([]byte, 8*((len(page)+ChunkBytes-1)/ChunkBytes)), page, copyStep, visit)
+// FillChecksum fills dst with the consecutive pieces that read supplies, and returns their Checksum.
+// Like CopyChecksum, it never reads dst. It stops at the first error.
+func FillChecksum(dst []byte, read func(piece []byte, offset int) error) (uint64, error) {
+	return fillWithScratch(make([]byte, 8*((len(dst)+ChunkBytes-1)/ChunkBytes)), dst, read)
 }
 
-// checksumPieces implements ChecksumInSteps with pieces of about step bytes. step must be a
-// multiple of ChunkBytes, and sums is scratch space of at least 8 bytes per chunk.
-func checksumPieces(sums, page []byte, step int, visit func(piece []byte, offset int) error) (uint64, error) {
+// privateBytes is the size of a piece that stays in the CPU cache while it is hashed and copied.
+const privateBytes = 4 * ChunkBytes
+
+var privateBuffers = sync.Pool{New: func() any { return new([privateBytes]byte) }}
+
+// fillWithScratch implements FillChecksum. sums is scratch space of at least 8 bytes per chunk.
+func fillWithScratch(sums, dst []byte, read func(piece []byte, offset int) error) (uint64, error) {
+	private := privateBuffers.Get().(*[privateBytes]byte)
+	defer privateBuffers.Put(private)
+
 	n := 0
-	for off := 0; off < len(page); {
-		end := off + step
-		if end+step > len(page) { // merge a short tail into this step
-			end = len(page)
-		}
-		if err := visit(page[off:end], off); err != nil {
+	for off := 0; off < len(dst); off += privateBytes {
+		piece := private[:min(privateBytes, len(dst)-off)]
+		if err := read(piece, off); err != nil {
 			return 0, err
 		}
+		copy(dst[off:], piece)
 
-		for ; off < end; n += 8 {
-			chunk := page[off:min(off+ChunkBytes, end)]
+		for ; len(piece) > 0; n += 8 {
+			chunk := piece[:min(ChunkBytes, len(piece))]
 			binary.LittleEndian.PutUint64(sums[n:], xxh3.Hash(chunk))
-			off += len(chunk)
+			piece = piece[len(chunk):]
 		}
 	}
-	return xxh3.HashSeed(sums[:n], uint64(len(page))), nil
+	return xxh3.HashSeed(sums[:n], uint64(len(dst))), nil
 }
 
 // Hasher computes Checksum incrementally. The zero value is ready to use.

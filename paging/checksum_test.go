@@ -123,6 +123,20 @@ func TestCopyChecksumSumsWhatIsStored(t *testing.T) {
 	}
 }
 
+// Another process may change a slot while it is being filled. The checksum must not vouch for that.
+func TestFillChecksumIgnoresChangesToItsTarget(t *testing.T) {
+	page := patternBytes(9*ChunkBytes + 5)
+	dst := make([]byte, len(page))
+	got, err := FillChecksum(dst, func(piece []byte, offset int) error {
+		copy(piece, page[offset:])
+		clear(dst)
+		return nil
+	})
+	if want := Checksum(page); got != want || err != nil {
+		t.Errorf("FillChecksum = %016x, %v; want %016x", got, err, want)
+	}
+}
+
 func TestChecksumSeesEveryChange(t *testing.T) {
 	page := patternBytes(3*ChunkBytes + 5)
 	want := Checksum(page)

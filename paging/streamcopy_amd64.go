@@ -2,7 +2,6 @@ package paging
 
 import (
 	"encoding/binary"
-	"sync"
 	"unsafe"
 
 	"github.com/zeebo/xxh3"
@@ -17,18 +16,16 @@ const cacheLineBytes = 64
 //go:noescape
 func streamCopy(dst, private, src *byte, n int)
 
-var privateChunks = sync.Pool{New: func() any { return new([ChunkBytes]byte) }}
-
-// tryStreamCopy is copyWithScratch for aligned pages, at three quarters of the CPU time. It never
-// reads dst into the cache: it hashes a private copy of the same bytes.
+// tryStreamCopy is copyWithScratch for aligned pages. It is faster, because it copies once and never
+// reads dst into the cache.
 func tryStreamCopy(sums, dst, src []byte) (sum uint64, ok bool) {
 	address := uintptr(unsafe.Pointer(unsafe.SliceData(dst)))
 	if !cpu.X86.HasAVX || address%cacheLineBytes != 0 || len(src)%cacheLineBytes != 0 {
 		return 0, false
 	}
 
-	private := privateChunks.Get().(*[ChunkBytes]byte)
-	defer privateChunks.Put(private)
+	private := privateBuffers.Get().(*[privateBytes]byte)
+	defer privateBuffers.Put(private)
 
 	n := 0
 	for off := 0; off < len(src); off, n = off+ChunkBytes, n+8 {

@@ -37,3 +37,9 @@ func (s *Server) JoinError() error {
 	_, err := s.member.ref.Require()
 	return err
 }
+
+// RAM returns the driver of the RAM tier.
+func (s *Server) RAM() attach.RAM { return s.tiers.ram }
+
+// NeedsRestart returns the changed settings that are not in effect.
+func (s *Server) NeedsRestart() []string { return s.live.currentStatus().NeedsRestart }

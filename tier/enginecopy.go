@@ -10,9 +10,9 @@ import (
 // This file reads pages from engine memory on the host. An error in that memory only fails
 // the affected rows, where a row is one block of the request.
 
-// readPage fills dst from the start of src and returns the checksum of dst.
+// readPage fills dst from the start of src and returns the checksum of those bytes.
 func readPage(dst []byte, src io.ReaderAt) (uint64, error) {
-	return paging.ChecksumInSteps(dst, func(piece []byte, at int) error {
+	return paging.FillChecksum(dst, func(piece []byte, at int) error {
 		_, err := src.ReadAt(piece, int64(at))
 		return err
 	})

@@ -2,6 +2,7 @@ package tier
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -48,7 +49,8 @@ func recordBatch(meter *speed.Meter, batch *transferBatch, start, end time.Time,
 	l := batch.queue.lane
 	read := speed.Read{Start: start, End: end, Saturated: l.hasBacklog()}
 	for i, t := range batch.transfers {
-		if errs[i] == nil {
+		// A page that fails its checksum was read at full speed, and may have been changed in RAM.
+		if errs[i] == nil || errors.Is(errs[i], paging.ErrCorrupt) {
 			read.Bytes += t.bytes
 			read.Pages++
 		}

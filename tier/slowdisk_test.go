@@ -158,6 +158,29 @@ func TestEquallySlowDisksStayInUse(t *testing.T) {
 	})
 }
 
+// Pages that an engine has changed in RAM fail their checksums when they are read back from a healthy disk.
+func TestCorruptPagesDoNotExcludeTheirDisk(t *testing.T) {
+	t.Parallel()
+	runWithDisks(t, 4, func(t *testing.T, cache *testCache, disks []*tiertest.Faulty) {
+		for _, d := range disks[1:] {
+			limitReads(d, 2*mib)
+		}
+		equallyFast := &throttle{bytesPerSecond: 2 * mib}
+		disks[0].SetLoad(func(ctx context.Context, p tier.Page) error {
+			if err := equallyFast.wait(ctx, p); err != nil || p.Checksum == 0 { // a probe has no checksum
+				return err
+			}
+			return paging.ErrCorrupt
+		})
+
+		for range 20 {
+			if cache.serveFor(time.Second); cache.slowDisks() != nil {
+				t.Fatalf("slow disks %v, want none", cache.slowDisks())
+			}
+		}
+	})
+}
+
 // The only disk hangs under one fetch. It must be reported, later fetches must not wait for it, and the
 // hung reads must neither keep an engine from storing those blocks nor change them when they end.
 func TestHungDiskIsReported(t *testing.T) {

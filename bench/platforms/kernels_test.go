@@ -139,16 +139,23 @@ func TestGuestKernelHugePages(t *testing.T) {
 
 	t.Run("reserved", func(t *testing.T) {
 		reserve(t)
-		n, f := start(t, "--huge-pages")
+		n, f := start(t, "--huge-pages", "--seal-memory")
 		wantPages(t, n, "Shared_Hugetlb", true)
 		f.want(t, "ok", "huge pages of "+units.FormatBytes(hugeBytes)+" are free")
+	})
+
+	t.Run("reserved without the write seal", func(t *testing.T) {
+		reserve(t)
+		n, f := start(t, "--huge-pages")
+		wantPages(t, n, "Shared_Hugetlb", false)
+		f.want(t, "warn", "write seal")
 	})
 
 	t.Run("cgroup limit", func(t *testing.T) {
 		reserve(t)
 		limit := fmt.Sprintf("/sys/fs/cgroup/test/hugetlb.%dMB.max", hugeBytes>>20)
 		setKernelFile(t, limit, "0", "max")
-		n, f := start(t, "--huge-pages")
+		n, f := start(t, "--huge-pages", "--seal-memory")
 		wantPages(t, n, "Shared_Hugetlb", false)
 		wantPages(t, n, "ShmemPmdMapped", canCollapse)
 		f.want(t, "warn", limit)

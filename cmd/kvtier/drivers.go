@@ -128,7 +128,7 @@ func (d *drivers) openRAM(
 ) (attach.RAM, error) {
 	cfg := ram.Config{
 		BudgetBytes: int64(c.RAMBytes), Quotas: map[string]int64{}, HugePages: c.HugePages,
-		NUMANodes: c.NUMANodes, Topology: os.DirFS("/"),
+		WritableTenants: c.WritableTenants(), NUMANodes: c.NUMANodes, Topology: os.DirFS("/"),
 		FreeMemory: doctor.LocalHost().FreeMemory, Mapped: d.register, Changed: changed, Logger: log,
 	}
 

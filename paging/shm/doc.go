@@ -9,6 +9,9 @@
 // under a reader, so extents are only ever freed whole. Huge pages come from hugetlb or
 // MADV_COLLAPSE (see Populate), because files on a huge-page tmpfs cannot be sealed.
 //
+// A RAM extent may lack the write seal, because many GPU drivers register only writable memory (see
+// Memory.Seal). Clients then get a read-only descriptor, and a writable one on request.
+//
 // Staging memory is a memfd that the engine may write and neither side can resize. The daemon
 // computes checksums after copying out of it.
 //
@@ -37,6 +40,7 @@
 //	4 done     client to daemon  no payload; the client's devices have stopped reading
 //	5 unmap    daemon to client  id of an empty extent to unmap (32 bits)
 //	6 unmapped client to daemon  that id, once the mapping and the descriptors are gone
+//	7 writable client to daemon  id of a RAM extent of which it wants a writable descriptor
 //
 // Methods are not safe for concurrent use unless documented otherwise.
 package shm

@@ -37,6 +37,9 @@ type FDConn struct {
 	OnUnmap func(paging.ExtentID)
 	// OnUnmapped, if set, is called by Wait with each such answer.
 	OnUnmapped func(paging.ExtentID)
+	// OnWantWritable, if set, is called by Wait when the client asks for a writable descriptor of an
+	// extent. The daemon answers with an extent of KindWritable, or not at all.
+	OnWantWritable func(paging.ExtentID)
 
 	conn *net.UnixConn
 	peer Peer
@@ -254,6 +257,10 @@ func (c *FDConn) Wait(ctx context.Context, received func(Extent)) error {
 			c.OnUnmapped(f.extent)
 			continue
 		}
+		if err == nil && f.kind == frameWantWritable && len(fds) == 0 && c.OnWantWritable != nil {
+			c.OnWantWritable(f.extent)
+			continue
+		}
 		if err == nil && received != nil && f.carriesRegions(fds) {
 			for i := range f.extents {
 				f.extents[i].FD = fds[i]
@@ -458,10 +465,14 @@ func CloseUntrusted(ctx context.Context, closeFDs func()) {
 // descriptor.
 func (e *Extent) Map() (*Memory, error) {
 	defer e.Discard()
-	if e.Kind == KindStaging || e.Kind == KindFences {
+	switch e.Kind {
+	case KindStaging, KindFences:
 		return MapReadWrite(e.FD, e.Bytes)
+	case KindRAM: // the write seal is optional
+		return mapShared(e.FD, e.Bytes, sizeSeals, unix.PROT_READ)
+	default:
+		return MapReadOnly(e.FD, e.Bytes)
 	}
-	return MapReadOnly(e.FD, e.Bytes)
 }
 
 // File transfers ownership of the extent's descriptor to a new os.File.

@@ -26,6 +26,7 @@ const (
 	KindFences    Kind = 5 // a page of fence slots; written by the receiver
 	KindFile      Kind = 6 // an engine's memory file (see File); the engine picks the id
 	KindPresence  Kind = 7 // the tenant's presence table, which replaces any earlier one; read-only
+	KindWritable  Kind = 8 // a writable descriptor of the RAM extent with the same id; sent on request
 )
 
 // Extent describes shared memory that is passed over the fd socket.
@@ -55,6 +56,7 @@ const (
 	frameDone     frameKind = 4
 	frameUnmap    frameKind = 5
 	frameUnmapped frameKind = 6
+	frameWantWritable frameKind = 7
 )
 
 // frame is one message on the fd socket. The kind determines which fields are set.
@@ -64,7 +66,12 @@ type frame struct {
 	seq        uint32          // extents, ack
 	extents    []Extent        // extents, without descriptors
 	count      uint32          // ack
-	extent     paging.ExtentID // unmap, unmapped
+	extent     paging.ExtentID // unmap, unmapped, want-writable
+}
+
+// namesExtent reports whether the payload of such a frame is an extent's id.
+func (k frameKind) namesExtent() bool {
+	return k == frameUnmap || k == frameUnmapped || k == frameWantWritable
 }
 
 // appendFrame appends the encoding of f to b. The package comment describes the format.
@@ -89,7 +96,7 @@ func appendFrame(b []byte, f *frame) []byte {
 	case frameAck:
 		b = le.AppendUint32(b, f.seq)
 		b = le.AppendUint32(b, f.count)
-	case frameUnmap, frameUnmapped:
+	case frameUnmap, frameUnmapped, frameWantWritable:
 		b = le.AppendUint32(b, uint32(f.extent))
 	}
 	le.PutUint32(b[start-4:], uint32(len(b)-start))
@@ -125,7 +132,7 @@ func decodeFrame(packet []byte) (*frame, error) {
 	case decoded.kind == frameAck && len(payload) == 8:
 		decoded.seq = le.Uint32(payload)
 		decoded.count = le.Uint32(payload[4:])
-	case (decoded.kind == frameUnmap || decoded.kind == frameUnmapped) && len(payload) == 4:
+	case decoded.kind.namesExtent() && len(payload) == 4:
 		decoded.extent = paging.ExtentID(le.Uint32(payload))
 	case decoded.kind == frameDone && len(payload) == 0:
 	case decoded.kind == frameExtents && len(payload) >= 8:
@@ -154,7 +161,7 @@ func (f *frame) decodeExtents(payload []byte) error {
 	for i := range f.extents {
 		e := Extent{ID: paging.ExtentID(le.Uint32(payload)), Kind: Kind(le.Uint32(payload[4:])), FD: -1}
 		bytes := le.Uint64(payload[8:])
-		if e.Kind < KindRAM || e.Kind > KindPresence {
+		if e.Kind < KindRAM || e.Kind > KindWritable {
 			return fmt.Errorf("%w: extent %d has kind %d", paging.ErrIncompatible, e.ID, e.Kind)
 		}
 		if e.ID == 0 || bytes == 0 || bytes > maxExtentBytes || bytes%paging.UnitBytes != 0 {

@@ -17,6 +17,7 @@ func sampleFrames() []frame {
 		{kind: frameHello, attachment: AttachmentID{1, 2, 3, 15: 9}},
 		{kind: frameAck, seq: 1 << 31, count: 64},
 		{kind: frameDone},
+		{kind: frameWantWritable, extent: 7},
 		{kind: frameExtents, seq: 5, extents: []Extent{{ID: 1, Kind: KindRAM, Bytes: 1 << 30, FD: -1}}},
 		{kind: frameExtents, seq: 6, extents: full},
 	}

@@ -24,8 +24,8 @@ const (
 	// not yet backed.
 	minPopulateStep = 16 << 20
 
-	extentSeals  = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_FUTURE_WRITE | unix.F_SEAL_SEAL
-	stagingSeals = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_SEAL
+	sizeSeals   = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_SEAL
+	extentSeals = sizeSeals | unix.F_SEAL_FUTURE_WRITE
 )
 
 // Backing is the kind of kernel pages behind a Memory.
@@ -49,12 +49,14 @@ func (b Backing) String() string {
 	return "small"
 }
 
-// Memory is a shared memory mapping. It is immutable until Close and safe for concurrent use.
+// Memory is a shared memory mapping. Apart from Seal and Close, it is safe for concurrent use.
 type Memory struct {
 	data    []byte
 	fd      int // -1 if another process created it
 	backing Backing
 	parent  *Range // enclosing address range, or nil
+	staging bool
+	reader  *os.File // a read-only descriptor; nil unless the memory may lack the write seal
 	closed  atomic.Bool
 }
 
@@ -64,6 +66,10 @@ type Options struct {
 	// ReservedPageBytes and the pool and the cgroup have enough; otherwise transparent huge pages are
 	// used. Memory.Backing reports the result.
 	HugePages bool
+	// NoReservedPages limits HugePages to transparent ones.
+	NoReservedPages bool
+	// SealLater leaves the write seal to Memory.Seal, which must be called before the extent is shared.
+	SealLater bool
 	// NUMANode is the preferred node, or -1 for no preference.
 	NUMANode int
 }
@@ -74,7 +80,7 @@ type Options struct {
 func CreateExtent(name string, bytes int64, o Options) (*Memory, error) {
 	// Try hugetlb first and fall back to ordinary pages. A cgroup's hugetlb limit is only enforced
 	// when a page is faulted in, so a successful mapping proves nothing.
-	if o.HugePages && bytes%ReservedPageBytes() == 0 {
+	if o.HugePages && !o.NoReservedPages && bytes%ReservedPageBytes() == 0 {
 		if m, err := createSealed(name, bytes, unix.MFD_HUGETLB, o); err == nil {
 			if populate(m.data) == nil {
 				return m, nil
@@ -103,11 +109,46 @@ func createSealed(name string, bytes int64, flags int, o Options) (*Memory, erro
 		}
 	}
 
-	if err := m.seal(extentSeals); err != nil {
+	if o.SealLater {
+		err = m.openReader()
+	} else {
+		err = m.seal(extentSeals)
+	}
+	if err != nil {
 		_ = m.Close()
 		return nil, fmt.Errorf("seal extent %s: %w: %w", name, paging.ErrIO, err)
 	}
 	return m, nil
+}
+
+// openReader opens a read-only descriptor, which other users cannot reopen for writing through /proc.
+func (m *Memory) openReader() (err error) {
+	if err := unix.Fchmod(m.fd, 0o600); err != nil {
+		return err
+	}
+	m.reader, err = os.Open(fmt.Sprintf("/proc/self/fd/%d", m.fd))
+	return err
+}
+
+// Seal seals an extent that was created with Options.SealLater, and returns the descriptor to give to
+// readers, which m still owns. It does not block.
+//
+// If writable is set, the write seal is left out, so that whoever has FD can change the memory and
+// punch holes in it. That is refused for hugetlb memory, where touching a hole can raise SIGBUS.
+func (m *Memory) Seal(writable bool) (readerFD int, err error) {
+	switch {
+	case !writable:
+		readerFD, err = m.fd, errors.Join(m.seal(extentSeals), m.reader.Close())
+		m.reader = nil
+	case m.backing == BackingHuge:
+		err = errors.New("hugetlb memory must have the write seal")
+	default:
+		readerFD, err = int(m.reader.Fd()), m.seal(sizeSeals)
+	}
+	if err != nil {
+		return -1, fmt.Errorf("seal extent: %w: %w", paging.ErrIO, err)
+	}
+	return readerFD, nil
 }
 
 // CreateStaging creates and maps memory that both sides can write and neither can resize. Its
@@ -117,7 +158,8 @@ func CreateStaging(name string, bytes int64) (*Memory, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := m.seal(stagingSeals); err != nil {
+	m.staging = true
+	if err := m.seal(sizeSeals); err != nil {
 		_ = m.Close()
 		return nil, fmt.Errorf("seal staging %s: %w: %w", name, paging.ErrIO, err)
 	}
@@ -271,8 +313,12 @@ func touch(b []byte) (err error) {
 }
 
 // Discard returns the pages to the kernel, even if other processes map them. A later writer is
-// charged for any pages it touches. It only works on staging memory, because extents are sealed.
+// charged for any pages it touches. It refuses any memory but staging, because a device that has
+// pinned an extent would go on reading its old pages.
 func (m *Memory) Discard() error {
+	if !m.staging {
+		return fmt.Errorf("discard memory: %w: it is not staging memory", paging.ErrInvalid)
+	}
 	if err := unix.Fallocate(m.fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, 0, m.Size()); err != nil {
 		return fmt.Errorf("discard memory: %w", err)
 	}
@@ -294,6 +340,9 @@ func (m *Memory) Close() error {
 	}
 	if m.fd >= 0 {
 		err = errors.Join(err, unix.Close(m.fd))
+	}
+	if m.reader != nil {
+		err = errors.Join(err, m.reader.Close())
 	}
 	return err
 }
@@ -318,7 +367,7 @@ func MapReadOnly(fd int, bytes int64) (*Memory, error) {
 // It returns ErrIncompatible if the size differs, the memory can be resized, or it is hugetlb
 // memory, where touching a page raises SIGBUS once the pool is empty.
 func MapReadWrite(fd int, bytes int64) (*Memory, error) {
-	return mapShared(fd, bytes, stagingSeals, unix.PROT_READ|unix.PROT_WRITE)
+	return mapShared(fd, bytes, sizeSeals, unix.PROT_READ|unix.PROT_WRITE)
 }
 
 // mapShared maps another process's memory after checking its size and seals.
@@ -350,7 +399,7 @@ func checkShared(fd int, bytes int64, wantSeals int) error {
 	if err != nil || seals&wantSeals != wantSeals {
 		return fmt.Errorf("map descriptor: %w: seals %#x, want %#x", paging.ErrIncompatible, seals, wantSeals)
 	}
-	if wantSeals == extentSeals { // the daemon populates extents, so hugetlb is safe
+	if seals&extentSeals == extentSeals { // the daemon populates extents, so hugetlb is safe
 		return nil
 	}
 

@@ -86,6 +86,30 @@ func TestExtentSealsResistAttack(t *testing.T) {
 	}
 }
 
+// Without the write seal, another user can do nothing with the readers' descriptor, and nobody can resize.
+func TestExtentWithoutWriteSeal(t *testing.T) {
+	m, err := CreateExtent("kvtier-test", 1<<20, Options{SealLater: true, NUMANode: -1})
+	requireNoError(t, err)
+	defer m.Close()
+	reader, err := m.Seal(true)
+	requireNoError(t, err)
+
+	got := tryToModify(int(duplicate(t, m.FD()).Fd()))
+	for attack, want := range map[string]bool{"map writable": true, "shrink": false, "grow": false, "add a seal": false} {
+		if strings.Contains(got, attack) != want {
+			t.Errorf("%q succeeded: %t, want %t; all that did: %s", attack, !want, want, got)
+		}
+	}
+	if os.Getuid() == 0 {
+		if got := startChild(t, "attack", duplicate(t, reader), 65534).firstLine; got != "nothing" {
+			t.Errorf("attacks that succeeded with the readers' descriptor: %s", got)
+		}
+	}
+	if err := m.Discard(); !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("Discard: %v, want ErrInvalid", err)
+	}
+}
+
 func TestStagingIsWritableAndKeepsItsSize(t *testing.T) {
 	const size = 256 << 10
 	s, err := CreateStaging("kvtier-test-staging", size)

@@ -22,6 +22,7 @@ const (
 	sendTimeout        = 30 * time.Second // for the client to receive descriptors
 	refusalLogInterval = 10 * time.Second
 	acceptRetryDelay   = 100 * time.Millisecond
+	maxWantedWritable  = 16 // unanswered requests of a client; further ones are dropped
 )
 
 // fdServer serves the fd socket, the Unix socket that passes memory descriptors to engines. Each
@@ -99,13 +100,20 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 			m.Unmapped(id)
 		}
 	}
+	wantedWritable := make(chan paging.ExtentID, maxWantedWritable)
+	conn.OnWantWritable = func(id paging.ExtentID) {
+		select {
+		case wantedWritable <- id:
+		default:
+		}
+	}
 
 	// Send descriptors in the background, while this goroutine reads from the socket.
 	ctx, cancel := context.WithCancel(a.ctx)
 	senderDone := make(chan struct{})
 	go func() {
 		defer close(senderDone)
-		s.sendExtentsLoop(ctx, a, conn, mappers, wakeSender)
+		s.sendExtentsLoop(ctx, a, conn, mappers, wakeSender, wantedWritable)
 	}()
 
 	for {
@@ -178,28 +186,32 @@ func (s *fdServer) handshake(conn *shm.FDConn) (*Attachment, <-chan struct{}, er
 	return a, wakeSender, err
 }
 
-// sendExtentsLoop updates the engine's extents each time wakeSender is signaled.
+// sendExtentsLoop updates the engine's extents each time wakeSender is signaled, and answers its
+// requests for writable descriptors.
 func (s *fdServer) sendExtentsLoop(
 	ctx context.Context,
 	a *Attachment,
 	conn *shm.FDConn,
 	mappers []arena.Mapper,
 	wakeSender <-chan struct{},
+	wantedWritable <-chan paging.ExtentID,
 ) {
 	sentPrivate := map[paging.ExtentID]bool{}
 	var sentPresence paging.ExtentID
 	for {
+		var writable paging.ExtentID
 		select {
 		case <-ctx.Done():
 			return
 		case <-wakeSender:
+		case writable = <-wantedWritable:
 		}
 
 		// The stream may have ended because the engine's credentials were revoked.
 		if a.Err() != nil {
 			return
 		}
-		err := s.sendUpdates(ctx, a, conn, mappers, sentPrivate)
+		err := s.sendUpdates(ctx, a, conn, mappers, sentPrivate, writable)
 		if err == nil && a.wantsPresence && s.presenceTable != nil {
 			sentPresence, err = s.sendPresence(ctx, a, conn, sentPresence)
 		}
@@ -231,14 +243,15 @@ func (s *fdServer) sendPresence(
 }
 
 // sendUpdates asks the engine to unmap the extents that an arena wants back. It also sends new
-// descriptors. sentPrivate records which of the
-// engine's own extents (staging and fences) were already sent.
+// descriptors, and a writable one of the extent writable, unless that is 0. sentPrivate records which
+// of the engine's own extents (staging and fences) were already sent.
 func (s *fdServer) sendUpdates(
 	ctx context.Context,
 	a *Attachment,
 	conn *shm.FDConn,
 	mappers []arena.Mapper,
 	sentPrivate map[paging.ExtentID]bool,
+	writable paging.ExtentID,
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
 	defer cancel()
@@ -251,6 +264,9 @@ func (s *fdServer) sendUpdates(
 	for _, m := range mappers {
 		added, recalled := m.Update()
 		unsent = append(unsent, added...)
+		if e, ok := m.Writable(writable); ok {
+			unsent = append(unsent, e)
+		}
 		for _, id := range recalled {
 			if err := conn.SendUnmap(ctx, id); err != nil {
 				return err

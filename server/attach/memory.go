@@ -25,6 +25,8 @@ type RAM interface {
 	Mappable
 	// MaxPageBytes returns the size of the largest page the arena can hold.
 	MaxPageBytes() int64
+	// SetWritableTenants lists the tenants whose future extents lack the write seal.
+	SetWritableTenants(tenants []string)
 	// ReserveStaging charges memory outside the arena to its budget, or returns paging.ErrNoSpace.
 	ReserveStaging(bytes int64) error
 	// StagingAvailable returns how many bytes can currently be charged that way.

@@ -118,6 +118,7 @@ func (d *drivers) openRAM(
 		BudgetBytes: int64(cfg.RAMBytes),
 		Quotas:      quotas,
 		HugePages:   cfg.HugePages,
+		WritableTenants: cfg.WritableTenants(),
 		Changed:     changed,
 		Logger:      log,
 	}

@@ -70,6 +70,11 @@ type Config[M Memory] struct {
 	// Descriptors returns what to send to an engine for an extent, in order. The pages are in the
 	// last descriptor.
 	Descriptors func(id paging.ExtentID, m M) []shm.Extent
+	// Assign is called once for an extent, when it gets its tenant and before Descriptors. It must
+	// not block. It is optional.
+	Assign func(m M, tenant string)
+	// WritableFD returns a writable descriptor of an extent, if its tenant may have one. It is optional.
+	WritableFD func(m M) (fd int, ok bool)
 
 	// Changed is called, without locks held, when a tenant gains or loses an extent. It is optional.
 	Changed func(tenant string)

@@ -304,6 +304,9 @@ func (a *Arena[M]) takeSpareLocked(i int) *extent[M] {
 
 // assignLocked gives a tenant an extent that no tenant has used before.
 func (a *Arena[M]) assignLocked(e *extent[M], t *tenant[M]) {
+	if a.cfg.Assign != nil {
+		a.cfg.Assign(e.mem, t.name)
+	}
 	e.tenant, e.state = t, inService
 	first := e.mem.FirstOffset()
 	_ = e.allocator().AddExtent(e.tableKey(), uint64(first), uint64(e.size-first)) // numbers are unique

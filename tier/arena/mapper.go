@@ -13,6 +13,9 @@ type Mapper interface {
 	// Update returns the descriptors that the process has not been given yet, and the extents that it
 	// must now be asked to unmap. The descriptors are valid until the next Update or Close.
 	Update() (added []shm.Extent, recalled []paging.ExtentID)
+	// Writable returns a writable descriptor of an extent that the process has been given, unless the
+	// extent is sealed. It is valid until the next Update or Close.
+	Writable(id paging.ExtentID) (_ shm.Extent, ok bool)
 	// Unmapped records that the process has unmapped an extent. It ignores one that Update has not
 	// reported as recalled.
 	Unmapped(id paging.ExtentID)
@@ -68,6 +71,19 @@ func (m *mapper[M]) Update() (added []shm.Extent, recalled []paging.ExtentID) {
 		}
 	}
 	return added, recalled
+}
+
+func (m *mapper[M]) Writable(id paging.ExtentID) (shm.Extent, bool) {
+	a := m.arena
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	e := m.mapped[id]
+	if e == nil || a.mu.closed || a.cfg.WritableFD == nil {
+		return shm.Extent{}, false
+	}
+	fd, ok := a.cfg.WritableFD(e.mem)
+	return shm.Extent{ID: id, Kind: shm.KindWritable, Bytes: e.size, FD: fd}, ok
 }
 
 func (m *mapper[M]) Unmapped(id paging.ExtentID) {

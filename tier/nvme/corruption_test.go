@@ -144,6 +144,15 @@ func TestCorruptPageWithHungIndex(t *testing.T) {
 	if !tr.searchingIndex.Load() {
 		t.Error("the index was not queried, or did not hang")
 	}
+
+	// That search has used the whole budget, so further corrupt pages do not slow the disk down.
+	now := tr.searchTime.since
+	if left := tr.searchTime.charge(now, 0); left > 0 {
+		t.Errorf("%v is left for searches, want none", left)
+	}
+	if left := tr.searchTime.charge(now.Add(searchPeriod), 0); left != searchBudget {
+		t.Errorf("%v is left in the next period, want %v", left, searchBudget)
+	}
 }
 
 // Short reads of any length are reassembled correctly.

@@ -36,6 +36,8 @@ type status struct {
 	readableAt   time.Time  // the last time at which reads were neither failing nor hung
 	lost         chan error // see Tier.Lost
 
+	searchTime searchTime // has its own lock
+
 	writeFailures  atomic.Int32 // consecutive write failures
 	readsFailing   atomic.Bool  // the latest read probe failed
 	isLost         atomic.Bool  // an error has been sent on lost

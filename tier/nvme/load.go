@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -306,23 +307,45 @@ func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
 }
 
 // Limits on the search for the page that misplaced bytes belong to. Only one search runs at a time,
-// because a failing disk produces many mismatches.
+// because a failing disk produces many mismatches. So do pages that an engine has changed in RAM,
+// and the searches must not make a healthy disk look slow.
 const (
 	maxSearchRecords = 1 << 20
-	searchTimeout    = time.Second
+	searchBudget     = time.Second // for all searches in a searchPeriod
+	searchPeriod     = time.Minute
 )
+
+// searchTime is the time that searches have used in the current searchPeriod.
+type searchTime struct {
+	mu    sync.Mutex
+	since time.Time
+	used  time.Duration
+}
+
+// charge adds to the time used, and returns what is left of searchBudget.
+func (s *searchTime) charge(now time.Time, took time.Duration) (left time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if now.Sub(s.since) >= searchPeriod {
+		s.since, s.used = now, 0
+	}
+	s.used += took
+	return searchBudget - s.used
+}
 
 // errFound ends an index scan early.
 var errFound = errors.New("found")
 
-// findPageByChecksum searches the index for a page with this checksum and size, for at most
-// searchTimeout.
+// findPageByChecksum searches the index for a page with this checksum and size, within searchBudget.
 func (t *Tier) findPageByChecksum(ctx context.Context, sum uint64, bytes uint32) (record, bool) {
-	if !t.searchingIndex.CompareAndSwap(false, true) {
+	start := time.Now()
+	left := t.searchTime.charge(start, 0)
+	if left <= 0 || !t.searchingIndex.CompareAndSwap(false, true) {
 		return record{}, false
 	}
+	defer func() { t.searchTime.charge(start, time.Since(start)) }()
 
-	ctx, cancel := context.WithTimeout(ctx, searchTimeout)
+	ctx, cancel := context.WithTimeout(ctx, left)
 	defer cancel()
 
 	result := make(chan *record, 1)

@@ -4,6 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"slices"
+	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
@@ -18,6 +21,8 @@ import (
 // It is safe for concurrent use. Slices from Bytes must not be used after Close.
 type Arena struct {
 	*arena.Arena[*memory]
+	log *slog.Logger
+	writableTenants atomic.Pointer[[]string]
 }
 
 // memory is one extent: a memfd that starts with its generation table. The table has a counter per
@@ -25,6 +30,10 @@ type Arena struct {
 type memory struct {
 	*shm.Memory
 	release func() // returned by Config.Mapped
+
+	// Set when the extent gets its tenant.
+	readerFD int // what engines are sent
+	writable bool // it lacks the write seal
 }
 
 // FirstOffset implements arena.Memory.
@@ -55,7 +64,14 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 		return nil, fmt.Errorf("ram tier: %w", err)
 	}
 
-	inner, err := arena.Open(ctx, arena.Config[*memory]{
+	if cfg.HugePages && len(cfg.WritableTenants) > 0 {
+		cfg.Logger.Warn("the RAM tier uses no reserved huge pages, because they need the write seal; " +
+			"it requests transparent ones instead, unless seal-memory is set")
+	}
+
+	a := &Arena{log: cfg.Logger}
+	a.SetWritableTenants(cfg.WritableTenants)
+	a.Arena, err = arena.Open(ctx, arena.Config[*memory]{
 		Kind:           paging.TierRAM,
 		Name:           "RAM tier",
 		BudgetBytes:    cfg.BudgetBytes,
@@ -74,13 +90,29 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 		Logger:         cfg.Logger,
 		ID:             func(sequence uint32, _ int) paging.ExtentID { return paging.ExtentID(sequence) },
 		Descriptors: func(id paging.ExtentID, m *memory) []shm.Extent {
-			return []shm.Extent{{ID: id, Kind: shm.KindRAM, Bytes: m.Size(), FD: m.FD()}}
+			return []shm.Extent{{ID: id, Kind: shm.KindRAM, Bytes: m.Size(), FD: m.readerFD}}
 		},
+		Assign: a.seal,
+		WritableFD: func(m *memory) (int, bool) { return m.FD(), m.writable },
 	})
 	if err != nil {
 		return nil, err
 	}
-	return &Arena{Arena: inner}, nil
+	return a, nil
+}
+
+// SetWritableTenants replaces Config.WritableTenants. Extents that tenants have already keep their seals.
+func (a *Arena) SetWritableTenants(tenants []string) { a.writableTenants.Store(&tenants) }
+
+// seal gives an extent the seals that its tenant needs. After a failure, it has no descriptor to send.
+func (a *Arena) seal(m *memory, tenant string) {
+	writable := slices.Contains(*a.writableTenants.Load(), tenant) && m.Backing() != shm.BackingHuge
+	var err error
+	if m.readerFD, err = m.Seal(writable); err != nil {
+		a.log.Error("the tenant's engines cannot map the RAM tier; run kvtier doctor", "tenant", tenant, "error", err)
+		return
+	}
+	m.writable = writable
 }
 
 // checkMemory returns an error if the machine cannot spare the given bytes.
@@ -109,15 +141,16 @@ func (c *Config) checkMemory(bytes int64) error {
 
 // create allocates and populates an extent.
 func (c *Config) create(ctx context.Context, bytes int64, numaNode int) (*memory, error) {
+	wantsReserved := c.hugePageBytes > 0
 	mem, err := c.createExtent("kvtier-ram", bytes,
-		shm.Options{HugePages: c.HugePages, NUMANode: numaNode})
+		shm.Options{HugePages: c.HugePages, NoReservedPages: !wantsReserved, SealLater: true, NUMANode: numaNode})
 	if err != nil {
 		return nil, fmt.Errorf("ram tier: %w", err)
 	}
 
 	// A remainder that is not a whole number of huge pages is expected to use other memory.
-	isRemainder := bytes < c.ExtentBytes && c.HugePages && bytes%c.hugePageBytes != 0
-	if c.HugePages && !isRemainder && mem.Backing() != shm.BackingHuge {
+	isRemainder := bytes < c.ExtentBytes && wantsReserved && bytes%c.hugePageBytes != 0
+	if wantsReserved && !isRemainder && mem.Backing() != shm.BackingHuge {
 		c.warnFallback()
 	}
 

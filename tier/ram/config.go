@@ -29,6 +29,9 @@ type Config struct {
 	StagingBytes int64
 	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
+	// WritableTenants lists the tenants whose extents lack the write seal. If there is one, the tier
+	// uses no reserved huge pages, because any spare extent may go to it.
+	WritableTenants []string
 
 	HugePages bool // use huge pages where available
 	// NUMANodes lists the nodes that share the extents equally. If it is empty, the tier spans all
@@ -51,7 +54,7 @@ type Config struct {
 	// Logger, if set, receives state changes.
 	Logger *slog.Logger
 
-	hugePageBytes int64                                                              // 0 without HugePages
+	hugePageBytes int64                                                              // 0 unless extents may come from the hugetlb pool
 	warnFallback  func()                                                             // logs, once, that an extent got no reserved huge pages
 	fixedSize     bool                                                               // the caller has set ExtentBytes
 	createExtent  func(name string, bytes int64, o shm.Options) (*shm.Memory, error) // replaced by tests
@@ -102,7 +105,7 @@ func (c Config) withDefaults() (Config, error) {
 		c.StagingBytes = 0
 	}
 
-	if c.HugePages {
+	if c.HugePages && len(c.WritableTenants) == 0 {
 		c.hugePageBytes = shm.ReservedPageBytes()
 	}
 
@@ -111,7 +114,7 @@ func (c Config) withDefaults() (Config, error) {
 		c.ExtentBytes = max(min(maxDefaultExtentBytes, c.BudgetBytes/minExtents), minExtentBytes(c.MaxPageBytes))
 
 		// Only an extent of whole huge pages can come from the hugetlb pool.
-		if c.HugePages {
+		if c.hugePageBytes > 0 {
 			if whole := c.ExtentBytes - c.ExtentBytes%c.hugePageBytes; whole >= minExtentBytes(c.MaxPageBytes) {
 				c.ExtentBytes = whole
 			}

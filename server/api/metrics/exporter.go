@@ -210,6 +210,9 @@ var (
 	failedAudits = newFamily("cache_failed_audits",
 		"Engines whose audits found wrong pages, by action: stopped or reported. kvtier status gives the remedy.",
 		"tenant", "action")
+	cpuCopyingWorkers = newFamily("cache_cpu_copying_workers",
+		"Workers whose CPU copies loaded pages for want of DMA, by cause. kvtier status gives the remedy.",
+		"tenant", "cause")
 )
 
 // collectHealth exports the node's identity, state and findings.
@@ -242,6 +245,9 @@ func (m *Monitor) collectHealth(emit emitFunc) {
 	}
 	for l, count := range engines {
 		emit(failedAudits, count, l.tenant, l.action)
+	}
+	for _, c := range m.Attachments.CPUCopies() {
+		emit(cpuCopyingWorkers, float64(c.Workers), c.Tenant, c.CauseName())
 	}
 }
 

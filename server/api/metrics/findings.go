@@ -55,11 +55,14 @@ func (m *Monitor) Tick(now time.Time) {
 	}
 }
 
-// Warnings returns the failed audits and the findings as text, and a warning for each tenant that has
-// too many models.
+// Warnings returns the engines' reports and the findings as text, and a warning for each tenant that
+// has too many models.
 func (m *Monitor) Warnings() (warnings []string) {
 	for _, failed := range m.Attachments.FailedAudits() {
 		warnings = append(warnings, failed.String())
+	}
+	for _, copies := range m.Attachments.CPUCopies() {
+		warnings = append(warnings, copies.String())
 	}
 	for _, finding := range m.Findings() {
 		warnings = append(warnings, finding.String())

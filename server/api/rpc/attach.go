@@ -253,6 +253,9 @@ func (s *attachStream) dispatch(m *kvtierv1.AttachRequest) error {
 	case *kvtierv1.AttachRequest_AuditFailure:
 		s.att.SetAuditFailure(msg.AuditFailure)
 		return nil
+	case *kvtierv1.AttachRequest_CpuCopies:
+		s.att.SetCPUCopies(msg.CpuCopies.GetCause())
+		return nil
 	case *kvtierv1.AttachRequest_Hello:
 		return invalid("duplicate hello on the attach stream")
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
@@ -43,6 +44,7 @@ type Config struct {
 	FlushAfter   time.Duration `yaml:"flush-after"`
 	StagingBytes units.Size    `yaml:"staging"`
 	HugePages    bool          `yaml:"huge-pages"`
+	SealMemory   bool          `yaml:"seal-memory"`
 	NUMANodes    []int         `yaml:"numa-node"`
 
 	// Disks. Sizes and depths are per disk.
@@ -119,6 +121,8 @@ type Tenant struct {
 	RAMBytes  units.Size `yaml:"ram" help:"RAM that is guaranteed to the tenant, and its limit (default: a fair share of the rest)"`
 	NVMeBytes units.Size `yaml:"nvme" help:"disk space that is guaranteed to the tenant, and its limit, over all disks"`
 	HBMBytes  units.Size `yaml:"hbm" help:"HBM that is guaranteed to the tenant, and its limit, on each device"`
+
+	WritableMemory bool `yaml:"writable-memory" help:"leave the write seal off the tenant's RAM, as most GPU drivers need for DMA; a change needs a restart"`
 }
 
 // Token is a bearer token.
@@ -173,6 +177,25 @@ func (c *Config) MaxStagingBytes() units.Size { return c.RAMBytes / stagingDivis
 
 // IsOpen reports whether callers without credentials act as the default tenant.
 func (c *Config) IsOpen() bool { return len(c.Tenants) == 0 && !c.Closed }
+
+// WritableTenants returns the tenants whose RAM lacks the write seal.
+func (c *Config) WritableTenants() (names []string) {
+	if c.SealMemory {
+		return nil
+	}
+	if c.IsOpen() {
+		return []string{auth.DefaultTenant}
+	}
+	for _, t := range c.Tenants {
+		if t.WritableMemory {
+			names = append(names, t.Name)
+		}
+	}
+	return names
+}
+
+// MayUseReservedPages reports whether the RAM tier asks for hugetlb memory, which needs the write seal.
+func (c *Config) MayUseReservedPages() bool { return c.HugePages && len(c.WritableTenants()) == 0 }
 
 // TenantsMarker returns the path of the file which records that the node has had tenants.
 func (c *Config) TenantsMarker() string { return c.statePath(datadir.TenantsMarker) }

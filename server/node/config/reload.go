@@ -2,6 +2,7 @@ package config
 
 import (
 	"maps"
+	"reflect"
 	"slices"
 )
 
@@ -27,7 +28,10 @@ func (c Config) Reload(next Config) (merged Config, restart []string) {
 	// An open node needs a restart for its first tenant, because that changes how the listeners must
 	// be protected. No reload opens a node.
 	if !c.IsOpen() {
-		merged.Tenants, merged.Closed = next.Tenants, len(next.Tenants) == 0
+		merged.Tenants, merged.Closed = c.withCurrentSeals(next.Tenants), len(next.Tenants) == 0
+		if !reflect.DeepEqual(merged.Tenants, next.Tenants) {
+			restart = append(restart, "writable-memory")
+		}
 	} else if len(next.Tenants) > 0 {
 		restart = append(restart, tenantsKey)
 	}
@@ -54,6 +58,20 @@ func (c Config) Reload(next Config) (merged Config, restart []string) {
 		}
 	}
 	return merged, restart
+}
+
+// withCurrentSeals returns a copy of tenants in which WritableMemory is what the running node can
+// honor. Seals are permanent, and reserved huge pages need the write seal.
+func (c Config) withCurrentSeals(tenants []Tenant) []Tenant {
+	tenants = slices.Clone(tenants)
+	for i, t := range tenants {
+		if known := slices.IndexFunc(c.Tenants, func(old Tenant) bool { return old.Name == t.Name }); known >= 0 {
+			tenants[i].WritableMemory = c.Tenants[known].WritableMemory
+		} else if c.MayUseReservedPages() {
+			tenants[i].WritableMemory = false
+		}
+	}
+	return tenants
 }
 
 // WithoutRevokedSecrets returns a copy of c in which each token is disabled whose secret file no

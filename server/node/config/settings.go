@@ -68,7 +68,9 @@ func (c *Config) Settings() (all []Setting) {
 		"delay before an unused page is written to disk while RAM is under half full")
 	f.Var(&c.StagingBytes, "staging", "default staging memory per engine; 0 means 1/8 of --ram, up to 64MiB")
 	f.BoolVar(&c.HugePages, "huge-pages", c.HugePages,
-		"back the RAM tier with huge pages, reserved or else transparent")
+		"back the RAM tier with huge pages: reserved ones if all of it is sealed, or else transparent ones")
+	f.BoolVar(&c.SealMemory, "seal-memory", c.SealMemory,
+		"seal all RAM against writes by engines, even without tenants; most GPU drivers then cannot load by DMA")
 	f.Var(intList(&c.NUMANodes), "numa-node",
 		"NUMA `node` to spread the RAM tier over; repeatable (default: all nodes with CPUs and memory)")
 

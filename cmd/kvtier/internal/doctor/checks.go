@@ -222,7 +222,7 @@ func usesReservedPages(h *Host, c *config.Config) bool {
 	for _, group := range h.hugetlbLimits(pageBytes) {
 		usable = min(usable, h.usable(group.total, group.free))
 	}
-	return c.HugePages && usable >= int64(c.RAMBytes)
+	return c.MayUseReservedPages() && usable >= int64(c.RAMBytes)
 }
 
 // usable returns how much of a resource the node can have. What is not free may be a running node's.
@@ -237,6 +237,10 @@ func (h *Host) usable(total, free int64) int64 {
 func checkHugePages(_ context.Context, h *Host, c *config.Config) finding {
 	if !c.HugePages {
 		return checkUnreservedHugePages(h)
+	}
+	if !c.MayUseReservedPages() {
+		return warn("free the reserved huge pages, or set seal-memory, with which most GPU drivers cannot load by DMA",
+			"huge-pages is set, but RAM without the write seal gets only transparent huge pages")
 	}
 
 	total, free, pageBytes, err := h.hugePages()
@@ -291,7 +295,7 @@ func checkUnreservedHugePages(h *Host) finding {
 	if release, _ := h.kernelRelease(); releaseBefore(release, 6, 1) {
 		reason = "MADV_COLLAPSE needs Linux 6.1"
 	}
-	return warn("reserve huge pages (vm.nr_hugepages) and set huge-pages: true for about 1.3x faster copies",
+	return warn("reserve huge pages (vm.nr_hugepages) and set huge-pages and seal-memory for about 1.3x faster CPU copies",
 		"the RAM tier uses %s pages: %s", units.FormatBytes(h.pageBytes), reason)
 }
 
@@ -364,10 +368,10 @@ func checkOpenFiles(_ context.Context, h *Host, c *config.Config) finding {
 		return warn("", "cannot read the open file limit: %v", err)
 	}
 
-	// Allow one descriptor per segment file and per GiB of RAM, plus a fixed base. A segment has
+	// Allow one descriptor per segment file and two per GiB of RAM, plus a fixed base. A segment has
 	// about 256 MiB, and a disk has at most about 4,096 of them.
 	perDisk := min(max(uint64(c.NVMeBytes>>28), 32), 4096+128)
-	neededFiles := uint64(256) + perDisk*uint64(len(c.DiskPaths())) + uint64(c.RAMBytes>>30)
+	neededFiles := uint64(256) + perDisk*uint64(len(c.DiskPaths())) + 2*uint64(c.RAMBytes>>30)
 	switch {
 	case limit < neededFiles:
 		return fail(fmt.Sprintf("LimitNOFILE=%d, or ulimit -n %[1]d", max(65536, 1<<bits.Len64(neededFiles))),

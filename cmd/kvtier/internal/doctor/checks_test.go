@@ -84,7 +84,7 @@ func twoGPUs() cuda.Report {
 // goodConfig returns a config that passes every check on goodHost.
 func goodConfig() *config.Config {
 	c := config.ProcessDefaults().WithDefaults()
-	c.HugePages = true
+	c.HugePages, c.SealMemory = true, true
 	c.RAMBytes = 1 << 30
 	return &c
 }
@@ -350,6 +350,12 @@ func TestChecksDetectProblems(t *testing.T) {
 			},
 			check: "huge pages", verdict: verdictFail,
 			found: "0 of 0 huge pages", fix: "vm.nr_hugepages=512",
+		},
+		{
+			name:   "reserved huge pages without the write seal",
+			mutate: func(_ *Host, c *config.Config) { c.SealMemory = false },
+			check:  "huge pages", verdict: verdictWarn,
+			found: "only transparent huge pages", fix: "seal-memory",
 		},
 		{
 			name: "no reserved huge pages, MADV_COLLAPSE works",
