@@ -77,7 +77,7 @@ var allowedCallers = map[string]roles{
 	"PagesService.Attach.lookups":        engines,
 	"PagesService.Attach.private_hashes": engines | noReply,
 	"PagesService.Attach.audit_failure":  engines | noReply,
-	"PagesService.Attach.cpu_copies":  engines | noReply,
+	"PagesService.Attach.cpu_copies":     engines | noReply,
 	"PagesService.RegisterNamespace":     engines,
 	"PagesService.Lookup":                engines,
 	"PagesService.ListSlots":             engines,

@@ -43,7 +43,7 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"ServesPiecesAndRanks":      testStoreServesPiecesAndRanks,
 	"ChecksTheFullHash":         testStoreChecksTheFullHash,
 	"ForgetsBadPacks":           testStoreForgetsBadPacks,
-	"RejectsChangedPages": testStoreRejectsChangedPages,
+	"RejectsChangedPages":       testStoreRejectsChangedPages,
 	"KeepsBudgetAndShares":      testStoreKeepsBudgetAndShares,
 	"SurvivesALeaderChange":     testStoreSurvivesALeaderChange,
 	"LeavesForeignObjects":      testStoreLeavesForeignObjects,

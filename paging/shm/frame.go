@@ -50,12 +50,12 @@ var frameMagic = [4]byte{'K', 'V', 'T', 'H'}
 type frameKind uint16
 
 const (
-	frameHello    frameKind = 1
-	frameExtents  frameKind = 2
-	frameAck      frameKind = 3
-	frameDone     frameKind = 4
-	frameUnmap    frameKind = 5
-	frameUnmapped frameKind = 6
+	frameHello        frameKind = 1
+	frameExtents      frameKind = 2
+	frameAck          frameKind = 3
+	frameDone         frameKind = 4
+	frameUnmap        frameKind = 5
+	frameUnmapped     frameKind = 6
 	frameWantWritable frameKind = 7
 )
 

@@ -195,7 +195,7 @@ func TestMapRejectsHugetlb(t *testing.T) {
 	}
 	defer unix.Close(fd)
 	requireNoError(t, unix.Ftruncate(fd, ReservedPageBytes()))
-	_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, stagingSeals)
+	_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, sizeSeals)
 	requireNoError(t, err)
 	_, err = MapReadWrite(fd, ReservedPageBytes())
 	wantError(t, "map", err, paging.ErrIncompatible)

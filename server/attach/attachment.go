@@ -67,7 +67,7 @@ type Attachment struct {
 	privateHashes atomic.Bool              // see SetPrivateHashes
 
 	auditFailure atomic.Pointer[kvtierv1.AuditFailure] // nil unless the engine has reported one
-	cpuCopyCause atomic.Int32 // a kvtierv1.CpuCopyCause
+	cpuCopyCause atomic.Int32                          // a kvtierv1.CpuCopyCause
 
 	ended  chan struct{}   // closed when the node ends the stream
 	ctx    context.Context // cancelled when the attachment is gone or the manager closes

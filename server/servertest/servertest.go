@@ -115,12 +115,12 @@ func (d *drivers) openRAM(
 	}
 
 	c := ram.Config{
-		BudgetBytes: int64(cfg.RAMBytes),
-		Quotas:      quotas,
-		HugePages:   cfg.HugePages,
+		BudgetBytes:     int64(cfg.RAMBytes),
+		Quotas:          quotas,
+		HugePages:       cfg.HugePages,
 		WritableTenants: cfg.WritableTenants(),
-		Changed:     changed,
-		Logger:      log,
+		Changed:         changed,
+		Logger:          log,
 	}
 
 	if d.hbm != nil {

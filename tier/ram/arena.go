@@ -21,7 +21,7 @@ import (
 // It is safe for concurrent use. Slices from Bytes must not be used after Close.
 type Arena struct {
 	*arena.Arena[*memory]
-	log *slog.Logger
+	log             *slog.Logger
 	writableTenants atomic.Pointer[[]string]
 }
 
@@ -32,7 +32,7 @@ type memory struct {
 	release func() // returned by Config.Mapped
 
 	// Set when the extent gets its tenant.
-	readerFD int // what engines are sent
+	readerFD int  // what engines are sent
 	writable bool // it lacks the write seal
 }
 
@@ -92,7 +92,7 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 		Descriptors: func(id paging.ExtentID, m *memory) []shm.Extent {
 			return []shm.Extent{{ID: id, Kind: shm.KindRAM, Bytes: m.Size(), FD: m.readerFD}}
 		},
-		Assign: a.seal,
+		Assign:     a.seal,
 		WritableFD: func(m *memory) (int, bool) { return m.FD(), m.writable },
 	})
 	if err != nil {

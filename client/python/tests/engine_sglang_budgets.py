@@ -12,14 +12,16 @@ with mock.patch.object(torch.cuda, "is_available", return_value=False):  # or SG
     import sglang_ranks
 
 import contextlib
+import subprocess
 import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
+import prometheus_client
 import pytest
-from conftest import Node, Nodes, eventually
+from conftest import BINARY, Node, Nodes, eventually
 from engine_sglang_linker import engines, model, prompt  # noqa: F401
 from sglang_ranks import PAGE, Engine
 
@@ -60,8 +62,10 @@ def assert_within_budget(direction: str, size: int) -> None:
     assert counts["pageable bytes"] == counts["device synchronizations"] == 0, counts
 
 
+@pytest.mark.parametrize("read_only", [True, False], ids=["read-only accepted", "read-only refused"])
 @pytest.mark.parametrize("name", POOLS)
-def test_copy_budgets(engines: Any, node: Node, monkeypatch: Any, failures: Any, name: str) -> None:  # noqa: F811
+def test_copy_budgets(engines: Any, node: Node, monkeypatch: Any, failures: Any, name: str, read_only: bool) -> None:  # noqa: F811
+    recording_cuda.configure(read_only=read_only)
     engine = engines(node, pool=POOLS[name](), staging_bytes=64 * MIB)
     (blocks,) = engine.ranks[0].linker._transfers._pools.shards.values()
     pages = 48 * MIB // blocks.page_bytes
@@ -77,6 +81,25 @@ def test_copy_budgets(engines: Any, node: Node, monkeypatch: Any, failures: Any,
     assert engine.restore(tokens, verify=False) == pages * PAGE
     assert_within_budget("bytes to device", pages * blocks.page_bytes)
     assert not failures()
+
+
+def test_cpu_copies_are_explained(engines: Any, nodes: Nodes, caplog: Any) -> None:  # noqa: F811
+    recording_cuda.configure(read_only=False)
+    sealed = nodes(ram="64MiB", seal_memory="true")
+    engine = engines(sealed, pool=sglang_ranks.attention_pool(device="cuda"))
+    tokens = prompt(4)
+    engine.compute(tokens, fill=False)
+    engine.flush()
+
+    metric = prometheus_client.REGISTRY.get_sample_value
+    buffered = metric("sglang:kvtier_buffered_bytes_total")
+    assert engine.restore(tokens, verify=False) == 4 * PAGE
+    assert metric("sglang:kvtier_buffered_bytes_total") > buffered
+
+    status = [BINARY, "status", "--socket", sealed.socket]
+    eventually("the node's status", lambda: b"writable-memory" in subprocess.run(status, capture_output=True).stdout)
+    assert metric("sglang:kvtier_cpu_copying_workers", {"cause": "sealed", "setting": "writable-memory"}) == 1
+    assert "writable-memory" in caplog.text
 
 
 def test_python_calls_do_not_grow_per_block(engines: Any, node: Node) -> None:  # noqa: F811

@@ -12,7 +12,9 @@ import itertools
 import json
 import math
 import mmap
+import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,15 +25,18 @@ import recording_cuda  # isort: split
 import numpy as np
 import pytest
 import torch
-from conftest import LAYOUT, Node, Nodes, chain, eventually, local_client, write
+from conftest import BINARY, LAYOUT, Node, Nodes, chain, eventually, local_client, write
 from vllm.v1 import kv_cache_interface as kv
 from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.worker.extensible_kv_cache import ExtensibleKVCache, pad_kv_cache_segments
 from vllm.v1.worker.utils import allocate_kv_cache
 
 import kvtier
+from kvtier import check
 from kvtier._integration import blocks as blocks_module
 from kvtier._integration.blocks import Blocks, DeviceCopier, new_copier, start_pinner
+from kvtier._integration.cpu_copies import Cause
+from kvtier._integration.pinning import PinSettings
 from kvtier._memory.cuda import CudaError, Device
 from kvtier.vllm.layout import CONTIGUOUS_LAYOUTS
 
@@ -111,18 +116,22 @@ def vllm_cache(model: str, layout_name: str, extensible: bool, device: torch.dev
 class Rank:
     """A worker's client, pinner and copier."""
 
-    def __init__(self, node: Node, register_ram: bool = True, **options: Any) -> None:
+    def __init__(self, node: Node, settings: PinSettings | None = None, **options: Any) -> None:
         self.client = local_client(node, **{"staging_bytes": 48 * MIB} | options)
-        self.pinner = start_pinner(self.client, GPU, register_ram)
+        self.causes: Counter[Cause] = Counter()  # the engine's metric
+        self.pinner = start_pinner(self.client, GPU, settings or PinSettings(), lambda c, n: self.causes.update({c: n}))
         self.buffered: list[int] = []
         self.copier = new_copier(GPU, 0, self.pinner, self.buffered.append)
 
     def wait_until_registered(self) -> None:
         def is_registered() -> bool:
-            with self.pinner.hold(np.array([mapping.address for mapping in self.client._mappings()])) as usable:
-                return usable.all() and 0 < self.client.mapped_bytes == recording_cuda.registered_bytes()
+            return not self.unregistered() and 0 < self.client.mapped_bytes == recording_cuda.registered_bytes()
 
         eventually("registration", is_registered)
+
+    def unregistered(self) -> set[int]:
+        """Return the IDs of the extents that copies may not use. Unlike `hold`, this counts as no load."""
+        return {mapping.id for mapping in self.client._mappings() if mapping.address not in self.pinner._bounds[::2]}
 
     def save(self, blocks: Blocks, count: int) -> kvtier.Lease:
         """Save new blocks with the copier and return a lease on them."""
@@ -174,11 +183,19 @@ def assert_within_budget(direction: str, size: int) -> None:
     assert counts["pageable bytes"] == counts["device synchronizations"] == 0, counts
 
 
-@CACHES
-def test_copy_budgets(shared_node: Node, new_rank: Any, model: str, layout: str, extensible: bool) -> None:
+def groups_of_all_caches() -> Iterator[Blocks]:
+    for model, layout, extensible in CACHES.args[1]:
+        print(model, layout, extensible)  # shown after a failure
+        with vllm_cache(model, layout, extensible, GPU) as groups:
+            yield from (blocks for blocks, _ in groups)
+
+
+@pytest.mark.parametrize("read_only", [True, False], ids=["read-only accepted", "read-only refused"])
+def test_copy_budgets(shared_node: Node, new_rank: Any, read_only: bool) -> None:
+    recording_cuda.configure(read_only=read_only)
     rank = new_rank(shared_node)
-    with vllm_cache(model, layout, extensible, GPU) as groups:
-        for blocks, _ in groups:
+    with contextlib.closing(groups_of_all_caches()) as groups:
+        for blocks in groups:
             for count in (1, 40 * MIB // blocks.slot_bytes):
                 size = count * blocks.page_bytes
                 ids = scattered(blocks, count)
@@ -196,6 +213,13 @@ def test_copy_budgets(shared_node: Node, new_rank: Any, model: str, layout: str,
                 )
                 assert_within_budget("bytes within device", size)
     assert not rank.buffered
+    assert not rank.causes
+
+    # Only a refused worker has writable descriptors, and none keeps write permission.
+    extents = [mapping for mapping in rank.client._mappings() if not mapping.staging]
+    assert {mapping.may_write for mapping in extents} == {not read_only}
+    maps = Path("/proc/self/maps").read_text()
+    assert all(f"{m.address:x}-{m.address + m.size:x} r--s" in maps for m in extents)
 
 
 @CACHES
@@ -244,7 +268,7 @@ def test_copies_move_the_right_bytes(
 @pytest.mark.parametrize("register_ram", [True, False])
 def test_python_calls_do_not_grow_per_block(shared_node: Node, new_rank: Any, register_ram: bool) -> None:
     """The pages are so small that 8,192 of them fit one batch."""
-    rank = new_rank(shared_node, register_ram)
+    rank = new_rank(shared_node, PinSettings(register_ram))
     blocks = Blocks({"layer": 2048}, {"layer": torch.empty(9000, 2048, dtype=torch.uint8, device=GPU)}, 9000)
     calls = []
     with rank.save(blocks, 8192) as lease:
@@ -260,25 +284,109 @@ def test_python_calls_do_not_grow_per_block(shared_node: Node, new_rank: Any, re
     assert calls[2] <= 2 * calls[1]
 
 
-@pytest.mark.parametrize("cause", ["setting", "read_only", "free_bytes"])
-def test_unregistered_pages_pass_through_pinned_buffers(
-    shared_node: Node, new_rank: Any, blocks: Blocks, failures: Any, cause: str
+def status(node: Node) -> str:
+    return subprocess.run(
+        [BINARY, "status", "--socket", node.socket], capture_output=True, text=True, timeout=60
+    ).stdout
+
+
+# By cause: the driver's configuration, the worker's settings, and what every report must name.
+CPU_COPIES = {
+    Cause.SEALED: ({"read_only": False}, {}, "writable-memory"),
+    Cause.PAGE_TABLES: ({}, {"page_table_bytes": 0}, "page_table_bytes"),
+    Cause.DEVICE_MEMORY: ({"free_bytes": 500 * MIB}, {}, "--gpu-memory-utilization"),
+    Cause.DRIVER: ({"read_only": False, "writable": False}, {}, "no setting"),
+    Cause.DISABLED: ({}, {"register_ram": False}, "register_memory"),
+}
+
+
+@pytest.mark.parametrize("cause", Cause, ids=lambda cause: cause.label)
+def test_cpu_copies_are_explained(
+    shared_node: Node, nodes: Nodes, new_rank: Any, blocks: Blocks, caplog: Any, capsys: Any, cause: Cause
 ) -> None:
-    if cause != "setting":
-        recording_cuda.configure(**{cause: 0})
-    rank = new_rank(shared_node, cause != "setting")
+    driver, settings, cure = CPU_COPIES[cause]
+    recording_cuda.configure(**driver)
+    node = nodes(ram="512MiB", seal_memory="true") if cause is Cause.SEALED else shared_node
+    rank = new_rank(node, PinSettings(**settings))
     with rank.save(blocks, 60) as lease:
-        if cause != "setting":
-            eventually("a warning", lambda: failures() == ["registering the node's memory"])
         recording_cuda.take_counts()
         rank.buffered.clear()
         rank.copier.load(blocks, scattered(blocks, 60), lease.addresses())
         assert_within_budget("bytes to device", 60 * blocks.page_bytes)
     assert sum(rank.buffered) == 60 * blocks.page_bytes
 
-    if cause == "free_bytes":
+    eventually("the node's status to give the cure", lambda: cure in status(node))
+    assert +rank.causes == {cause: 1}
+    assert [cure in message for message in caplog.messages] == [True]
+    if cause in (Cause.SEALED, Cause.DRIVER):
+        check.main(["--socket", node.socket])
+        assert any(line.startswith("WARN  DMA") and cure in line for line in capsys.readouterr().out.splitlines())
+
+    if cause is Cause.DEVICE_MEMORY:
         recording_cuda.configure()
         rank.wait_until_registered()
+        eventually("the warning to end", lambda: cure not in status(node))
+        assert not +rank.causes
+
+
+def test_only_a_tenant_with_writable_memory_gets_dma(nodes: Nodes, new_rank: Any, tmp_path: Path, capsys: Any) -> None:
+    config = tmp_path / "config.yaml"
+    tenants = [{"name": name, "tokens": [{"secret": name * 20}], "writable-memory": name == "a"} for name in "ab"]
+    config.write_text(json.dumps({"tenants": tenants}))
+    node = nodes(ram="64MiB", config=str(config))
+    recording_cuda.configure(read_only=False)
+    for name, verdict in (("a", "ok    DMA"), ("b", "WARN  DMA")):
+        check.main(["--socket", node.socket, "--token", name * 20])
+        assert verdict in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("table_entry_bytes", [8, 16])
+def test_page_tables_go_to_the_extents_that_loads_use(
+    nodes: Nodes, new_rank: Any, caplog: Any, table_entry_bytes: int
+) -> None:
+    """The allowance covers the staging memory and two extents, also if the driver takes twice the estimate."""
+    node = nodes(ram="64MiB")
+    extent_bytes, page_bytes = 8 * MIB, MIB
+    with local_client(node, staging_bytes=4 * MIB) as writer:
+        ns = writer.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", page_bytes),)))
+        hashes = chain(next(CHAINS), 35)
+        write(writer, ns, hashes, timeout=20)
+
+    recording_cuda.configure(table_entry_bytes=table_entry_bytes, read_only=False)
+    limit = (2 * extent_bytes + 6 * MIB) // 4096 * table_entry_bytes
+    rank = new_rank(node, PinSettings(page_table_bytes=limit, page_bytes=page_bytes), staging_bytes=MIB)
+    blocks = Blocks({"layer": page_bytes}, {"layer": torch.empty(64, page_bytes, dtype=torch.uint8, device=GPU)}, 64)
+    with rank.client.fetch(rank.client.register(ns.layout), hashes) as lease:
+        addresses = lease.addresses()
+        pages = {
+            m.id: addresses[(m.address <= addresses) & (addresses < m.address + m.size)]
+            for m in rank.client._mappings()
+        }
+        *cold, warm, hot = extents = sorted(extent for extent in pages if len(pages[extent]))
+
+        def load(*used: int, times: int = 1) -> None:
+            for extent in used * times:
+                rank.copier.load(blocks, scattered(blocks, len(pages[extent])), pages[extent])
+                assert recording_cuda.table_bytes() <= limit
+
+        def await_registered(*wanted: int) -> None:
+            eventually("registration", lambda: set(extents) - rank.unregistered() == set(wanted))
+
+        await_registered(*cold[:2])
+        load(warm, hot)
+        await_registered(warm, hot)
+
+        # A scan replaces nothing.
+        recording_cuda.take_counts()
+        load(*extents, times=8)
+        eventually("a warning", lambda: rank.causes[Cause.PAGE_TABLES] and not rank.pinner._uncounted)
+        assert "raise page_table_bytes" in caplog.text
+
+        load(hot)
+        load(cold[0], times=16)
+        await_registered(cold[0], hot)
+        counts = recording_cuda.take_counts()
+        assert (counts["unregistrations"], counts["writable registrations"]) == (1, 1)
 
 
 def test_old_driver_copies_run_by_run(shared_node: Node, new_rank: Any, blocks: Blocks) -> None:

@@ -26,13 +26,29 @@ subprocess.run(
 _library = ctypes.CDLL(str(_path), ctypes.RTLD_GLOBAL)
 _library.recording_take_counts.restype = ctypes.c_char_p
 _library.recording_registered_bytes.restype = ctypes.c_long
+_library.recording_table_bytes.restype = ctypes.c_long
 
 registered_bytes = _library.recording_registered_bytes
+table_bytes = _library.recording_table_bytes  # the device memory that registrations take
 
 
-def configure(version: int = 13000, free_bytes: int = 8 << 30, read_only: bool = True) -> None:
-    """Set the driver's CUDA version, its free memory, and whether it registers read-only memory."""
-    for name, value in (("version", version), ("free_bytes", free_bytes), ("read_only", read_only)):
+def configure(
+    version: int = 13000,
+    free_bytes: int = 8 << 30,
+    read_only: bool = True,
+    writable: bool = True,
+    table_entry_bytes: int = 8,
+) -> None:
+    """Set the driver's behavior.
+
+    Args:
+        version: Its CUDA version.
+        free_bytes: The device's free memory without any registration.
+        read_only: Whether it registers read-only memory, which most real drivers refuse.
+        writable: Whether it registers writable memory.
+        table_entry_bytes: The device memory that it takes for each 4 KiB that is registered.
+    """
+    for name, value in dict(locals()).items():
         _library.recording_set(name.encode(), ctypes.c_long(value))
 
 

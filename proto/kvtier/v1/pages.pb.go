@@ -35,6 +35,71 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// CpuCopyCause is why a worker cannot register the node's RAM with its GPU driver.
+type CpuCopyCause int32
+
+const (
+	// There is no such problem.
+	CpuCopyCause_CPU_COPY_CAUSE_UNSPECIFIED CpuCopyCause = 0
+	// The driver refuses read-only memory, and the extents have the write seal.
+	CpuCopyCause_CPU_COPY_CAUSE_SEALED CpuCopyCause = 1
+	// The worker's allowance for page tables is spent.
+	CpuCopyCause_CPU_COPY_CAUSE_PAGE_TABLES CpuCopyCause = 2
+	// The GPU has too little free memory.
+	CpuCopyCause_CPU_COPY_CAUSE_DEVICE_MEMORY CpuCopyCause = 3
+	// The driver is not NVIDIA's, or refuses writable memory too.
+	CpuCopyCause_CPU_COPY_CAUSE_DRIVER CpuCopyCause = 4
+	// The engine's settings turn registration off.
+	CpuCopyCause_CPU_COPY_CAUSE_DISABLED CpuCopyCause = 5
+)
+
+// Enum value maps for CpuCopyCause.
+var (
+	CpuCopyCause_name = map[int32]string{
+		0: "CPU_COPY_CAUSE_UNSPECIFIED",
+		1: "CPU_COPY_CAUSE_SEALED",
+		2: "CPU_COPY_CAUSE_PAGE_TABLES",
+		3: "CPU_COPY_CAUSE_DEVICE_MEMORY",
+		4: "CPU_COPY_CAUSE_DRIVER",
+		5: "CPU_COPY_CAUSE_DISABLED",
+	}
+	CpuCopyCause_value = map[string]int32{
+		"CPU_COPY_CAUSE_UNSPECIFIED":   0,
+		"CPU_COPY_CAUSE_SEALED":        1,
+		"CPU_COPY_CAUSE_PAGE_TABLES":   2,
+		"CPU_COPY_CAUSE_DEVICE_MEMORY": 3,
+		"CPU_COPY_CAUSE_DRIVER":        4,
+		"CPU_COPY_CAUSE_DISABLED":      5,
+	}
+)
+
+func (x CpuCopyCause) Enum() *CpuCopyCause {
+	p := new(CpuCopyCause)
+	*p = x
+	return p
+}
+
+func (x CpuCopyCause) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CpuCopyCause) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvtier_v1_pages_proto_enumTypes[0].Descriptor()
+}
+
+func (CpuCopyCause) Type() protoreflect.EnumType {
+	return &file_kvtier_v1_pages_proto_enumTypes[0]
+}
+
+func (x CpuCopyCause) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CpuCopyCause.Descriptor instead.
+func (CpuCopyCause) EnumDescriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{0}
+}
+
 // FetchMode selects which of the requested blocks are returned.
 type FetchMode int32
 
@@ -72,11 +137,11 @@ func (x FetchMode) String() string {
 }
 
 func (FetchMode) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[0].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[1].Descriptor()
 }
 
 func (FetchMode) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[0]
+	return &file_kvtier_v1_pages_proto_enumTypes[1]
 }
 
 func (x FetchMode) Number() protoreflect.EnumNumber {
@@ -85,7 +150,7 @@ func (x FetchMode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FetchMode.Descriptor instead.
 func (FetchMode) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{0}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{1}
 }
 
 // WriteOutcome is what happened to one block of a write.
@@ -173,11 +238,11 @@ func (x WriteOutcome) String() string {
 }
 
 func (WriteOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[1].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[2].Descriptor()
 }
 
 func (WriteOutcome) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[1]
+	return &file_kvtier_v1_pages_proto_enumTypes[2]
 }
 
 func (x WriteOutcome) Number() protoreflect.EnumNumber {
@@ -186,7 +251,7 @@ func (x WriteOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteOutcome.Descriptor instead.
 func (WriteOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{1}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
 }
 
 // RetainMode says how Retain treats the retention that a block already has.
@@ -226,11 +291,11 @@ func (x RetainMode) String() string {
 }
 
 func (RetainMode) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[2].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[3].Descriptor()
 }
 
 func (RetainMode) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[2]
+	return &file_kvtier_v1_pages_proto_enumTypes[3]
 }
 
 func (x RetainMode) Number() protoreflect.EnumNumber {
@@ -239,7 +304,7 @@ func (x RetainMode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RetainMode.Descriptor instead.
 func (RetainMode) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{2}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
 }
 
 // ItemOutcome is the result of Retain, Demote, Drop or Pin for one block.
@@ -291,11 +356,11 @@ func (x ItemOutcome) String() string {
 }
 
 func (ItemOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_pages_proto_enumTypes[3].Descriptor()
+	return file_kvtier_v1_pages_proto_enumTypes[4].Descriptor()
 }
 
 func (ItemOutcome) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_pages_proto_enumTypes[3]
+	return &file_kvtier_v1_pages_proto_enumTypes[4]
 }
 
 func (x ItemOutcome) Number() protoreflect.EnumNumber {
@@ -304,7 +369,7 @@ func (x ItemOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ItemOutcome.Descriptor instead.
 func (ItemOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{4}
 }
 
 // AttachRequest is a client message on the attachment stream.
@@ -325,6 +390,7 @@ type AttachRequest struct {
 	//	*AttachRequest_Lookups
 	//	*AttachRequest_PrivateHashes
 	//	*AttachRequest_AuditFailure
+	//	*AttachRequest_CpuCopies
 	Message       isAttachRequest_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -455,6 +521,15 @@ func (x *AttachRequest) GetAuditFailure() *AuditFailure {
 	return nil
 }
 
+func (x *AttachRequest) GetCpuCopies() *CpuCopies {
+	if x != nil {
+		if x, ok := x.Message.(*AttachRequest_CpuCopies); ok {
+			return x.CpuCopies
+		}
+	}
+	return nil
+}
+
 type isAttachRequest_Message interface {
 	isAttachRequest_Message()
 }
@@ -506,6 +581,11 @@ type AttachRequest_AuditFailure struct {
 	AuditFailure *AuditFailure `protobuf:"bytes,11,opt,name=audit_failure,json=auditFailure,proto3,oneof"`
 }
 
+type AttachRequest_CpuCopies struct {
+	// Whether and why the engine's loads lack DMA. There is no response.
+	CpuCopies *CpuCopies `protobuf:"bytes,12,opt,name=cpu_copies,json=cpuCopies,proto3,oneof"`
+}
+
 func (*AttachRequest_Hello) isAttachRequest_Message() {}
 
 func (*AttachRequest_Fetch) isAttachRequest_Message() {}
@@ -523,6 +603,8 @@ func (*AttachRequest_Lookups) isAttachRequest_Message() {}
 func (*AttachRequest_PrivateHashes) isAttachRequest_Message() {}
 
 func (*AttachRequest_AuditFailure) isAttachRequest_Message() {}
+
+func (*AttachRequest_CpuCopies) isAttachRequest_Message() {}
 
 // PrivateHashes says that the engine salts its block hashes with a value of its own, as it does after
 // a weight update. Until the stream ends, token queries fail for its namespaces on this node.
@@ -609,6 +691,53 @@ func (x *AuditFailure) GetStopped() bool {
 	return false
 }
 
+// CpuCopies says that a worker's CPU copies loaded pages for its GPU, which is slower than DMA. The
+// node's status and metrics report it until it is replaced or the stream ends.
+type CpuCopies struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Why. Unspecified: loads use DMA again.
+	Cause         CpuCopyCause `protobuf:"varint,1,opt,name=cause,proto3,enum=kvtier.v1.CpuCopyCause" json:"cause,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CpuCopies) Reset() {
+	*x = CpuCopies{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CpuCopies) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CpuCopies) ProtoMessage() {}
+
+func (x *CpuCopies) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CpuCopies.ProtoReflect.Descriptor instead.
+func (*CpuCopies) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *CpuCopies) GetCause() CpuCopyCause {
+	if x != nil {
+		return x.Cause
+	}
+	return CpuCopyCause_CPU_COPY_CAUSE_UNSPECIFIED
+}
+
 // Hello identifies the attaching engine.
 type Hello struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -647,7 +776,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[3]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -659,7 +788,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[3]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -672,7 +801,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{3}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Hello) GetProtocolVersion() uint32 {
@@ -781,7 +910,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -793,7 +922,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[4]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -806,7 +935,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{4}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Fence) GetSlot() uint32 {
@@ -849,7 +978,7 @@ type AttachResponse struct {
 
 func (x *AttachResponse) Reset() {
 	*x = AttachResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -861,7 +990,7 @@ func (x *AttachResponse) String() string {
 func (*AttachResponse) ProtoMessage() {}
 
 func (x *AttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[5]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -874,7 +1003,7 @@ func (x *AttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachResponse.ProtoReflect.Descriptor instead.
 func (*AttachResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{5}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *AttachResponse) GetRequestId() uint64 {
@@ -1088,7 +1217,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1100,7 +1229,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[6]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1113,7 +1242,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{6}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Welcome) GetAttachment() []byte {
@@ -1204,7 +1333,7 @@ type Purged struct {
 
 func (x *Purged) Reset() {
 	*x = Purged{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1216,7 +1345,7 @@ func (x *Purged) String() string {
 func (*Purged) ProtoMessage() {}
 
 func (x *Purged) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[7]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1229,7 +1358,7 @@ func (x *Purged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Purged.ProtoReflect.Descriptor instead.
 func (*Purged) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Purged) GetLatestPurge() uint64 {
@@ -1261,7 +1390,7 @@ type Arena struct {
 
 func (x *Arena) Reset() {
 	*x = Arena{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1273,7 +1402,7 @@ func (x *Arena) String() string {
 func (*Arena) ProtoMessage() {}
 
 func (x *Arena) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[8]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1286,7 +1415,7 @@ func (x *Arena) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arena.ProtoReflect.Descriptor instead.
 func (*Arena) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Arena) GetTier() Tier {
@@ -1342,7 +1471,7 @@ type Revocation struct {
 
 func (x *Revocation) Reset() {
 	*x = Revocation{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1354,7 +1483,7 @@ func (x *Revocation) String() string {
 func (*Revocation) ProtoMessage() {}
 
 func (x *Revocation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[9]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1367,7 +1496,7 @@ func (x *Revocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
 func (*Revocation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Revocation) GetLeaseIds() []uint64 {
@@ -1388,7 +1517,7 @@ type Revoked struct {
 
 func (x *Revoked) Reset() {
 	*x = Revoked{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1400,7 +1529,7 @@ func (x *Revoked) String() string {
 func (*Revoked) ProtoMessage() {}
 
 func (x *Revoked) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[10]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1413,7 +1542,7 @@ func (x *Revoked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoked.ProtoReflect.Descriptor instead.
 func (*Revoked) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Revoked) GetLeaseIds() []uint64 {
@@ -1434,7 +1563,7 @@ type Stopping struct {
 
 func (x *Stopping) Reset() {
 	*x = Stopping{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1446,7 +1575,7 @@ func (x *Stopping) String() string {
 func (*Stopping) ProtoMessage() {}
 
 func (x *Stopping) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[11]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1459,7 +1588,7 @@ func (x *Stopping) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stopping.ProtoReflect.Descriptor instead.
 func (*Stopping) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Stopping) GetTimeout() *durationpb.Duration {
@@ -1478,7 +1607,7 @@ type PingRequest struct {
 
 func (x *PingRequest) Reset() {
 	*x = PingRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1490,7 +1619,7 @@ func (x *PingRequest) String() string {
 func (*PingRequest) ProtoMessage() {}
 
 func (x *PingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[12]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1503,7 +1632,7 @@ func (x *PingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingRequest.ProtoReflect.Descriptor instead.
 func (*PingRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{13}
 }
 
 // PingResponse is the response of Ping.
@@ -1517,7 +1646,7 @@ type PingResponse struct {
 
 func (x *PingResponse) Reset() {
 	*x = PingResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1529,7 +1658,7 @@ func (x *PingResponse) String() string {
 func (*PingResponse) ProtoMessage() {}
 
 func (x *PingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[13]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1542,7 +1671,7 @@ func (x *PingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingResponse.ProtoReflect.Descriptor instead.
 func (*PingResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PingResponse) GetLatestPurge() uint64 {
@@ -1575,7 +1704,7 @@ type RegisterNamespaceRequest struct {
 
 func (x *RegisterNamespaceRequest) Reset() {
 	*x = RegisterNamespaceRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1587,7 +1716,7 @@ func (x *RegisterNamespaceRequest) String() string {
 func (*RegisterNamespaceRequest) ProtoMessage() {}
 
 func (x *RegisterNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[14]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1600,7 +1729,7 @@ func (x *RegisterNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*RegisterNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RegisterNamespaceRequest) GetLayout() *Layout {
@@ -1653,7 +1782,7 @@ type RegisterNamespaceResponse struct {
 
 func (x *RegisterNamespaceResponse) Reset() {
 	*x = RegisterNamespaceResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1665,7 +1794,7 @@ func (x *RegisterNamespaceResponse) String() string {
 func (*RegisterNamespaceResponse) ProtoMessage() {}
 
 func (x *RegisterNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[15]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1678,7 +1807,7 @@ func (x *RegisterNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*RegisterNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RegisterNamespaceResponse) GetNamespaceId() []byte {
@@ -1723,7 +1852,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1735,7 +1864,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[16]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1748,7 +1877,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LookupRequest) GetNamespaceId() []byte {
@@ -1808,7 +1937,7 @@ type LookupResponse struct {
 
 func (x *LookupResponse) Reset() {
 	*x = LookupResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1820,7 +1949,7 @@ func (x *LookupResponse) String() string {
 func (*LookupResponse) ProtoMessage() {}
 
 func (x *LookupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[17]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1833,7 +1962,7 @@ func (x *LookupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupResponse.ProtoReflect.Descriptor instead.
 func (*LookupResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LookupResponse) GetUsableBlocks() uint32 {
@@ -1868,7 +1997,7 @@ type LookupReports struct {
 
 func (x *LookupReports) Reset() {
 	*x = LookupReports{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +2009,7 @@ func (x *LookupReports) String() string {
 func (*LookupReports) ProtoMessage() {}
 
 func (x *LookupReports) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[18]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +2022,7 @@ func (x *LookupReports) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReports.ProtoReflect.Descriptor instead.
 func (*LookupReports) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LookupReports) GetReports() []*LookupReport {
@@ -1921,7 +2050,7 @@ type LookupReport struct {
 
 func (x *LookupReport) Reset() {
 	*x = LookupReport{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1933,7 +2062,7 @@ func (x *LookupReport) String() string {
 func (*LookupReport) ProtoMessage() {}
 
 func (x *LookupReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1946,7 +2075,7 @@ func (x *LookupReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReport.ProtoReflect.Descriptor instead.
 func (*LookupReport) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LookupReport) GetRequest() *LookupRequest {
@@ -2011,7 +2140,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2023,7 +2152,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[20]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2036,7 +2165,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FetchRequest) GetNamespaceId() []byte {
@@ -2144,7 +2273,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2156,7 +2285,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[21]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2169,7 +2298,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FetchResponse) GetLeaseId() uint64 {
@@ -2250,7 +2379,7 @@ type MissRange struct {
 
 func (x *MissRange) Reset() {
 	*x = MissRange{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2262,7 +2391,7 @@ func (x *MissRange) String() string {
 func (*MissRange) ProtoMessage() {}
 
 func (x *MissRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2275,7 +2404,7 @@ func (x *MissRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MissRange.ProtoReflect.Descriptor instead.
 func (*MissRange) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MissRange) GetBlock() uint32 {
@@ -2314,7 +2443,7 @@ type ListSlotsRequest struct {
 
 func (x *ListSlotsRequest) Reset() {
 	*x = ListSlotsRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2326,7 +2455,7 @@ func (x *ListSlotsRequest) String() string {
 func (*ListSlotsRequest) ProtoMessage() {}
 
 func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2339,7 +2468,7 @@ func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsRequest.ProtoReflect.Descriptor instead.
 func (*ListSlotsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListSlotsRequest) GetAttachment() []byte {
@@ -2374,7 +2503,7 @@ type ListSlotsResponse struct {
 
 func (x *ListSlotsResponse) Reset() {
 	*x = ListSlotsResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2386,7 +2515,7 @@ func (x *ListSlotsResponse) String() string {
 func (*ListSlotsResponse) ProtoMessage() {}
 
 func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2399,7 +2528,7 @@ func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSlotsResponse.ProtoReflect.Descriptor instead.
 func (*ListSlotsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListSlotsResponse) GetSlots() []byte {
@@ -2420,7 +2549,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2432,7 +2561,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2445,7 +2574,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReleaseRequest) GetLeaseIds() []uint64 {
@@ -2467,7 +2596,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2479,7 +2608,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2492,7 +2621,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReleaseResponse) GetLost() []uint64 {
@@ -2515,7 +2644,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2527,7 +2656,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2540,7 +2669,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RenewRequest) GetLeaseIds() []uint64 {
@@ -2568,7 +2697,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2580,7 +2709,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2593,7 +2722,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RenewResponse) GetUnknown() []uint64 {
@@ -2647,7 +2776,7 @@ type ReserveRequest struct {
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2659,7 +2788,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2672,7 +2801,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReserveRequest) GetAttachment() []byte {
@@ -2795,7 +2924,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2807,7 +2936,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2820,7 +2949,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReserveResponse) GetReservation() []byte {
@@ -2889,7 +3018,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2901,7 +3030,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2914,7 +3043,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CommitRequest) GetAttachment() []byte {
@@ -2970,7 +3099,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2982,7 +3111,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2995,7 +3124,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CommitResponse) GetOutcomes() []byte {
@@ -3018,7 +3147,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3030,7 +3159,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3043,7 +3172,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *AbortRequest) GetAttachment() []byte {
@@ -3069,7 +3198,7 @@ type AbortResponse struct {
 
 func (x *AbortResponse) Reset() {
 	*x = AbortResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3081,7 +3210,7 @@ func (x *AbortResponse) String() string {
 func (*AbortResponse) ProtoMessage() {}
 
 func (x *AbortResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3094,7 +3223,7 @@ func (x *AbortResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortResponse.ProtoReflect.Descriptor instead.
 func (*AbortResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
 }
 
 // PrefetchRequest is the request for Prefetch.
@@ -3123,7 +3252,7 @@ type PrefetchRequest struct {
 
 func (x *PrefetchRequest) Reset() {
 	*x = PrefetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3135,7 +3264,7 @@ func (x *PrefetchRequest) String() string {
 func (*PrefetchRequest) ProtoMessage() {}
 
 func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3148,7 +3277,7 @@ func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchRequest.ProtoReflect.Descriptor instead.
 func (*PrefetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PrefetchRequest) GetAttachment() []byte {
@@ -3222,7 +3351,7 @@ type PrefetchResponse struct {
 
 func (x *PrefetchResponse) Reset() {
 	*x = PrefetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3234,7 +3363,7 @@ func (x *PrefetchResponse) String() string {
 func (*PrefetchResponse) ProtoMessage() {}
 
 func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3247,7 +3376,7 @@ func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchResponse.ProtoReflect.Descriptor instead.
 func (*PrefetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PrefetchResponse) GetTicket() uint64 {
@@ -3289,7 +3418,7 @@ type PrefetchProgress struct {
 
 func (x *PrefetchProgress) Reset() {
 	*x = PrefetchProgress{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3301,7 +3430,7 @@ func (x *PrefetchProgress) String() string {
 func (*PrefetchProgress) ProtoMessage() {}
 
 func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3314,7 +3443,7 @@ func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchProgress.ProtoReflect.Descriptor instead.
 func (*PrefetchProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PrefetchProgress) GetTicket() uint64 {
@@ -3358,7 +3487,7 @@ type CancelRequest struct {
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3370,7 +3499,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3383,7 +3512,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CancelRequest) GetAttachment() []byte {
@@ -3409,7 +3538,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3421,7 +3550,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3434,7 +3563,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
 }
 
 // Retention is an eviction priority with an optional expiry.
@@ -3455,7 +3584,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3467,7 +3596,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3480,7 +3609,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Retention) GetPriority() uint32 {
@@ -3528,7 +3657,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3540,7 +3669,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3553,7 +3682,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RetainRequest) GetNamespaceId() []byte {
@@ -3595,7 +3724,7 @@ type RetainResponse struct {
 
 func (x *RetainResponse) Reset() {
 	*x = RetainResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3607,7 +3736,7 @@ func (x *RetainResponse) String() string {
 func (*RetainResponse) ProtoMessage() {}
 
 func (x *RetainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3620,7 +3749,7 @@ func (x *RetainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainResponse.ProtoReflect.Descriptor instead.
 func (*RetainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RetainResponse) GetOutcomes() []byte {
@@ -3645,7 +3774,7 @@ type DemoteRequest struct {
 
 func (x *DemoteRequest) Reset() {
 	*x = DemoteRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3657,7 +3786,7 @@ func (x *DemoteRequest) String() string {
 func (*DemoteRequest) ProtoMessage() {}
 
 func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3670,7 +3799,7 @@ func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteRequest.ProtoReflect.Descriptor instead.
 func (*DemoteRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DemoteRequest) GetNamespaceId() []byte {
@@ -3705,7 +3834,7 @@ type DemoteResponse struct {
 
 func (x *DemoteResponse) Reset() {
 	*x = DemoteResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3717,7 +3846,7 @@ func (x *DemoteResponse) String() string {
 func (*DemoteResponse) ProtoMessage() {}
 
 func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3730,7 +3859,7 @@ func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteResponse.ProtoReflect.Descriptor instead.
 func (*DemoteResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DemoteResponse) GetOutcomes() []byte {
@@ -3753,7 +3882,7 @@ type DropRequest struct {
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3765,7 +3894,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3778,7 +3907,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DropRequest) GetNamespaceId() []byte {
@@ -3806,7 +3935,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3818,7 +3947,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3831,7 +3960,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DropResponse) GetOutcomes() []byte {
@@ -3856,7 +3985,7 @@ type PinRequest struct {
 
 func (x *PinRequest) Reset() {
 	*x = PinRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3868,7 +3997,7 @@ func (x *PinRequest) String() string {
 func (*PinRequest) ProtoMessage() {}
 
 func (x *PinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3881,7 +4010,7 @@ func (x *PinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinRequest.ProtoReflect.Descriptor instead.
 func (*PinRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PinRequest) GetNamespaceId() []byte {
@@ -3916,7 +4045,7 @@ type PinResponse struct {
 
 func (x *PinResponse) Reset() {
 	*x = PinResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3928,7 +4057,7 @@ func (x *PinResponse) String() string {
 func (*PinResponse) ProtoMessage() {}
 
 func (x *PinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3941,7 +4070,7 @@ func (x *PinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinResponse.ProtoReflect.Descriptor instead.
 func (*PinResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PinResponse) GetOutcomes() []byte {
@@ -3975,7 +4104,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3987,7 +4116,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4000,7 +4129,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -4068,7 +4197,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4080,7 +4209,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4093,7 +4222,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -4158,7 +4287,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4170,7 +4299,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4183,7 +4312,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -4242,7 +4371,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4254,7 +4383,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4267,7 +4396,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -4328,7 +4457,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4340,7 +4469,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4353,7 +4482,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -4426,7 +4555,7 @@ type WritePagesHeader struct {
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4438,7 +4567,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4451,7 +4580,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -4528,7 +4657,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4540,7 +4669,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4553,7 +4682,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -4582,7 +4711,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4594,7 +4723,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4607,7 +4736,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -4660,7 +4789,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4672,7 +4801,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4685,7 +4814,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -4720,7 +4849,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4732,7 +4861,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4745,7 +4874,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -4759,7 +4888,7 @@ var File_kvtier_v1_pages_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\n" +
-	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\x96\x04\n" +
+	"\x15kvtier/v1/pages.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15kvtier/v1/types.proto\"\xcd\x04\n" +
 	"\rAttachRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12(\n" +
@@ -4772,11 +4901,15 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\alookups\x18\t \x01(\v2\x18.kvtier.v1.LookupReportsH\x00R\alookups\x12A\n" +
 	"\x0eprivate_hashes\x18\n" +
 	" \x01(\v2\x18.kvtier.v1.PrivateHashesH\x00R\rprivateHashes\x12>\n" +
-	"\raudit_failure\x18\v \x01(\v2\x17.kvtier.v1.AuditFailureH\x00R\fauditFailureB\t\n" +
+	"\raudit_failure\x18\v \x01(\v2\x17.kvtier.v1.AuditFailureH\x00R\fauditFailure\x125\n" +
+	"\n" +
+	"cpu_copies\x18\f \x01(\v2\x14.kvtier.v1.CpuCopiesH\x00R\tcpuCopiesB\t\n" +
 	"\amessage\"\x0f\n" +
 	"\rPrivateHashes\"(\n" +
 	"\fAuditFailure\x12\x18\n" +
-	"\astopped\x18\x01 \x01(\bR\astopped\"\xbf\x03\n" +
+	"\astopped\x18\x01 \x01(\bR\astopped\":\n" +
+	"\tCpuCopies\x12-\n" +
+	"\x05cause\x18\x01 \x01(\x0e2\x17.kvtier.v1.CpuCopyCauseR\x05cause\"\xbf\x03\n" +
 	"\x05Hello\x12)\n" +
 	"\x10protocol_version\x18\x01 \x01(\rR\x0fprotocolVersion\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12%\n" +
@@ -5095,7 +5228,14 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12!\n" +
 	"\fblock_stride\x18\x03 \x01(\x04R\vblockStride\"5\n" +
 	"\x16RegisterRegionResponse\x12\x1b\n" +
-	"\tregion_id\x18\x01 \x01(\rR\bregionId*R\n" +
+	"\tregion_id\x18\x01 \x01(\rR\bregionId*\xc3\x01\n" +
+	"\fCpuCopyCause\x12\x1e\n" +
+	"\x1aCPU_COPY_CAUSE_UNSPECIFIED\x10\x00\x12\x19\n" +
+	"\x15CPU_COPY_CAUSE_SEALED\x10\x01\x12\x1e\n" +
+	"\x1aCPU_COPY_CAUSE_PAGE_TABLES\x10\x02\x12 \n" +
+	"\x1cCPU_COPY_CAUSE_DEVICE_MEMORY\x10\x03\x12\x19\n" +
+	"\x15CPU_COPY_CAUSE_DRIVER\x10\x04\x12\x1b\n" +
+	"\x17CPU_COPY_CAUSE_DISABLED\x10\x05*R\n" +
 	"\tFetchMode\x12\x1a\n" +
 	"\x16FETCH_MODE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11FETCH_MODE_PREFIX\x10\x01\x12\x12\n" +
@@ -5161,176 +5301,180 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_pages_proto_rawDescData
 }
 
-var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_kvtier_v1_pages_proto_goTypes = []any{
-	(FetchMode)(0),                    // 0: kvtier.v1.FetchMode
-	(WriteOutcome)(0),                 // 1: kvtier.v1.WriteOutcome
-	(RetainMode)(0),                   // 2: kvtier.v1.RetainMode
-	(ItemOutcome)(0),                  // 3: kvtier.v1.ItemOutcome
-	(*AttachRequest)(nil),             // 4: kvtier.v1.AttachRequest
-	(*PrivateHashes)(nil),             // 5: kvtier.v1.PrivateHashes
-	(*AuditFailure)(nil),              // 6: kvtier.v1.AuditFailure
-	(*Hello)(nil),                     // 7: kvtier.v1.Hello
-	(*Fence)(nil),                     // 8: kvtier.v1.Fence
-	(*AttachResponse)(nil),            // 9: kvtier.v1.AttachResponse
-	(*Welcome)(nil),                   // 10: kvtier.v1.Welcome
-	(*Purged)(nil),                    // 11: kvtier.v1.Purged
-	(*Arena)(nil),                     // 12: kvtier.v1.Arena
-	(*Revocation)(nil),                // 13: kvtier.v1.Revocation
-	(*Revoked)(nil),                   // 14: kvtier.v1.Revoked
-	(*Stopping)(nil),                  // 15: kvtier.v1.Stopping
-	(*PingRequest)(nil),               // 16: kvtier.v1.PingRequest
-	(*PingResponse)(nil),              // 17: kvtier.v1.PingResponse
-	(*RegisterNamespaceRequest)(nil),  // 18: kvtier.v1.RegisterNamespaceRequest
-	(*RegisterNamespaceResponse)(nil), // 19: kvtier.v1.RegisterNamespaceResponse
-	(*LookupRequest)(nil),             // 20: kvtier.v1.LookupRequest
-	(*LookupResponse)(nil),            // 21: kvtier.v1.LookupResponse
-	(*LookupReports)(nil),             // 22: kvtier.v1.LookupReports
-	(*LookupReport)(nil),              // 23: kvtier.v1.LookupReport
-	(*FetchRequest)(nil),              // 24: kvtier.v1.FetchRequest
-	(*FetchResponse)(nil),             // 25: kvtier.v1.FetchResponse
-	(*MissRange)(nil),                 // 26: kvtier.v1.MissRange
-	(*ListSlotsRequest)(nil),          // 27: kvtier.v1.ListSlotsRequest
-	(*ListSlotsResponse)(nil),         // 28: kvtier.v1.ListSlotsResponse
-	(*ReleaseRequest)(nil),            // 29: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 30: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 31: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 32: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 33: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 34: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 35: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 36: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 37: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 38: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 39: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 40: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 41: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 42: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 43: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 44: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 45: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 46: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 47: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 48: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 49: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 50: kvtier.v1.DropResponse
-	(*PinRequest)(nil),                // 51: kvtier.v1.PinRequest
-	(*PinResponse)(nil),               // 52: kvtier.v1.PinResponse
-	(*ReadPagesRequest)(nil),          // 53: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 54: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 55: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 56: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 57: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 58: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 59: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 60: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 61: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 62: kvtier.v1.RegisterRegionResponse
-	(*EngineInstance)(nil),            // 63: kvtier.v1.EngineInstance
-	(*ErrorDetail)(nil),               // 64: kvtier.v1.ErrorDetail
-	(*durationpb.Duration)(nil),       // 65: google.protobuf.Duration
-	(Tier)(0),                         // 66: kvtier.v1.Tier
-	(*Layout)(nil),                    // 67: kvtier.v1.Layout
-	(Reason)(0),                       // 68: kvtier.v1.Reason
+	(CpuCopyCause)(0),                 // 0: kvtier.v1.CpuCopyCause
+	(FetchMode)(0),                    // 1: kvtier.v1.FetchMode
+	(WriteOutcome)(0),                 // 2: kvtier.v1.WriteOutcome
+	(RetainMode)(0),                   // 3: kvtier.v1.RetainMode
+	(ItemOutcome)(0),                  // 4: kvtier.v1.ItemOutcome
+	(*AttachRequest)(nil),             // 5: kvtier.v1.AttachRequest
+	(*PrivateHashes)(nil),             // 6: kvtier.v1.PrivateHashes
+	(*AuditFailure)(nil),              // 7: kvtier.v1.AuditFailure
+	(*CpuCopies)(nil),                 // 8: kvtier.v1.CpuCopies
+	(*Hello)(nil),                     // 9: kvtier.v1.Hello
+	(*Fence)(nil),                     // 10: kvtier.v1.Fence
+	(*AttachResponse)(nil),            // 11: kvtier.v1.AttachResponse
+	(*Welcome)(nil),                   // 12: kvtier.v1.Welcome
+	(*Purged)(nil),                    // 13: kvtier.v1.Purged
+	(*Arena)(nil),                     // 14: kvtier.v1.Arena
+	(*Revocation)(nil),                // 15: kvtier.v1.Revocation
+	(*Revoked)(nil),                   // 16: kvtier.v1.Revoked
+	(*Stopping)(nil),                  // 17: kvtier.v1.Stopping
+	(*PingRequest)(nil),               // 18: kvtier.v1.PingRequest
+	(*PingResponse)(nil),              // 19: kvtier.v1.PingResponse
+	(*RegisterNamespaceRequest)(nil),  // 20: kvtier.v1.RegisterNamespaceRequest
+	(*RegisterNamespaceResponse)(nil), // 21: kvtier.v1.RegisterNamespaceResponse
+	(*LookupRequest)(nil),             // 22: kvtier.v1.LookupRequest
+	(*LookupResponse)(nil),            // 23: kvtier.v1.LookupResponse
+	(*LookupReports)(nil),             // 24: kvtier.v1.LookupReports
+	(*LookupReport)(nil),              // 25: kvtier.v1.LookupReport
+	(*FetchRequest)(nil),              // 26: kvtier.v1.FetchRequest
+	(*FetchResponse)(nil),             // 27: kvtier.v1.FetchResponse
+	(*MissRange)(nil),                 // 28: kvtier.v1.MissRange
+	(*ListSlotsRequest)(nil),          // 29: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 30: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 31: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 32: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 33: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 34: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 35: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 36: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 37: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 38: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 39: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 40: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 41: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 42: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 43: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 44: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 45: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 46: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 47: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 48: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 49: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 50: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 51: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 52: kvtier.v1.DropResponse
+	(*PinRequest)(nil),                // 53: kvtier.v1.PinRequest
+	(*PinResponse)(nil),               // 54: kvtier.v1.PinResponse
+	(*ReadPagesRequest)(nil),          // 55: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 56: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 57: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 58: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 59: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 60: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 61: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 62: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 63: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 64: kvtier.v1.RegisterRegionResponse
+	(*EngineInstance)(nil),            // 65: kvtier.v1.EngineInstance
+	(*ErrorDetail)(nil),               // 66: kvtier.v1.ErrorDetail
+	(*durationpb.Duration)(nil),       // 67: google.protobuf.Duration
+	(Tier)(0),                         // 68: kvtier.v1.Tier
+	(*Layout)(nil),                    // 69: kvtier.v1.Layout
+	(Reason)(0),                       // 70: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
-	7,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
-	24, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
-	29, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	31, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
-	14, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	37, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	22, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
-	5,  // 7: kvtier.v1.AttachRequest.private_hashes:type_name -> kvtier.v1.PrivateHashes
-	6,  // 8: kvtier.v1.AttachRequest.audit_failure:type_name -> kvtier.v1.AuditFailure
-	63, // 9: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
-	10, // 10: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	25, // 11: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	30, // 12: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	32, // 13: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	64, // 14: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	13, // 15: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	41, // 16: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	15, // 17: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	38, // 18: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	11, // 19: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
-	12, // 20: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	65, // 21: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	66, // 22: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	65, // 23: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	67, // 24: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	0,  // 25: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
-	23, // 26: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
-	20, // 27: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
-	0,  // 28: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	66, // 29: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	65, // 30: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	65, // 31: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	26, // 32: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	65, // 33: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	68, // 34: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	65, // 35: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	65, // 36: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	65, // 37: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	65, // 38: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	44, // 39: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	8,  // 40: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	66, // 41: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	65, // 42: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	68, // 43: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	65, // 44: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	44, // 45: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	2,  // 46: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
-	66, // 47: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	65, // 48: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 49: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	55, // 50: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	56, // 51: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	26, // 52: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	58, // 53: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	56, // 54: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	44, // 55: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	61, // 56: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	4,  // 57: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	16, // 58: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	18, // 59: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	20, // 60: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	27, // 61: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	33, // 62: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	35, // 63: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	37, // 64: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	39, // 65: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	42, // 66: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	45, // 67: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	47, // 68: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	49, // 69: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	51, // 70: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	53, // 71: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	57, // 72: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	60, // 73: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	9,  // 74: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	17, // 75: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	19, // 76: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	21, // 77: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	28, // 78: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	34, // 79: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	36, // 80: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	38, // 81: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	40, // 82: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	43, // 83: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	46, // 84: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	48, // 85: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	50, // 86: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	52, // 87: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	54, // 88: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	59, // 89: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	62, // 90: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	74, // [74:91] is the sub-list for method output_type
-	57, // [57:74] is the sub-list for method input_type
-	57, // [57:57] is the sub-list for extension type_name
-	57, // [57:57] is the sub-list for extension extendee
-	0,  // [0:57] is the sub-list for field type_name
+	9,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
+	26, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
+	31, // 2: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	33, // 3: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	16, // 4: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
+	39, // 5: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	24, // 6: kvtier.v1.AttachRequest.lookups:type_name -> kvtier.v1.LookupReports
+	6,  // 7: kvtier.v1.AttachRequest.private_hashes:type_name -> kvtier.v1.PrivateHashes
+	7,  // 8: kvtier.v1.AttachRequest.audit_failure:type_name -> kvtier.v1.AuditFailure
+	8,  // 9: kvtier.v1.AttachRequest.cpu_copies:type_name -> kvtier.v1.CpuCopies
+	0,  // 10: kvtier.v1.CpuCopies.cause:type_name -> kvtier.v1.CpuCopyCause
+	65, // 11: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	12, // 12: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	27, // 13: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	32, // 14: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	34, // 15: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	66, // 16: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	15, // 17: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	43, // 18: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	17, // 19: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	40, // 20: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	13, // 21: kvtier.v1.AttachResponse.purged:type_name -> kvtier.v1.Purged
+	14, // 22: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	67, // 23: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	68, // 24: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	67, // 25: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	69, // 26: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	1,  // 27: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	25, // 28: kvtier.v1.LookupReports.reports:type_name -> kvtier.v1.LookupReport
+	22, // 29: kvtier.v1.LookupReport.request:type_name -> kvtier.v1.LookupRequest
+	1,  // 30: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	68, // 31: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	67, // 32: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	67, // 33: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	28, // 34: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	67, // 35: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	70, // 36: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	67, // 37: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	67, // 38: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	67, // 39: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	67, // 40: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	46, // 41: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	10, // 42: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	68, // 43: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	67, // 44: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	70, // 45: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	67, // 46: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	46, // 47: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	3,  // 48: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
+	68, // 49: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	67, // 50: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	1,  // 51: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	57, // 52: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	58, // 53: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	28, // 54: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	60, // 55: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	58, // 56: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	46, // 57: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	63, // 58: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	5,  // 59: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	18, // 60: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	20, // 61: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	22, // 62: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	29, // 63: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	35, // 64: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	37, // 65: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	39, // 66: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	41, // 67: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	44, // 68: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	47, // 69: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	49, // 70: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	51, // 71: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	53, // 72: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	55, // 73: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	59, // 74: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	62, // 75: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	11, // 76: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	19, // 77: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	21, // 78: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	23, // 79: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	30, // 80: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	36, // 81: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	38, // 82: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	40, // 83: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	42, // 84: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	45, // 85: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	48, // 86: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	50, // 87: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	52, // 88: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	54, // 89: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	56, // 90: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	61, // 91: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	64, // 92: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	76, // [76:93] is the sub-list for method output_type
+	59, // [59:76] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }
@@ -5349,8 +5493,9 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachRequest_Lookups)(nil),
 		(*AttachRequest_PrivateHashes)(nil),
 		(*AttachRequest_AuditFailure)(nil),
+		(*AttachRequest_CpuCopies)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[5].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[6].OneofWrappers = []any{
 		(*AttachResponse_Welcome)(nil),
 		(*AttachResponse_Fetch)(nil),
 		(*AttachResponse_Release)(nil),
@@ -5362,23 +5507,23 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Abort)(nil),
 		(*AttachResponse_Purged)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[29].OneofWrappers = []any{}
-	file_kvtier_v1_pages_proto_msgTypes[50].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[30].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[51].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[53].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[54].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[54].OneofWrappers = []any{}
+	file_kvtier_v1_pages_proto_msgTypes[55].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   59,
+			NumEnums:      5,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

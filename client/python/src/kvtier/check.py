@@ -16,6 +16,10 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from kvtier._integration import releases
+from kvtier._integration.cpu_copies import Cause, NotRegisteredError
+from kvtier._integration.pin_policy import DEFAULT_PAGE_TABLE_BYTES, Allowance
+from kvtier._integration.pinning import register_extent
+from kvtier._memory.cuda import CudaError, Device
 from kvtier._memory.extents import ByteArray
 from kvtier._transport.target import cluster_tls, default_socket
 from kvtier.client import Client
@@ -101,6 +105,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if clients:
             _check_round_trip(steps, clients[0])
         if socket and not steps.failed:
+            _check_dma(clients[0])
             _check_device_pool(lambda: connect(device_pool=True))
     finally:
         for client in clients:
@@ -195,6 +200,35 @@ def _check_round_trip(steps: _Steps, client: Client) -> None:
     if namespaces:
         with contextlib.suppress(KvtierError):  # an earlier step has reported the failure
             client.drop(namespaces[0], [block_hash])
+
+
+def _check_dma(client: Client) -> None:
+    """Register a RAM extent with the first GPU, as a worker does. Loads work without that, so problems are warnings."""
+    try:
+        device = Device()
+    except CudaError as e:
+        print(f"      DMA: not checked, because no NVIDIA GPU is usable here ({e})")
+        return
+
+    extents = [mapping for mapping in client._mappings() if not mapping.staging]
+    try:
+        if not extents:
+            raise KvtierError("the node has taken its memory back: run the check again")
+        read_only = register_extent(client, extents[0], device.register)
+        device.unregister(extents[0].address)
+        how = "read-only" if read_only else "as writable memory, because it refuses read-only memory"
+        print(f"ok    DMA: the driver (CUDA {device.driver_version}) registers the node's RAM {how}")
+    except (NotRegisteredError, KvtierError, CudaError) as e:
+        print(f"WARN  DMA: {e}")
+    finally:
+        device.close()
+
+    needed = Allowance(0).estimate(client.mapped_bytes)
+    if needed > DEFAULT_PAGE_TABLE_BYTES:
+        print(
+            f"WARN  DMA: the node's RAM needs {needed} bytes of page tables on each GPU, so by default the CPU "
+            f"copies the pages that are used least: {Cause.PAGE_TABLES.cure}"
+        )
 
 
 def _check_device_pool(attach: Callable[[], Client]) -> None:

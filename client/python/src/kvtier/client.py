@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import logging
 import math
 import os
@@ -303,6 +304,13 @@ class Client:
         conn = self._reconnector.conn
         return conn.extents.host_mappings() if conn is not None and conn.extents is not None else []
 
+    def _writable(self, mapping: Mapping) -> contextlib.AbstractContextManager[None]:
+        """See `ExtentSet.writable`."""
+        conn = self._reconnector.conn
+        if conn is None or conn.extents is None or mapping not in conn.extents.host_mappings():
+            raise UnavailableError(f"the node has withdrawn extent {mapping.id}")
+        return conn.extents.writable(mapping)
+
     def pool(self) -> Pool:
         """Describe the node's device pool.
 
@@ -391,6 +399,13 @@ class Client:
             stopped: The engine no longer loads or saves.
         """
         self._reconnector.declare(pb.AttachRequest(audit_failure=pb.AuditFailure(stopped=stopped)))
+
+    def declare_cpu_copies(self, cause: pb.CpuCopyCause) -> None:
+        """Tell the node why this worker's loads lack DMA, or with an unspecified cause that they use it again.
+
+        `kvtier status` and the node's metrics report the cause. It never waits or fails.
+        """
+        self._reconnector.declare(pb.AttachRequest(cpu_copies=pb.CpuCopies(cause=cause)))
 
     def sibling_sizes(self, ns: Namespace) -> tuple[tuple[int, ...], tuple[bytes, int]]:
         """Ask the node for the tensor-parallel sizes of a namespace's siblings in the cluster.

@@ -20,6 +20,7 @@ namespace {
 struct Range {
   size_t size;
   bool on_device, read_only;
+  long table_bytes;                // of device memory, for a registration
   std::map<void *, long> last_use; // by stream, the number of the last copy that used the range
 };
 
@@ -27,11 +28,12 @@ struct Range {
 struct State {
   std::recursive_mutex mutex;
   std::map<std::string, long> counts;
-  std::map<std::string, long> settings{{"version", 13000}, {"free_bytes", 8L << 30}, {"read_only", 1}};
+  std::map<std::string, long> settings{{"version", 13000}, {"free_bytes", 8L << 30}, {"read_only", 1},
+                                       {"writable", 1}, {"table_entry_bytes", 8}};
   std::map<uintptr_t, Range> ranges;
   std::map<void *, std::pair<void *, long>> events; // the stream and copy after which each was recorded
   std::map<void *, long> finished;                  // by stream, the last copy that was waited for
-  long copies = 0, registered_bytes = 0;
+  long copies = 0, registered_bytes = 0, table_bytes = 0;
   uintptr_t handles = 0x1000;
 } &state = *new State;
 
@@ -114,6 +116,11 @@ void recording_set(const char *name, long value) {
 long recording_registered_bytes() {
   LOCK;
   return state.registered_bytes;
+}
+
+long recording_table_bytes() {
+  LOCK;
+  return state.table_bytes;
 }
 
 const char *recording_take_counts() {
@@ -241,13 +248,15 @@ CUresult cuCtxSynchronize() { return (CUresult)cudaDeviceSynchronize(); }
 CUresult cuThreadExchangeStreamCaptureMode(CUstreamCaptureMode *) { return CUDA_SUCCESS; }
 
 CUresult cuDeviceGetAttribute(int *value, CUdevice_attribute attribute, CUdevice) {
+  LOCK;
   *value = attribute == CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR ? 9 : 0;
+  if (attribute == CU_DEVICE_ATTRIBUTE_READ_ONLY_HOST_REGISTER_SUPPORTED) *value = state.settings["read_only"];
   return CUDA_SUCCESS;
 }
 
 CUresult cuMemGetInfo(size_t *free, size_t *total) {
   LOCK;
-  *free = state.settings["free_bytes"], *total = 80UL << 30;
+  *free = std::max(state.settings["free_bytes"] - state.table_bytes, 0L), *total = 80UL << 30;
   return CUDA_SUCCESS;
 }
 
@@ -299,9 +308,15 @@ CUresult cuMemHostRegister(void *p, size_t size, unsigned flags) {
   if (mode[1] != 'w' && !read_only) return reject("writable registration of read-only memory");
   if (find(address, 1) || (next != state.ranges.end() && next->first < address + size))
     return reject("overlapping registration");
-  if (read_only && !state.settings["read_only"]) return CUDA_ERROR_NOT_SUPPORTED;
+  if (!state.settings[read_only ? "read_only" : "writable"]) return CUDA_ERROR_NOT_SUPPORTED;
 
-  state.ranges[address] = {size, false, read_only};
+  // The device maps host memory in pages of 4 KiB, and keeps the page tables in its own memory.
+  long table_bytes = size / 4096 * state.settings["table_entry_bytes"];
+  if (state.table_bytes + table_bytes > state.settings["free_bytes"]) return CUDA_ERROR_OUT_OF_MEMORY;
+
+  count(read_only ? "read-only registrations" : "writable registrations");
+  state.ranges[address] = {size, false, read_only, table_bytes};
+  state.table_bytes += table_bytes;
   state.registered_bytes += size;
   return CUDA_SUCCESS;
 }
@@ -315,6 +330,8 @@ CUresult cuMemHostUnregister(void *p) {
   for (auto [stream, number] : range.last_use)
     if (number > state.finished[stream]) return reject("unregistration during a copy");
 
+  count("unregistrations");
+  state.table_bytes -= range.table_bytes;
   state.registered_bytes -= range.size;
   state.ranges.erase(found);
   return CUDA_SUCCESS;

@@ -15,8 +15,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from kvtier._integration.logs import log_failure
-from kvtier._integration.pinning import Pinner
+from kvtier._integration.cpu_copies import Cause, CopyReporter, NotRegisteredError
+from kvtier._integration.pinning import Pinner, PinSettings
 from kvtier._integration.reshard import HeadSlice
 from kvtier._memory.cuda import CudaError, Device
 from kvtier._memory.extents import ByteArray
@@ -373,15 +373,28 @@ class DeviceCopier:
         self._threads.shutdown()
 
 
-def start_pinner(client: Client, device: torch.device, register_ram: bool) -> Pinner | None:
-    """Start registering the client's memory with an NVIDIA GPU. Returns None for any other device."""
-    if device.type != "cuda" or torch.version.hip:
+def start_pinner(
+    client: Client,
+    device: torch.device,
+    settings: PinSettings,
+    count: Callable[[Cause, int], None] = lambda cause, change: None,
+) -> Pinner | None:
+    """Start registering the client's memory with an NVIDIA GPU. Returns None for any other device.
+
+    count maintains the engine's metric; see `CopyReporter`.
+    """
+    if device.type == "cpu":
         return None
-    try:
-        return Pinner(client, Device(ordinal=device.index), register_ram)
-    except CudaError as e:
-        log_failure("registering the node's memory", f"{e}, so the CPU copies all pages")
-        return None
+
+    reporter = CopyReporter(client, count)
+    reason = "the device is not an NVIDIA GPU"
+    if device.type == "cuda" and not torch.version.hip:
+        try:
+            return Pinner(client, Device(ordinal=device.index), settings, reporter)
+        except CudaError as e:
+            reason = str(e)
+    reporter.report(NotRegisteredError(Cause.DRIVER, reason))
+    return None
 
 
 def new_copier(

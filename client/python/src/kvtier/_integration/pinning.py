@@ -3,42 +3,131 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
-import weakref
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
 
+from kvtier._integration.cpu_copies import Cause, CopyReporter, NotRegisteredError
 from kvtier._integration.logs import log_failure
-from kvtier._memory.cuda import CudaError, Device
+from kvtier._integration.pin_policy import DEFAULT_PAGE_TABLE_BYTES, Allowance, ExtentUse, Pacer
+from kvtier._integration.settings import Options
+from kvtier._memory.cuda import OUT_OF_MEMORY, CudaError, Device
 from kvtier._memory.extents import Mapping
 from kvtier.client import Client
+from kvtier.errors import KvtierError
+from kvtier.types import UNIT_BYTES
 
 _POLL_INTERVAL = 0.1  # seconds between checks for new and withdrawn extents
-# A registration holds a driver lock that stalls the engine's launches. The pause after it is this
-# many times as long.
-_PAUSE_FACTOR = 4
-# Registered memory needs page tables on the device. This much is left for NCCL and kernel code.
-_MIN_FREE_BYTES = 512 << 20
+_RETRY_INTERVAL = 1.0  # seconds before a failed registration is tried again; it doubles with each failure
+_MAX_RETRY_INTERVAL = 600.0
+_HALF_LIFE = 300.0  # seconds, of the record of what loads have used
+_MAX_UNCOUNTED_COPIES = 1024
+_MIN_FREE_BYTES = 512 << 20  # of device memory; left for NCCL and kernel code, whatever the allowance
+
+
+def register_extent(client: Client, mapping: Mapping, register: Callable[[int, int, bool], None]) -> bool:
+    """Register an extent: read-only if the driver accepts that, and otherwise as writable memory.
+
+    Either way, this process cannot write to a RAM extent afterwards.
+
+    Args:
+        client: The client that has mapped the extent.
+        mapping: The extent. The caller keeps it until it has unregistered it.
+        register: `Device.register`.
+
+    Returns:
+        Whether the registration is read-only.
+
+    Raises:
+        NotRegisteredError: The driver refused.
+        KvtierError: The node sent no writable descriptor.
+    """
+    try:
+        if mapping.staging:
+            register(mapping.address, mapping.size, False)
+            return False
+
+        # Drivers refuse with several codes, and some despite their attribute.
+        try:
+            register(mapping.address, mapping.size, True)
+            return True
+        except CudaError as e:
+            if e.code == OUT_OF_MEMORY:
+                raise
+            if mapping.sealed:
+                reason = f"the driver refuses read-only memory ({e}) and the node seals its RAM"
+                raise NotRegisteredError(Cause.SEALED, reason) from None
+
+        with client._writable(mapping):
+            register(mapping.address, mapping.size, False)
+        return False
+    except (CudaError, OSError) as e:
+        is_full = isinstance(e, CudaError) and e.code == OUT_OF_MEMORY
+        raise NotRegisteredError(Cause.DEVICE_MEMORY if is_full else Cause.DRIVER, str(e)) from None
+
+
+@dataclass(frozen=True)
+class PinSettings:
+    """What a worker may register, and its place in its engine."""
+
+    register_ram: bool = True  # the staging memory is registered in any case
+    page_table_bytes: int = DEFAULT_PAGE_TABLE_BYTES
+    page_bytes: int = UNIT_BYTES  # what a copy moves for each address
+    rank: int = 0
+    workers: int = 1  # of the engine, on this machine
+
+    @classmethod
+    def parse(cls, options: Options) -> PinSettings:
+        """Read the keys that the adapters share. Raises InvalidError for an invalid value."""
+        return cls(
+            register_ram=options.choice("register_memory", (True, False)),
+            page_table_bytes=int(options.number("page_table_bytes", DEFAULT_PAGE_TABLE_BYTES)),
+        )
+
+
+class _Extent(ExtentUse):
+    """An extent, which stays mapped for as long as this object lives."""
+
+    def __init__(self, mapping: Mapping) -> None:
+        super().__init__(mapping.id, mapping.size)
+        self.mapping = mapping
+        self.failure: NotRegisteredError | None = None  # of the last attempt
+        self.retry_at = 0.0
+        self.retry_interval = _RETRY_INTERVAL
 
 
 class Pinner:
-    """Keeps a client's extents registered, one at a time, on a background thread.
+    """Keeps the extents that loads use most registered, one call at a time, on a background thread.
 
     A registered extent stays mapped, so the node learns that a recalled extent is free only after
     it has been unregistered.
+
+    Attributes:
+        allowance: The device memory for page tables, and how much of it is spent.
+        reporter: Has the current reason why the CPU copies loaded pages, if any.
     """
 
-    def __init__(self, client: Client, device: Device, register_ram: bool = True) -> None:
-        """Start the thread. The staging memory is registered even if register_ram is false."""
+    def __init__(self, client: Client, device: Device, settings: PinSettings, reporter: CopyReporter) -> None:
         self.device = device
+        self.allowance = Allowance(settings.page_table_bytes)
+        self.reporter = reporter
         self._client = client
-        self._register_ram = register_ram
-        self._registered: set[Mapping] = set()  # used only by the thread, like _refused
-        self._refused: weakref.WeakSet[Mapping] = weakref.WeakSet()
+        self._settings = settings
         self._closing = threading.Event()
+        self._uncounted: deque[npt.NDArray[np.int64]] = deque(maxlen=_MAX_UNCOUNTED_COPIES)  # addresses of copies
+
+        # Used only by the thread.
+        self._extents: dict[Mapping, _Extent] = {}  # those that the client has
+        self._retired: list[_Extent] = []  # registered, but withdrawn from new copies
+        self._pacer = Pacer(settings.rank, settings.workers)
+        self._driver_seconds = 0.0  # of the current turn
+        self._halve_at = time.monotonic() + _HALF_LIFE
 
         # The sorted starts and ends of the ranges that copies may use. Each change replaces the array.
         self._bounds = np.empty(0, np.int64)
@@ -50,7 +139,8 @@ class Pinner:
 
     @contextlib.contextmanager
     def hold(self, addresses: npt.NDArray[np.int64]) -> Iterator[npt.NDArray[np.bool_]]:
-        """Yield which addresses are registered. They remain so until the block ends."""
+        """Count a copy of pages, and yield which of them are registered. They remain so until the block ends."""
+        self._uncounted.append(addresses)
         with self._released:
             bounds = self._bounds
             self._held.append(id(bounds))
@@ -62,61 +152,154 @@ class Pinner:
                 self._released.notify()
 
     def _run(self) -> None:
-        next_registration = 0.0
         pause = 0.0
         while not self._closing.wait(pause):
-            self._unregister(self._registered.difference(self._client._mappings()))
-            start = time.monotonic()
-            if start >= next_registration:
-                attempted = self._register_next()
-                end = time.monotonic()
-                next_registration = end + (_PAUSE_FACTOR * (end - start) if attempted else _POLL_INTERVAL)
-            pause = min(next_registration - time.monotonic(), _POLL_INTERVAL)
-        self._unregister(set(self._registered))
+            self._follow_client()
+            self._count_copies()
+            pause = min(self._step(), _POLL_INTERVAL)
 
-    def _register_next(self) -> bool:
-        """Try to register one more extent, starting with the staging memory. Returns whether it tried."""
-        pending = set(self._client._mappings()).difference(self._registered, self._refused)
-        mapping = max(pending, key=lambda m: (m.staging, -m.id), default=None)
-        if mapping is None or not (mapping.staging or self._register_ram):
-            return False
+        self._retire([extent for extent in self._extents.values() if extent.table_bytes])
+        while self._retired:
+            self._unregister(self._retired[0])
+        self._extents.clear()
+        self.reporter.report(None)
+
+    def _follow_client(self) -> None:
+        """Add the extents that the client has mapped, and retire those that it has lost."""
+        mapped = set(self._client._mappings())
+        self._extents |= {mapping: _Extent(mapping) for mapping in mapped.difference(self._extents)}
+        lost = [self._extents.pop(mapping) for mapping in self._extents.keys() - mapped]
+        self._retire([extent for extent in lost if extent.table_bytes])
+
+    def _count_copies(self) -> None:
+        """Credit recent copies to their extents."""
+        if (now := time.monotonic()) >= self._halve_at:
+            self._halve_at = now + _HALF_LIFE
+            for extent in self._extents.values():
+                extent.loaded_bytes /= 2
+        if not self._uncounted:
+            return
+
+        addresses = np.sort(np.concatenate([self._uncounted.popleft() for _ in range(len(self._uncounted))]))
+        ranges = np.array([(m.address, m.address + m.size) for m in self._extents], np.int64).reshape(-1, 2)
+        counts = np.diff(np.searchsorted(addresses, ranges)).ravel()
+        for extent, pages in zip(self._extents.values(), counts.tolist(), strict=True):
+            extent.loaded_bytes += pages * self._settings.page_bytes
+
+    def _step(self) -> float:
+        """Make the most urgent call to the driver if it is this worker's turn. Returns how long to pause."""
+        now = time.monotonic()
+        pending = [extent for extent in self._extents.values() if not extent.table_bytes]
+        ready = (e for e in pending if e.retry_at <= now and (e.mapping.staging or self._settings.register_ram))
+        best = max(ready, key=lambda e: (e.mapping.staging, e.heat, -e.id), default=None)
+        over_allowance = False
+        extent: _Extent | None
+
+        # Saves need the staging memory. Then the node's recalls come first, which also free some allowance.
+        if best is not None and best.mapping.staging:
+            extent, call = best, self._register
+        elif self._retired:
+            extent, call = self._retired[0], self._unregister
+        elif best is not None and (victims := self._victims(best)) == []:
+            extent, call = best, self._register
+        elif best is not None and victims:
+            self._retire(victims)
+            return 0
+        else:
+            extent, over_allowance = None, best is not None
+        self.reporter.report(self._problem(pending, over_allowance, now))
+        if extent is None:
+            return _POLL_INTERVAL
+
+        if (wait := self._pacer.turn(now, extent.size) - now) > 0:
+            return wait
+        self._driver_seconds = 0.0
+        call(extent)
+        self._pacer.record(time.monotonic(), self._driver_seconds, extent.size)
+        return 0
+
+    def _victims(self, candidate: _Extent) -> list[_Extent] | None:
+        registered = [e for m, e in self._extents.items() if e.table_bytes and not m.staging]
+        return self.allowance.victims(candidate, registered)
+
+    def _problem(self, pending: list[_Extent], over_allowance: bool, now: float) -> NotRegisteredError | None:
+        """Return why loads of the pending extents stay on the CPU, if they do."""
+        for extent in pending:
+            awaits_allowance = over_allowance and extent.retry_at <= now
+            if extent.failure is not None and not awaits_allowance:
+                return extent.failure
+
+        # An extent counts until its last loads have faded to less than a page.
+        if not any(e.loaded_bytes >= self._settings.page_bytes and not e.mapping.staging for e in pending):
+            return None
+        if not self._settings.register_ram:
+            return NotRegisteredError(Cause.DISABLED, "registration is turned off")
+        if not over_allowance and self.reporter.cause is not Cause.PAGE_TABLES:
+            return None
+        needed = self.allowance.estimate(sum(mapping.size for mapping in self._extents))
+        reason = f"page_table_bytes is {self.allowance.limit}, but all of the node's memory so far needs {needed}"
+        return NotRegisteredError(Cause.PAGE_TABLES, reason)
+
+    @contextlib.contextmanager
+    def _in_driver(self) -> Iterator[None]:
+        start = time.monotonic()
+        try:
+            yield
+        finally:
+            self._driver_seconds += time.monotonic() - start
+
+    def _register(self, extent: _Extent) -> None:
+        """Try to register an extent. After a failure, it is tried again later."""
+        measured = 0
+
+        def register(address: int, size: int, read_only: bool) -> None:
+            nonlocal measured
+            with self._in_driver():
+                free = self.device.free_bytes()
+                if free - self.allowance.estimate(size) < _MIN_FREE_BYTES and not extent.mapping.staging:
+                    raise NotRegisteredError(Cause.DEVICE_MEMORY, f"only {free >> 20} MiB of device memory is free")
+                self.device.register(address, size, read_only)
+                with contextlib.suppress(CudaError):  # the registration must be recorded in any case
+                    measured = free - self.device.free_bytes()
 
         try:
-            if not mapping.staging and (free := self.device.free_bytes()) < _MIN_FREE_BYTES:
-                log_failure(
-                    "registering the node's memory",
-                    f"only {free >> 20} MiB of device memory is free, so the CPU copies the pages of "
-                    f"{len(pending)} extents: lower the engine's GPU memory utilization",
-                )
-                return False
-            self.device.register(mapping.address, mapping.size, read_only=not mapping.staging)
-        except CudaError as e:  # some drivers do not support read-only memory
-            log_failure("registering the node's memory", f"{e}, so the CPU copies the pages of extent {mapping.id}")
-            self._refused.add(mapping)
+            register_extent(self._client, extent.mapping, register)
+        except NotRegisteredError as e:
+            extent.failure = NotRegisteredError(e.cause, e.reason)  # without the traceback, which holds the mapping
+            if e.cause is Cause.SEALED:  # seals are permanent
+                extent.retry_interval = math.inf
+        except KvtierError as e:
+            log_failure("getting writable memory for the GPU driver", str(e))
         else:
-            self._registered.add(mapping)
+            extent.failure, extent.retry_interval = None, _RETRY_INTERVAL
+            self.allowance.charge(extent, measured)
             self._publish()
-        return True
-
-    def _unregister(self, mappings: set[Mapping]) -> None:
-        """Withdraw extents from new copies, wait for the running ones, and unregister the extents."""
-        if not mappings:
             return
-        self._registered -= mappings
-        self._publish()
+        extent.retry_at = time.monotonic() + extent.retry_interval
+        extent.retry_interval = min(2 * extent.retry_interval, _MAX_RETRY_INTERVAL)
+
+    def _retire(self, extents: list[_Extent]) -> None:
+        """Withdraw registered extents from new copies."""
+        if extents:
+            self._retired += [extent for extent in extents if extent not in self._retired]
+            self._publish()
+
+    def _unregister(self, extent: _Extent) -> None:
+        """Wait for the running copies, and unregister a retired extent."""
         with self._released:
             self._released.wait_for(lambda: all(held == id(self._bounds) for held in self._held))
-
-        while mappings:
-            mapping = mappings.pop()
-            try:
-                self.device.unregister(mapping.address)
-            except CudaError as e:
-                log_failure("unregistering the node's memory", str(e))
+        try:
+            with self._in_driver():
+                self.device.unregister(extent.mapping.address)
+        except CudaError as e:
+            log_failure("unregistering the node's memory", str(e))
+        self.allowance.refund(extent)
+        self._retired.remove(extent)
 
     def _publish(self) -> None:
-        bounds = [bound for m in self._registered for bound in (m.address, m.address + m.size)]
-        self._bounds = np.sort(np.array(bounds, np.int64))
+        retired = set(self._retired)
+        usable = (m for m, extent in self._extents.items() if extent.table_bytes and extent not in retired)
+        self._bounds = np.sort(np.array([bound for m in usable for bound in (m.address, m.address + m.size)], np.int64))
 
     def close(self) -> None:
         """Unregister everything, after running copies have finished. Idempotent."""

@@ -22,6 +22,8 @@ _RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 _READ_ONLY = 8  # CU_MEMHOSTREGISTER_READ_ONLY
 _STREAM_ORDER = 1  # CU_MEMCPY_SRC_ACCESS_ORDER_STREAM
 _COMPUTE_MAJOR = 75  # CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR
+_READ_ONLY_SUPPORTED = 113  # CU_DEVICE_ATTRIBUTE_READ_ONLY_HOST_REGISTER_SUPPORTED
+OUT_OF_MEMORY = 2  # CUDA_ERROR_OUT_OF_MEMORY
 _TIB = 1 << 40
 
 
@@ -231,14 +233,29 @@ class Device:
         with self._use_context() as driver:
             driver("cuMemHostUnregister", ctypes.c_void_p(address))
 
+    def attribute(self, number: int) -> int:
+        """Return a CUdevice_attribute."""
+        value = ctypes.c_int()
+        self._driver("cuDeviceGetAttribute", ctypes.byref(value), number, self._handle)
+        return value.value
+
+    @property
+    def driver_version(self) -> int:
+        """The newest CUDA version that the driver supports, such as 12080."""
+        version = ctypes.c_int()
+        self._driver("cuDriverGetVersion", ctypes.byref(version))
+        return version.value
+
+    @property
+    def registers_read_only(self) -> bool:
+        """What the driver says about read-only registration. It may still refuse some memory."""
+        return bool(self.attribute(_READ_ONLY_SUPPORTED))
+
     @cached_property
     def _copies_batches(self) -> bool:
         """Batches need CUDA 12.8. Version 580 drivers (CUDA 13.0) are reported to hang in them on Blackwell."""
-        major = ctypes.c_int()
-        version = ctypes.c_int()
-        self._driver("cuDeviceGetAttribute", ctypes.byref(major), _COMPUTE_MAJOR, self._handle)
-        self._driver("cuDriverGetVersion", ctypes.byref(version))
-        return "cuMemcpyBatchAsync" in self._driver and (major.value < 10 or version.value > 13000)
+        may_hang = self.attribute(_COMPUTE_MAJOR) >= 10 and self.driver_version <= 13000
+        return "cuMemcpyBatchAsync" in self._driver and not may_hang
 
     def copy(self, targets: Any, sources: Any, sizes: Any, stream: int) -> None:
         """Queue copies on a stream: in one call if the driver can, or else one by one.

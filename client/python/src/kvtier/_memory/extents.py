@@ -14,6 +14,7 @@ import os
 import threading
 import time
 import weakref
+from collections.abc import Iterator
 from functools import partial
 
 import numpy as np
@@ -27,11 +28,12 @@ from kvtier._memory.fdsocket import (
     KIND_PRESENCE,
     KIND_RAM,
     KIND_STAGING,
-    STAGING_SEALS,
+    KIND_WRITABLE,
+    SIZE_SEALS,
     Extent,
     FDConn,
 )
-from kvtier._memory.pool import PoolMapping, map_at, map_pool, replace_mapping
+from kvtier._memory.pool import PoolMapping, map_at, map_pool, protect, replace_mapping
 from kvtier._memory.presence import PresenceTable
 from kvtier._util.interrupts import shielded
 from kvtier.errors import InvalidError, KvtierError, StorageError, UnavailableError
@@ -102,7 +104,9 @@ class Mapping:
         self.staging = extent.kind == KIND_STAGING
         read_only = extent.kind in (KIND_RAM, KIND_POOL_TABLE, KIND_PRESENCE)
         self.fd_conn = fd_conn if read_only else None
-        extent.check(EXTENT_SEALS if read_only else STAGING_SEALS)
+        seals = extent.check(EXTENT_SEALS if read_only and extent.kind != KIND_RAM else SIZE_SEALS)
+        self.sealed = seals & EXTENT_SEALS == EXTENT_SEALS  # against writes
+        self.may_write = False  # it was mapped again from a writable descriptor
         protection = mmap.PROT_READ if read_only else mmap.PROT_READ | mmap.PROT_WRITE
 
         # The mmap module keeps a descriptor for every file that it maps, and a large node has more
@@ -122,8 +126,8 @@ class Mapping:
                 "the address space limit (ulimit -v) or lower staging_bytes"
             ) from e
 
-        with contextlib.suppress(OSError):
-            memory.madvise(mmap.MADV_DONTDUMP)
+        self._memory = memory
+        self._exclude_from_dumps()
         self.bytes: ByteArray = reserved[start : start + extent.bytes]  # keeps the mmap alive
         self.size = extent.bytes
         self.address = self.bytes.ctypes.data
@@ -137,6 +141,20 @@ class Mapping:
             units = extent.bytes // UNIT_BYTES
             self.generations = self.bytes[: units * 8].view("<u8")
             self.first_slot = -(-units * 8 // UNIT_BYTES) * UNIT_BYTES
+
+    def _exclude_from_dumps(self) -> None:
+        with contextlib.suppress(OSError):
+            self._memory.madvise(mmap.MADV_DONTDUMP)
+
+    def map_again(self, writable: Extent) -> None:
+        """Map the same memory in place from a writable descriptor, still without write permission."""
+        if writable.bytes != self.size or self.pool is not None or self.staging:
+            raise InvalidError(f"the writable descriptor of extent {self.id} is of other memory")
+        writable.check(SIZE_SEALS)
+        if not self.may_write:  # otherwise it answers a repeated request
+            map_at(self.address, writable, mmap.PROT_READ)
+            self._exclude_from_dumps()
+            self.may_write = True
 
 
 class PoolExtent(Mapping):
@@ -229,6 +247,10 @@ class ExtentSet:
         """Map received extents. Their descriptors are closed even on failure."""
         try:
             for extent in extents:
+                if extent.kind == KIND_WRITABLE:
+                    self._add_writable(extent)
+                    continue
+
                 mapping = self._map_pool_extent(extent) if extent.kind == KIND_POOL else Mapping(extent, self._fd_conn)
                 if mapping is None:
                     continue
@@ -256,6 +278,36 @@ class ExtentSet:
             for extent in extents:
                 os.close(extent.fd)
 
+    def _add_writable(self, extent: Extent) -> None:
+        if (mapping := self._by_id.get(extent.id)) is not None:
+            mapping.map_again(extent)
+            with self._changed:
+                self._changed.notify_all()
+
+    @contextlib.contextmanager
+    def writable(self, mapping: Mapping) -> Iterator[None]:
+        """Give a RAM extent that is not sealed write permission, until the block ends.
+
+        Raises:
+            UnavailableError: The node sent no writable descriptor in time, or has withdrawn the extent.
+            OSError: The kernel refused.
+        """
+        fd_conn = self._fd_conn
+        if fd_conn is not None and not mapping.may_write:
+            fd_conn.send_want_writable(mapping.id)
+        with self._changed:
+            self._changed.wait_for(
+                lambda: mapping.may_write or self._by_id.get(mapping.id) is not mapping, self._timeout
+            )
+        if not mapping.may_write:
+            raise UnavailableError(f"the node sent no writable descriptor of extent {mapping.id}")
+
+        protect(mapping.address, mapping.size, mmap.PROT_READ | mmap.PROT_WRITE)
+        try:
+            yield
+        finally:
+            protect(mapping.address, mapping.size, mmap.PROT_READ)
+
     def remove(self, extent: int) -> None:
         """Unmap an extent that the node has recalled (asked to have back), and notify the node.
 
@@ -267,6 +319,7 @@ class ExtentSet:
             mapping = self._by_id.pop(extent, None)
             skipped = extent in self._skipped
             self._skipped.discard(extent)
+            self._changed.notify_all()
         if fd_conn is None or (mapping is None and not skipped):
             return
 

@@ -26,11 +26,12 @@ KIND_POOL_TABLE = 4  # generation table, sent before the pool extent with the sa
 KIND_FENCES = 5  # a page of counters that the client raises
 _KIND_FILE = 6  # client memory that the node reads directly
 KIND_PRESENCE = 7  # the tenant's presence table, which replaces any earlier one
+KIND_WRITABLE = 8  # a writable descriptor of the RAM extent with the same ID, sent on request
 MAX_EXTENTS = 64  # per frame
 
 _F_GET_SEALS = 1034  # missing from the fcntl module in conda builds
-STAGING_SEALS = 1 | 2 | 4  # F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW
-EXTENT_SEALS = STAGING_SEALS | 16  # F_SEAL_FUTURE_WRITE
+SIZE_SEALS = 1 | 2 | 4  # F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW
+EXTENT_SEALS = SIZE_SEALS | 16  # F_SEAL_FUTURE_WRITE
 
 _MAGIC = b"KVTH"
 _VERSION = 1
@@ -42,6 +43,7 @@ _ACK = 3
 _DONE = 4
 _UNMAP = 5
 _UNMAPPED = 6
+_WANT_WRITABLE = 7
 
 _HEADER = struct.Struct("<4sHHI")  # magic, version, frame type, payload length
 _ENTRY = struct.Struct("<IIQ")  # extent ID, kind, size in bytes
@@ -58,8 +60,8 @@ class Extent:
     bytes: int
     fd: int
 
-    def check(self, seals: int) -> None:
-        """Raise VersionError unless the file has the announced size and the given seals."""
+    def check(self, seals: int) -> int:
+        """Return the file's seals. Raises VersionError unless it has the announced size and the given seals."""
         status = os.fstat(self.fd)
         if status.st_size != self.bytes or not stat.S_ISREG(status.st_mode):
             raise VersionError(f"extent {self.id} has {status.st_size} bytes, the node announced {self.bytes}")
@@ -71,6 +73,7 @@ class Extent:
             raise VersionError(
                 f"extent {self.id} has seals {actual_seals:#x}, want {seals:#x}: it could be modified or truncated"
             )
+        return actual_seals
 
 
 def frame(kind: int, payload: bytes) -> bytes:
@@ -94,7 +97,7 @@ def decode_extents(packet: bytes) -> tuple[int, list[tuple[int, int, int]]]:
 
     entries = list(_ENTRY.iter_unpack(packet[_HEADER.size + 8 :]))
     for extent, extent_kind, size in entries:
-        if extent_kind not in (KIND_RAM, KIND_STAGING, KIND_POOL, KIND_POOL_TABLE, KIND_FENCES, KIND_PRESENCE):
+        if not KIND_RAM <= extent_kind <= KIND_WRITABLE or extent_kind == _KIND_FILE:
             raise VersionError(f"extent {extent} has unknown kind {extent_kind}")
         if extent == 0 or not 0 < size <= _MAX_EXTENT_BYTES or size % UNIT_BYTES:
             raise InvalidError(f"invalid extent {extent} of {size} bytes")
@@ -155,6 +158,13 @@ class FDConn:
         """Confirm that a recalled extent is unmapped. If that fails, it stays charged to the tenant."""
         with contextlib.suppress(OSError):
             self._socket.send(frame(_UNMAPPED, struct.pack("<I", extent)))
+
+    def send_want_writable(self, extent: int) -> None:
+        """Ask for a writable descriptor of a RAM extent. The node ignores that for a sealed one."""
+        try:
+            self._socket.send(frame(_WANT_WRITABLE, struct.pack("<I", extent)))
+        except OSError as e:
+            raise UnavailableError(f"fd socket: {e}") from e
 
     def receive(self) -> list[Extent] | int:
         """Wait for one frame.

@@ -37,7 +37,8 @@ HOST = "host"  # a device emulated in host memory
 _LEGACY_IPC_MAGIC = b"KVTIPC1\0"  # prefix of a legacy CUDA IPC handle
 
 _MAP_FIXED = 0x10
-_mmap = ctypes.CDLL(None, use_errno=True).mmap  # the mmap module cannot map at a fixed address
+_libc = ctypes.CDLL(None, use_errno=True)
+_mmap = _libc.mmap  # the mmap module cannot map at a fixed address
 _mmap.restype = ctypes.c_void_p
 _mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long)
 
@@ -45,6 +46,13 @@ _mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, 
 def map_at(address: int, extent: Extent, protection: int) -> None:
     """Map an extent over address space that the caller has reserved. Raises OSError."""
     if _mmap(address, extent.bytes, protection, mmap.MAP_SHARED | _MAP_FIXED, extent.fd, 0) != address:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+
+
+def protect(address: int, size: int, protection: int) -> None:
+    """Change the protection of a mapping. Raises OSError."""
+    if _libc.mprotect(ctypes.c_void_p(address), ctypes.c_size_t(size), protection):
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
 

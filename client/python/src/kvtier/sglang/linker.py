@@ -14,6 +14,7 @@ a method whose result the ranks do not compare must return the same on all of th
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import logging
 from collections import deque
@@ -28,6 +29,7 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCache
 from kvtier._integration.compat import SGLANG_LINKER
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
+from kvtier._integration.pinning import PinSettings
 from kvtier._integration.sessions import SessionParams, SessionTracker, low_value_retention, may_store, wants_mirror
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier.sglang import callers, keys, weights
@@ -72,7 +74,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         settings = CommonSettings.parse(options)
         release = Release.parse(options)
         revision = options.text("revision")
-        register_memory = options.choice("register_memory", (True, False))
+        pinning = PinSettings.parse(options)
         engine_url = options.engine_url()
         session_ttl = options.number("session_ttl", 3600)
         options.reject_unknown()
@@ -95,7 +97,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         weights.report_updates_to(self._client)
         link = NodeLink(self._client, settings.salt, layout)
         self.pools = dict.fromkeys(pools.names)
-        self._transfers = Transfers(link, pools, register_memory)
+        self._transfers = Transfers(link, pools, _among_workers(pinning, server_args, pools))
         self._sessions = SessionTracker(self._client, link.namespace) if pools.rank == 0 else None
         self._session_retention = Retention(0, session_ttl, refresh_on_hit=True) if session_ttl else None
         self._purges = PurgeFence(self._client)
@@ -251,6 +253,12 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
             if self._sessions is not None:
                 self._sessions.close()
             self._client.close()
+
+
+def _among_workers(pinning: PinSettings, server_args: Any, pools: DevicePools) -> PinSettings:
+    """Add this rank's place among the workers that share the machine's driver, in all data-parallel replicas."""
+    workers = max(server_args.tp_size * server_args.dp_size, pools.ranks)
+    return dataclasses.replace(pinning, rank=pools.device.index or pools.rank, workers=workers)
 
 
 def _keys_of(transfers: list[Any]) -> list[str]:

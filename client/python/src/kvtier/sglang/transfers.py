@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Sequence
@@ -17,9 +18,11 @@ from kvtier._integration.jobs import BlockIDs, LoadJob, SaveJob
 from kvtier._integration.link import NodeLink
 from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
+from kvtier._integration.pinning import PinSettings
 from kvtier._integration.saver import Saver
 from kvtier._util.threads import start_pool
 from kvtier.errors import InvalidError
+from kvtier.sglang import metrics
 from kvtier.sglang.device_pools import GROUPS, DevicePools
 from kvtier.types import BLOCK_HASH_BYTES, Prefix, Retention, Tier, unpack_hashes
 
@@ -49,14 +52,17 @@ class Transfers:
     requests and by the slots that the jobs hold.
     """
 
-    def __init__(self, link: NodeLink, pools: DevicePools, register_memory: bool) -> None:
+    def __init__(self, link: NodeLink, pools: DevicePools, pinning: PinSettings) -> None:
         self._link = link
         self._pools = pools
         self._is_sparse = any(part.last_blocks for part in pools.parts)
-        self._pinner = blocks.start_pinner(link.client, pools.device, register_memory)
         slot_bytes = max(shard.slot_bytes for shard in pools.shards.values())
+        metrics.register()
+        pinning = dataclasses.replace(pinning, page_bytes=slot_bytes)
+        self._pinner = blocks.start_pinner(link.client, pools.device, pinning, metrics.count_cause)
         save_copier, *load_copiers = (
-            blocks.new_copier(pools.device, slot_bytes, self._pinner) for _ in range(1 + _LOAD_THREADS)
+            blocks.new_copier(pools.device, slot_bytes, self._pinner, metrics.count_buffered)
+            for _ in range(1 + _LOAD_THREADS)
         )
         self._saver = Saver(link, pools.rank, pools.shards, save_copier, self._on_saved)
         self._loader = Loader(link, pools.shards, load_copiers, self._on_loaded, device_kind="", in_place_tier=Tier.RAM)

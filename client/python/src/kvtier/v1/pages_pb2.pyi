@@ -11,6 +11,15 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class CpuCopyCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CPU_COPY_CAUSE_UNSPECIFIED: _ClassVar[CpuCopyCause]
+    CPU_COPY_CAUSE_SEALED: _ClassVar[CpuCopyCause]
+    CPU_COPY_CAUSE_PAGE_TABLES: _ClassVar[CpuCopyCause]
+    CPU_COPY_CAUSE_DEVICE_MEMORY: _ClassVar[CpuCopyCause]
+    CPU_COPY_CAUSE_DRIVER: _ClassVar[CpuCopyCause]
+    CPU_COPY_CAUSE_DISABLED: _ClassVar[CpuCopyCause]
+
 class FetchMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     FETCH_MODE_UNSPECIFIED: _ClassVar[FetchMode]
@@ -49,6 +58,12 @@ class ItemOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ITEM_OUTCOME_DEFERRED: _ClassVar[ItemOutcome]
     ITEM_OUTCOME_REJECTED: _ClassVar[ItemOutcome]
     ITEM_OUTCOME_MISSING: _ClassVar[ItemOutcome]
+CPU_COPY_CAUSE_UNSPECIFIED: CpuCopyCause
+CPU_COPY_CAUSE_SEALED: CpuCopyCause
+CPU_COPY_CAUSE_PAGE_TABLES: CpuCopyCause
+CPU_COPY_CAUSE_DEVICE_MEMORY: CpuCopyCause
+CPU_COPY_CAUSE_DRIVER: CpuCopyCause
+CPU_COPY_CAUSE_DISABLED: CpuCopyCause
 FETCH_MODE_UNSPECIFIED: FetchMode
 FETCH_MODE_PREFIX: FetchMode
 FETCH_MODE_SET: FetchMode
@@ -78,7 +93,7 @@ ITEM_OUTCOME_REJECTED: ItemOutcome
 ITEM_OUTCOME_MISSING: ItemOutcome
 
 class AttachRequest(_message.Message):
-    __slots__ = ("request_id", "hello", "fetch", "release", "renew", "revoked", "abort", "lookups", "private_hashes", "audit_failure")
+    __slots__ = ("request_id", "hello", "fetch", "release", "renew", "revoked", "abort", "lookups", "private_hashes", "audit_failure", "cpu_copies")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     FETCH_FIELD_NUMBER: _ClassVar[int]
@@ -89,6 +104,7 @@ class AttachRequest(_message.Message):
     LOOKUPS_FIELD_NUMBER: _ClassVar[int]
     PRIVATE_HASHES_FIELD_NUMBER: _ClassVar[int]
     AUDIT_FAILURE_FIELD_NUMBER: _ClassVar[int]
+    CPU_COPIES_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     hello: Hello
     fetch: FetchRequest
@@ -99,7 +115,8 @@ class AttachRequest(_message.Message):
     lookups: LookupReports
     private_hashes: PrivateHashes
     audit_failure: AuditFailure
-    def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ..., lookups: _Optional[_Union[LookupReports, _Mapping]] = ..., private_hashes: _Optional[_Union[PrivateHashes, _Mapping]] = ..., audit_failure: _Optional[_Union[AuditFailure, _Mapping]] = ...) -> None: ...
+    cpu_copies: CpuCopies
+    def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ..., lookups: _Optional[_Union[LookupReports, _Mapping]] = ..., private_hashes: _Optional[_Union[PrivateHashes, _Mapping]] = ..., audit_failure: _Optional[_Union[AuditFailure, _Mapping]] = ..., cpu_copies: _Optional[_Union[CpuCopies, _Mapping]] = ...) -> None: ...
 
 class PrivateHashes(_message.Message):
     __slots__ = ()
@@ -110,6 +127,12 @@ class AuditFailure(_message.Message):
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     stopped: bool
     def __init__(self, stopped: bool = ...) -> None: ...
+
+class CpuCopies(_message.Message):
+    __slots__ = ("cause",)
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    cause: CpuCopyCause
+    def __init__(self, cause: _Optional[_Union[CpuCopyCause, str]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "presence", "fences", "device", "instance")

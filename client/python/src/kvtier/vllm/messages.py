@@ -48,7 +48,7 @@ class StepReport(base.KVConnectorWorkerMetadata):  # type: ignore[misc]
     mapped: list[tuple[str, bool]] = field(default_factory=list)  # request, and whether its pages were mapped
     revoked_mappings: list[int] = field(default_factory=list)  # their leases were revoked or disconnected
     audits: list[tuple[str, float | None]] = field(default_factory=list)  # request, and relative error if compared
-    counts: list[tuple[str, float]] = field(default_factory=list)  # increments of metrics.COUNTERS
+    counts: list[tuple[str, float]] = field(default_factory=list)  # increments of metrics
 
     def __bool__(self) -> bool:
         return any(vars(self).values())

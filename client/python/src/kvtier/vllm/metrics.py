@@ -8,8 +8,16 @@ from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
+from kvtier._integration.cpu_copies import METRIC_HELP, Cause
 from kvtier.vllm import release
 
+
+def cpu_copy_gauge(cause: Cause) -> str:
+    """Return the name of a cause's value. They are exported as one gauge with labels."""
+    return f"cpu_copying_workers_{cause.label}"
+
+
+_CAUSES = {cpu_copy_gauge(cause): cause for cause in Cause}
 COUNTERS = {
     "hit_tokens": "Prompt tokens loaded from kvtier.",
     "loads": "Prefixes loaded from kvtier.",
@@ -41,7 +49,7 @@ GAUGES = {
     "audit_max_error": "The largest relative error that an audit has found.",
     "audit_failed": "1 after mismatches on three pages: check the weights, purge the model and restart its engines.",
     "audit_stopped": "1 if the engine no longer loads or saves for that reason; see audit_failed.",
-}
+} | dict.fromkeys(_CAUSES, METRIC_HELP)
 
 
 class Stats(KVConnectorStats):  # type: ignore[misc]
@@ -86,7 +94,9 @@ class Exporter(KVConnectorPromMetrics):  # type: ignore[misc]
     def __init__(self, *args: Any, only: Collection[str] = (*COUNTERS, *GAUGES), **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._series = {}
-        for name in only:
+        if causes := {name: cause for name, cause in _CAUSES.items() if name in only}:
+            self._add_causes(causes)
+        for name in (name for name in only if name not in causes):
             help_text = (COUNTERS | GAUGES)[name]
             options = {"name": f"vllm:kvtier_{name}", "documentation": help_text, "labelnames": self._labelnames}
             if name in GAUGES:
@@ -100,6 +110,17 @@ class Exporter(KVConnectorPromMetrics):  # type: ignore[misc]
         initial = {"attached": 0, "untested_version": int(not release.is_tested())}
         for engine in self.per_engine_labelvalues:
             self.observe({name: value for name, value in initial.items() if name in only}, engine)
+
+    def _add_causes(self, causes: dict[str, Cause]) -> None:
+        metric = self._gauge_cls(
+            name="vllm:kvtier_cpu_copying_workers",
+            documentation=METRIC_HELP,
+            labelnames=[*self._labelnames, "cause", "setting"],
+            multiprocess_mode="mostrecent",
+        )
+        for name, cause in causes.items():
+            for engine, labels in self.per_engine_labelvalues.items():
+                self._series[name, engine] = metric.labels(*labels, cause.label, cause.setting)
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         for name, value in transfer_stats_data.items():

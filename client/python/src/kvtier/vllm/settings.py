@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from kvtier._integration.pinning import PinSettings
 from kvtier._integration.settings import CommonSettings, Options
 
 
@@ -19,7 +20,7 @@ class Settings:
     load_mode: str
     in_place_tier: str
     max_borrowed_bytes: int  # per worker
-    register_memory: bool
+    pinning: PinSettings
     reshard: bool
     audit: str
     allow_untested_version: bool
@@ -41,7 +42,7 @@ class Settings:
             load_mode=options.choice("load_mode", ("auto", "in_place", "copy")),
             in_place_tier=options.choice("in_place_tier", ("ram", "hbm") if on_cpu else ("hbm",)),
             max_borrowed_bytes=int(options.number("max_borrowed_bytes", 4 << 30)),
-            register_memory=options.choice("register_memory", (True, False)),
+            pinning=PinSettings.parse(options),
             reshard=options.choice("reshard", (True, False)),
             audit=options.choice("audit", ("enforce", "report", "off")),
             allow_untested_version=options.choice("allow_untested_version", (False, True)),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import math
 import queue
@@ -15,14 +16,16 @@ from vllm.distributed import parallel_state
 
 from kvtier._integration import blocks
 from kvtier._integration.compat import run_without_cache
+from kvtier._integration.cpu_copies import Cause
 from kvtier._integration.jobs import Shard
 from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
+from kvtier._integration.pinning import PinSettings
 from kvtier._integration.saver import Saver
 from kvtier.errors import IncompatibleError, InvalidError, KvtierError
 from kvtier.lease import Lease
-from kvtier.types import Tier
-from kvtier.vllm import release
+from kvtier.types import UNIT_BYTES, Tier
+from kvtier.vllm import metrics, release
 from kvtier.vllm.compare import Comparer
 from kvtier.vllm.inplace import support
 from kvtier.vllm.inplace.table import PageTable
@@ -46,6 +49,17 @@ def current_rank(vllm_config: Any) -> int:
 def _device_uuid(device: torch.device) -> str:
     """Return a GPU's UUID, since the node may number devices differently. Empty for other devices."""
     return str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
+
+
+def _pin_settings(vllm_config: Any, settings: Settings, rank: int, page_bytes: int) -> PinSettings:
+    """Return the settings for one of the workers that share this machine's driver, in all data-parallel ranks."""
+    parallel = vllm_config.parallel_config
+    return dataclasses.replace(
+        settings.pinning,
+        page_bytes=page_bytes or UNIT_BYTES,
+        rank=(parallel.data_parallel_rank_local or 0) * parallel.world_size + rank,
+        workers=parallel.world_size * max(parallel.data_parallel_size_local, 1),
+    )
 
 
 def _check_round_trip(group_blocks: blocks.Blocks, layers: Sequence[torch.Tensor], device: torch.device) -> None:
@@ -126,12 +140,14 @@ class Worker:
             max_lease_duration=math.inf,  # mapped pages are read for as long as requests share them
         )
         slot_bytes = max((shard.slot_bytes for shard in self._shards.values()), default=0)
-        self._pinner = blocks.start_pinner(self.link.client, self._device, settings.register_memory)
+        self._reports: queue.SimpleQueue[StepReport] = queue.SimpleQueue()
+        self._pinner = blocks.start_pinner(
+            self.link.client, self._device, _pin_settings(vllm_config, settings, rank, slot_bytes), self._count_cause
+        )
         save_copier, *load_copiers = (
             blocks.new_copier(self._device, slot_bytes, self._pinner, self._count_buffered)
             for _ in range(1 + _LOAD_THREADS)
         )
-        self._reports: queue.SimpleQueue[StepReport] = queue.SimpleQueue()
         self._plan: StepPlan | None = None  # of the running step
         self.saver = Saver(self.link, rank, self._shards, save_copier, self._report_save)
         self._finished_loads: queue.SimpleQueue[Load] = queue.SimpleQueue()
@@ -292,6 +308,9 @@ class Worker:
 
     def _count_buffered(self, size: int) -> None:
         self._reports.put(StepReport(counts=[("buffered_bytes", size)]))
+
+    def _count_cause(self, cause: Cause, change: int) -> None:
+        self._reports.put(StepReport(counts=[(metrics.cpu_copy_gauge(cause), change)]))
 
     def take_report(self) -> StepReport | None:
         """Return what has happened since the last call, if anything."""

@@ -1,0 +1,36 @@
+"""The linker's series. With --enable-metrics, SGLang's /metrics sums them over its ranks' processes."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from kvtier._integration.cpu_copies import METRIC_HELP, Cause
+
+
+@functools.cache
+def _series() -> tuple[Any, Any]:
+    import prometheus_client  # only after SGLang has chosen the directory that its processes share
+
+    return (
+        prometheus_client.Counter(
+            "sglang:kvtier_buffered_bytes",
+            "Bytes that the CPU copied for a GPU, because their memory was not registered.",
+        ),
+        prometheus_client.Gauge(
+            "sglang:kvtier_cpu_copying_workers", METRIC_HELP, ["cause", "setting"], multiprocess_mode="livesum"
+        ),
+    )
+
+
+def register() -> None:
+    """Create the series. Call it before any thread counts."""
+    _series()
+
+
+def count_buffered(size: int) -> None:
+    _series()[0].inc(size)
+
+
+def count_cause(cause: Cause, change: int) -> None:
+    _series()[1].labels(cause.label, cause.setting).inc(change)
