@@ -140,6 +140,48 @@ func TestDevicePromotes(t *testing.T) {
 	})
 }
 
+// Prompts pass through HBM, however recently the earlier ones were loaded. They displace neither a prompt that
+// was read in place, nor one that has not been loaded yet.
+func TestHBMTurnsOver(t *testing.T) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
+		const blocks = 6
+		prefetch := func(prompt int) []paging.BlockHash {
+			hashes := promptHashes(prompt, blocks)
+			cache.putPrefix(hashes)
+			request := tier.PrefetchRequest{Namespace: cache.nsID, Hashes: hashes, Target: paging.TierHBM}
+			request.Deadline = time.Now().Add(time.Minute)
+			if _, err := cache.Prefetch(request); err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+			return hashes
+		}
+		load := func(hashes []paging.BlockHash, from paging.Tier) {
+			t.Helper()
+			pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Target: from, ResidentOnly: true})
+			if pinned.UsableBlocks != blocks {
+				t.Errorf("got %d of %d blocks from %v", pinned.UsableBlocks, blocks, from)
+			}
+			pinned.Release()
+		}
+
+		inPlace := prefetch(1)
+		cache.fetchToHBM(inPlace).Release()
+		queued := prefetch(2)
+		for prompt := 3; prompt < 30; prompt++ {
+			// Some loads come too early for their prefetch, and take the pages from RAM.
+			from := paging.TierHBM
+			if prompt%4 == 0 {
+				from = paging.TierRAM
+			}
+			load(prefetch(prompt), from)
+		}
+
+		load(inPlace, paging.TierHBM)
+		load(queued, paging.TierHBM)
+	})
+}
+
 // A prefix larger than HBM is served from its head, even if its tail is resident.
 func TestPrefixLargerThanHBM(t *testing.T) {
 	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {

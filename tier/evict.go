@@ -33,7 +33,7 @@ type allocOptions struct {
 	waitUntil time.Time // wait for a dirty victim until then, rather than drop it
 	numaNodes []int     // preferred NUMA node by part; nil for no preference
 
-	// A prefetch only evicts idle blocks of at most its own priority.
+	// A prefetch only evicts staged copies, and idle blocks of at most its own priority.
 	prefetch bool
 	priority uint8
 }
@@ -145,7 +145,7 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 		// than evict a block that is more valuable.
 		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)
 		isProtected := func(victim *block) bool {
-			return opt.prefetch && e.protectedFromPrefetchLocked(victim, opt.priority)
+			return opt.prefetch && !l.isStaged(victim) && e.protectedFromPrefetchLocked(victim, opt.priority)
 		}
 		if slices.ContainsFunc(victims, isProtected) {
 			return 0, failure

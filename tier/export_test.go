@@ -120,7 +120,7 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 		}
 		if hasKey(lvl.shareOf(b).lowValue.entries, b.id) {
 			assertf(
-				blockCopy != nil && (b.has(lowValue) || lvl.isOutgoing(b)),
+				blockCopy != nil && (b.has(lowValue) || lvl.isOutgoing(b) || lvl.isStaged(b)),
 				"block %d is listed as low-value in %v",
 				b.id,
 				lvl.kind,

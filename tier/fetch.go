@@ -654,6 +654,12 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 		h.catalog.startHandover(b)
 	}
 
+	// An engine that copies takes what HBM has and the rest from RAM. Only one that reads in place has a
+	// reason to wait for HBM.
+	if f.mayLoad {
+		f.target.unstage(b)
+	}
+
 	// The hit is buffered and applied to the policies later, which keeps the lock hold short.
 	if !f.req.Migration {
 		h.mu.bufferHit(hit{

@@ -65,6 +65,7 @@ const (
 	prefetched                         // held by a prefetch and not used yet
 	receiving                          // the destination of unfinished transfers
 	unwritten                          // for RAM: its write-back was skipped
+	staged                             // for HBM: a prefetch brought it, and no engine reads it in place
 )
 
 func (c *blockCopy) has(f copyFlags) bool { return c.flags&f != 0 }

@@ -320,6 +320,9 @@ func (l *loader) ensureBlockLocked(i int) *block {
 		}
 	}
 	l.setPinsLocked(i, l.rows[i].pins|pinTarget)
+	if l.alloc.prefetch && l.target.kind == paging.TierHBM && l.target.copyOf(b).units == 0 {
+		l.target.copyOf(b).flags |= staged
+	}
 
 	// A spilled block only passes through RAM on its way to a disk.
 	if l.req.Spilled != nil && b.has(spilledIn) && l.target != l.h.catalog.lastLevel() {

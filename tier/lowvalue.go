@@ -11,6 +11,9 @@ import (
 // The policies do not know about this rank. Each level lists its low-value copies by tenant, and evicts
 // the latest first, which removes a chain from its tail. The last level also lists its outgoing blocks
 // there (pool.go). Those that no peer has promised to keep go last, in the order that the policy chose.
+//
+// A device lists its staged copies there too, and evicts the oldest first. An engine copies such pages into
+// its own cache, so they are of no use once it has released them.
 
 // lower makes b a low-value block.
 func (c *catalog) lower(b *block) {
@@ -55,6 +58,23 @@ func (l *level) updateLowValue(b *block) {
 
 // isOutgoing reports whether b is outgoing in this level.
 func (l *level) isOutgoing(b *block) bool { return l.isLast && b.has(outgoing) }
+
+// isStaged reports whether b has a staged copy in this level.
+func (l *level) isStaged(b *block) bool {
+	if l.kind != paging.TierHBM {
+		return false
+	}
+	c := l.copyOf(b)
+	return c != nil && c.has(staged)
+}
+
+// unstage gives b's copy its block's rank.
+func (l *level) unstage(b *block) {
+	if l.isStaged(b) {
+		l.copyOf(b).flags &^= staged
+		l.updateLowValue(b)
+	}
+}
 
 // lowValueVictim returns the tenant's next low-value block to evict, or nil. exclude is as for
 // chooseVictim.

@@ -14,7 +14,7 @@ import (
 type Rank int8
 
 const (
-	// RankLow is the rank of low-value blocks (lowvalue.go), and of outgoing copies (pool.go).
+	// RankLow is the rank of low-value blocks and staged copies (lowvalue.go), and of outgoing copies (pool.go).
 	RankLow Rank = -1
 	// RankHandover is the rank of blocks that another engine is about to read (handover.go).
 	RankHandover Rank = policy.MaxPriority
@@ -58,9 +58,9 @@ func (idx *index) rank(b *block) standing {
 	return idx.rankOf(b, 0)
 }
 
-// rank returns the rank of b's copy in l. An outgoing copy has given up its block's rank.
+// rank returns the rank of b's copy in l. An outgoing or staged copy does not have its block's rank.
 func (l *level) rank(b *block) Rank {
-	if l.isOutgoing(b) {
+	if l.isOutgoing(b) || l.isStaged(b) {
 		return RankLow
 	}
 	return l.index.rank(b).rank

@@ -93,6 +93,13 @@ func (r *retention) recordHit(h hit) {
 		r.endPrefetch(r.catalog.ram, b, &r.catalog.metrics.PrefetchUseful)
 	}
 
+	// An engine that has taken the block from RAM will not come back for it in HBM.
+	if b.devices != 0 && h.level == r.catalog.ram && !h.byPeer {
+		for _, l := range r.catalog.levels {
+			r.endPrefetch(l, b, &r.catalog.metrics.PrefetchLate)
+		}
+	}
+
 	switch s := r.catalog.index.rankOf(b, h.now); {
 	case !b.has(hasTTL) || (h.byPeer && b.has(offered)): // a spill is no use
 	case s.ttl.until == 0:

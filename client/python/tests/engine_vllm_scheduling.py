@@ -598,12 +598,44 @@ def test_queued_request_loads_from_the_device_pool(start: Start, nodes: Nodes, m
     engine.add(prompt(5), new=50)
     waiting = engine.add(prompt(200))
     copied_before = engine.metric("copied_bytes")
-    engine.step_until(lambda: engine.connector_scheduler._requests[waiting.request_id].prefetched)
+    engine.step_until(lambda: engine.connector_scheduler._requests[waiting.request_id].prefetch)
     for worker in engine.workers:
         eventually("pages in HBM", lambda worker=worker: blocks_in_pool(worker, ns, hashes) == 6)
     engine.drain()
     assert engine.first_computed[waiting.request_id] == 192
     assert engine.metric("device_copied_bytes") == engine.metric("copied_bytes") - copied_before > 0
+
+
+@pytest.mark.parametrize("traffic", ["distinct prompts", "shared prefix", "aborts"])
+def test_device_pool_turns_over(start: Start, nodes: Nodes, traffic: str) -> None:
+    """Eight requests wait at all times, and the pool holds four prompts."""
+    options = {"max_num_seqs": 1, "num_gpu_blocks_override": 12, "max_model_len": 352}  # space for one request
+    engine = start(nodes(ram="256MiB", hbm="16MiB", device="host:0"), [Layer(head_size=128)] * 4, engine=options)
+    shared = prompt(2 * BLOCK) if traffic == "shared prefix" else []
+    prompts = [shared + prompt(8 * BLOCK + 1 - len(shared), seed=i + 1) for i in range(24)]
+    for tokens in prompts:
+        engine.run(tokens, new=1)
+    engine.clear_vllm_cache()
+
+    scheduler = engine.connector_scheduler
+    requests: list[Any] = []
+    while len(requests) < len(prompts) or scheduler._requests:
+        while len(requests) < len(prompts) and len(scheduler._requests) < 9:
+            requests.append(engine.add(prompts[len(requests)], new=5))
+        engine.step()
+
+        # A step takes longer on the device than a promotion does.
+        scheduler._matcher._prefetcher.submit(lambda: None).result()
+        promoted = [tracked for tracked in scheduler._queued.values() if tracked.prefetch and tracked.prefetch.tickets]
+        for tracked in promoted:
+            tracked.prefetch.tickets[-1].wait(20)
+        for tracked in promoted:
+            if traffic == "aborts" and (name := tracked.save_state.request.request_id) in {"27", "28", "29"}:
+                engine.core.abort_requests([name])
+
+    share = engine.metric("device_copied_bytes") / engine.metric("copied_bytes")
+    print(f"loaded bytes from HBM: {share:.2f}")
+    assert share >= 0.8
 
 
 def blocks_in_pool(worker: Any, ns: kvtier.Namespace, hashes: list[bytes]) -> int:

@@ -106,9 +106,9 @@ class Ticket:
 
     @shielded
     def cancel(self) -> None:
-        """Stop the prefetch. Blocks that are already loaded stay cached. Idempotent."""
+        """Stop the prefetch. Blocks that are already loaded stay cached, but may be evicted. Idempotent."""
         self._conn.check_not_forked("the prefetch")
-        if self._ended is not None:
+        if not self.id or self._ended not in (None, Reason.NONE):
             return
         request = pb.CancelRequest(attachment=self._conn.attachment, ticket=self.id)
         self._conn.unary(self._conn.pages.Cancel, request, "cancel", self._conn.timeouts.call)

@@ -9,11 +9,12 @@ has it in the fastest tier.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import numpy as np
@@ -21,7 +22,8 @@ import numpy as np
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
-from kvtier.errors import ExpiredError, InvalidError
+from kvtier.errors import ExpiredError, InvalidError, KvtierError
+from kvtier.prefetch import Ticket
 from kvtier.types import Namespace, Prefix, Tier, decode_tiers
 from kvtier.vllm.handover import Handover
 from kvtier.vllm.metrics import Metrics
@@ -76,6 +78,19 @@ class Match:
         return min(self.handover.blocks, len(self.block_hashes)) if self.handover is not None else 0
 
 
+@dataclass(eq=False)
+class Prefetch:
+    """A queued request's way into RAM, and from there into the workers' device pools.
+
+    The prefetch thread owns the fields once it has received the object.
+    """
+
+    block_hashes: list[bytes]  # from the request's first block
+    first: int  # the next block to promote; vLLM or the pools have the earlier ones
+    end: int | None = None  # of the blocks to promote; None until the prefetch into RAM has started
+    tickets: list[Ticket] = field(default_factory=list)  # of its promotions
+
+
 class Matcher:
     """Runs lookups and prefetches. Called only from the scheduler thread."""
 
@@ -87,6 +102,8 @@ class Matcher:
         self._prefetcher = start_pool(1, "kvtier-prefetch")
         self._prefetching: Future[None] | None = None
         self._attachment_without_hbm = b""  # owned by the prefetch thread
+        self._pool_is_full = False  # the same while it runs; set when a promotion is refused
+        self._space_freed = False  # since the last prefetch call began
 
         # The client's namespace_version, and the siblings as of then. Lookup threads replace the pair.
         self._siblings: tuple[object, list[Namespace]] = (None, [])
@@ -216,34 +233,74 @@ class Matcher:
             future.cancel()
             raise ExpiredError("the node did not answer within fetch_timeout")
 
-    def prefetch(self, take_prompts: Callable[[], list[list[bytes]]]) -> None:
-        """Ask the node to load prompts (lists of block hashes), unless a prefetch call is running."""
-        idle = self._prefetching is None or self._prefetching.done()
-        if idle and self._link.client.attached and (prompts := take_prompts()):
-            self._prefetching = self._prefetcher.submit(self._prefetch, prompts)
+    def prefetch(self, queued: Callable[[], list[Prefetch]]) -> None:
+        """Advance the prefetches of the queued requests, in order, unless an earlier call is still running."""
+        is_idle = self._prefetching is None or self._prefetching.done()
+        if not (is_idle and self._link.client.attached):
+            return
 
-    def _prefetch(self, prompts: list[list[bytes]]) -> None:
-        """Prefetch stored prompts into the workers' device pools. What does not fit there goes to RAM."""
-        client = self._link.client
+        self._pool_is_full &= not self._space_freed
+        self._space_freed = False
+        due = [p for p in queued() if p.end is None or (p.first < p.end and not self._pool_is_full)]
+        if due:
+            self._prefetching = self._prefetcher.submit(self._prefetch, due)
+
+    def on_space_freed(self) -> None:
+        """Let promotions continue. Called when a request no longer needs its pages in the pools."""
+        self._space_freed = True
+
+    def cancel(self, prefetch: Prefetch) -> None:
+        """Release the pages of a request that will not load them."""
+        if prefetch.end != 0 or prefetch.tickets:
+            self._prefetcher.submit(self._cancel, prefetch)
+            self.on_space_freed()
+
+    def _cancel(self, prefetch: Prefetch) -> None:
+        with contextlib.suppress(KvtierError):  # the node releases them when the prefetch expires
+            for ticket in prefetch.tickets:
+                ticket.cancel()
+
+    def _prefetch(self, prefetches: list[Prefetch]) -> None:
         try:
-            for block_hashes in filter(None, prompts):
-                ns = self._link.namespace()
-                self._find_siblings()
-                found = self._peek(block_hashes, 0, counted=False)
-                if found is not None and not found.usable_blocks:
-                    continue
-                if isinstance(found, MixedPrefix):
-                    self._prefetch_runs(block_hashes, found)
-                    continue
-
-                if client.attachment != self._attachment_without_hbm:
-                    try:
-                        client.prefetch(ns, block_hashes, tier=Tier.HBM)
-                    except InvalidError:
-                        self._attachment_without_hbm = client.attachment
-                client.prefetch(ns, block_hashes)
+            for prefetch in prefetches:
+                if prefetch.end is None:
+                    self._prefetch_to_ram(prefetch)
+                if not self._pool_is_full:
+                    self._promote(prefetch)
         except Exception as e:
+            for prefetch in prefetches:
+                prefetch.end = 0
             log_failure("prefetch", e)
+
+    def _prefetch_to_ram(self, prefetch: Prefetch) -> None:
+        """Start loading a stored prompt, and find out how much of it can be promoted."""
+        hashes, ns = prefetch.block_hashes, self._link.namespace()
+        self._find_siblings()
+        found = self._peek(hashes, 0, counted=False) if hashes else _MISS
+        prefetch.end = len(hashes) if found is None else found.usable_blocks
+        if isinstance(found, MixedPrefix):
+            prefetch.end = 0  # resharding reads from RAM
+            self._prefetch_runs(hashes, found)
+        elif prefetch.end:
+            self._link.client.prefetch(ns, hashes)  # vLLM may evict its own blocks while the request waits
+
+    def _promote(self, prefetch: Prefetch) -> None:
+        """Move as much of a prompt into the workers' device pools as they have space for."""
+        client = self._link.client
+        if client.attachment == self._attachment_without_hbm:
+            prefetch.end = 0
+        if not prefetch.end or prefetch.first >= prefetch.end:
+            return
+
+        hashes = prefetch.block_hashes[prefetch.first : prefetch.end]
+        try:
+            ticket = client.prefetch(self._link.namespace(), hashes, first_block=prefetch.first, tier=Tier.HBM)
+        except InvalidError:
+            self._attachment_without_hbm = client.attachment
+            return
+        prefetch.tickets.append(ticket)
+        prefetch.first = prefetch.end - ticket.refused
+        self._pool_is_full = ticket.refused > 0
 
     def _prefetch_runs(self, hashes: list[bytes], found: MixedPrefix) -> None:
         """Prefetch each run of blocks that is on a disk or a peer into RAM, at its own size."""

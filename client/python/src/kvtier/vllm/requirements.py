@@ -51,7 +51,7 @@ _CONFIG: Requirements = {
     f"{_MANAGERS}:MambaManager.Params>=0.35": ("enable_prefix_caching",),
     f"{_MANAGERS}:MambaManager": ("cache_blocks_on_free>=0.35",),
     "vllm.v1.core.kv_cache_manager:KVCacheManager": ("coordinator",),
-    "vllm.v1.core.kv_cache_coordinator:KVCacheCoordinator": ("single_type_managers",),
+    "vllm.v1.core.kv_cache_coordinator:KVCacheCoordinator": ("single_type_managers", "find_longest_cache_hit"),
 }
 
 # What `weights` and `loaded` use, in every adapter that runs inside vLLM.

@@ -24,7 +24,7 @@ from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.inplace.virtual_blocks import VirtualBlockPool
 from kvtier.vllm.layout import layout_builder, stored_groups
 from kvtier.vllm.link import connect
-from kvtier.vllm.matcher import Match, Matcher, MixedPrefix
+from kvtier.vllm.matcher import Match, Matcher, MixedPrefix, Prefetch
 from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.metrics import Metrics, Stats
 from kvtier.vllm.prefill import PrefillRate
@@ -47,7 +47,7 @@ class _Request:
     save_state: RequestSaveState
     handover: handover.Handover | None = None
     has_params: bool = False  # see _apply_params
-    prefetched: bool = False
+    prefetch: Prefetch | None = None  # while it is queued
     match: Match | None = None  # until vLLM allocates blocks
     audit: Audit | None = None  # proposed for the match
     matched_at: float = 0.0  # monotonic time at which the latest match got its result
@@ -187,7 +187,7 @@ class Scheduler:
         salt = None if self._disabled else self._weights.salt(state.request)
         if salt != state.salt:
             self._saves.change_salt(state, salt)
-            tracked.prefetched = False
+            self._cancel_prefetch(tracked)
 
             # vLLM can allocate blocks for a match some steps before it calls on_allocated.
             tracked.has_stale_blocks = state.request.num_computed_tokens > 0
@@ -327,6 +327,7 @@ class Scheduler:
         audited = self._begin_audit(tracked, match, external_tokens) if match is not None else 0
         self._report_engine_hit(tracked, loads=external_tokens + audited > 0)
         if not external_tokens:
+            self._cancel_prefetch(tracked)
             self._skip_saves_of_other_sizes(tracked)
             if audited and not tracked.has_stale_blocks:  # it counts as stored, as in _on_load_finished
                 end = tracked.num_cached_blocks + audited
@@ -362,6 +363,7 @@ class Scheduler:
         self._plan.loads.append(job)
         load = _Load(tracked, job, match.block_hashes, tiers, end - first, time.monotonic(), audited)
         self._loads[request.request_id] = load
+        tracked.prefetch = None  # the load releases its pages
         tracked.loads += 1
         tracked.has_unused_load = True
 
@@ -411,6 +413,7 @@ class Scheduler:
 
     def _on_load_finished(self, load: _Load, failed: bool) -> None:
         self.metrics.add("wait_seconds", time.monotonic() - load.started)
+        self._matcher.on_space_freed()
         tracked = load.owner
         loaded_blocks = 0 if failed else load.blocks
         if loaded_blocks < len(load.job.hashes):
@@ -445,6 +448,7 @@ class Scheduler:
         tracked = self._requests.pop(request.request_id)
         self._queued.pop(request.request_id, None)
         tracked.has_unused_load = False  # no request may keep yielding to it
+        self._cancel_prefetch(tracked)
         self._auditor.cancel(request.request_id)
         self._record_prefill(tracked)
         if self._may_save(tracked):
@@ -494,7 +498,7 @@ class Scheduler:
             self._update_salts(output)
             self._plan_saves(output)
             if self._queued and self.link.layout is not None:
-                self._matcher.prefetch(self._take_prefetches)
+                self._matcher.prefetch(self._queued_prefetches)
         except Exception as e:  # loads must still be sent, because requests wait for them
             log_failure("planning saves", e)
 
@@ -559,17 +563,29 @@ class Scheduler:
         if self._frees_early and self._queued and batch_has_room and not output.scheduled_new_reqs:
             self._saves.will_free_blocks()
 
-    def _take_prefetches(self) -> list[list[bytes]]:
-        """Mark the first queued requests as prefetched, and return the hashes of those that were not yet."""
-        prompts = []
+    def _queued_prefetches(self) -> list[Prefetch]:
+        """Return the prefetches of the first queued requests, and create those that are missing."""
+        prefetches = []
         for tracked in itertools.islice(self._queued.values(), _PREFETCH_WINDOW):
-            if self._weights.is_identified(tracked.save_state.request):
+            state = tracked.save_state
+            if self._weights.is_identified(state.request):
                 self._update_salt(tracked)
-            if not tracked.prefetched and tracked.save_state.salt is not None:
-                tracked.prefetched = True
-                end = self._max_loadable_blocks(tracked.save_state.request.num_tokens)
-                prompts.append(tracked.save_state.hashes(0, end))
-        return prompts
+            if tracked.prefetch is None and state.salt is not None:
+                hashes = state.hashes(0, self._max_loadable_blocks(state.request.num_tokens))
+                tracked.prefetch = Prefetch(hashes, self._count_cached_blocks(state.request))
+            if tracked.prefetch is not None:
+                prefetches.append(tracked.prefetch)
+        return prefetches
+
+    def _count_cached_blocks(self, request: Any) -> int:
+        """Return the length of a queued request's prefix in vLLM's own cache, without counting a hit."""
+        tokens: int = self._manager.coordinator.find_longest_cache_hit(request.block_hashes, request.num_tokens - 1)[1]
+        return tokens // self._block_tokens
+
+    def _cancel_prefetch(self, tracked: _Request) -> None:
+        if tracked.prefetch is not None:
+            self._matcher.cancel(tracked.prefetch)
+            tracked.prefetch = None
 
     def on_step_output(self, output: Any) -> None:
         """Apply vLLM's KVConnectorOutput, which combines the reports of all workers."""
