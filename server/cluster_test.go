@@ -748,3 +748,24 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 		t.Errorf("the disk of the earlier identity was not reset: %+v", disk)
 	}
 }
+
+// Each node has one of two tenants with the same tag, so neither configuration shows the conflict.
+func TestTenantsWithOneTagOnTwoNodes(t *testing.T) {
+	t.Parallel()
+	start := func(tenant, join string) testNode {
+		cfg := clusterConfig(t, join)
+		cfg.Tenants = []config.Tenant{{Name: tenant, Tokens: []config.Token{{Secret: tokenA}}}}
+		cfg.InsecureListeners = []string{config.PeerListener, config.GossipListener}
+		return startNode(t, cfg)
+	}
+	first := start("t10251", "")
+	if err := first.registerAliases(t, tokenA); err != nil {
+		t.Fatal(err)
+	}
+
+	second := start("t7493", first.PeerAddr())
+	testutil.Eventually(t, "the second tenant is refused", func() bool {
+		err := second.registerAliases(t, tokenA)
+		return err != nil && strings.Contains(err.Error(), "same 32-bit hash")
+	})
+}

@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
@@ -131,6 +132,18 @@ func (n *Node) propose(c *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
 	ctx, cancel := context.WithTimeout(n.ctx, proposeTimeout)
 	defer cancel()
 	return n.Directory().Propose(ctx, c)
+}
+
+// CheckTag returns paging.ErrDenied if the directory could not tell a tenant's blocks from those of another. A
+// node's configuration rules that out only among its own tenants.
+func (n *Node) CheckTag(tenant string) (err error) {
+	n.Directory().Read(func(s *dirstate.State) {
+		if s.SharesTag(tenant) {
+			err = fmt.Errorf("tenant %q has the same 32-bit hash as another one in the cluster; rename it: %w",
+				tenant, paging.ErrDenied)
+		}
+	})
+	return err
 }
 
 // announce publishes a namespace. It returns an error only if trying again could help: a refusal is

@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -253,7 +254,8 @@ func (s peerService) pullBlocks(
 	return resp, nil
 }
 
-// registerNamespace decodes a namespace and registers it, so that this node can store its blocks.
+// registerNamespace decodes a namespace and registers it, so that this node can store its blocks. It returns
+// paging.ErrBadLayout if the node refuses the namespace.
 func (s peerService) registerNamespace(encoded []byte) (*tier.Hierarchy, *paging.Namespace, error) {
 	h := s.node.tier.Load()
 	if h == nil {
@@ -263,7 +265,10 @@ func (s peerService) registerNamespace(encoded []byte) (*tier.Hierarchy, *paging
 	if err != nil {
 		return nil, nil, err
 	}
-	_, err = h.RegisterNamespace(ns)
+	if _, err = h.RegisterNamespace(ns); errors.Is(err, paging.ErrOverQuota) {
+		// Unlike a lack of space for pages, this lasts, and is the tenant's own doing.
+		err = fmt.Errorf("%w: tenant %q has used up its share of namespaces", paging.ErrBadLayout, ns.Tenant)
+	}
 	return h, ns, err
 }
 

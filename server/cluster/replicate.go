@@ -28,8 +28,7 @@ type Block struct {
 }
 
 // MissingParts sets missing[i] to the parts of blocks[i] that a peer does not hold. It also
-// registers the namespace there, and returns paging.ErrBadLayout if the peer cannot store such
-// pages.
+// registers the namespace there, and returns paging.ErrBadLayout if the peer refuses it.
 func (n *Node) MissingParts(
 	ctx context.Context,
 	node ids.NodeID,

@@ -222,7 +222,16 @@ func (m *migrator) findMissingIn(
 	})
 
 	if err := m.cluster.MissingParts(ctx, to, ns, missing.blocks, missing.parts); err != nil {
-		return missing, err
+		if self, _ := m.nodeRecord(m.cfg.Self); !self.Cordoned() || !errors.Is(err, paging.ErrBadLayout) {
+			return missing, err
+		}
+
+		// A namespace that the target refuses must not block a drain, so the session leaves without its
+		// blocks. The evacuation then offers them to every node.
+		for i := range hashes {
+			missing.unavailable = append(missing.unavailable, i)
+		}
+		return missing, nil
 	}
 
 	// Split the blocks that the target needs into those that this node has and those that it lacks.

@@ -66,6 +66,12 @@ func (p *pagesService) RegisterNamespace(
 		return nil, err
 	}
 
+	if node := p.Locator.Cluster.Node(); node != nil {
+		if err := node.CheckTag(caller.Tenant); err != nil {
+			return nil, err
+		}
+	}
+
 	// The tenant is part of the namespace ID, so identical layouts of two tenants never collide.
 	ns := &paging.Namespace{Tenant: caller.Tenant, Layout: decodeLayout(m.GetLayout()), Salt: m.GetSalt()}
 	_, known := p.Hierarchy.Namespace(ns.ID())

@@ -63,6 +63,9 @@ type Node struct {
 	up bool
 }
 
+// maxNamespaces is small, so that a test can use up a tenant's share.
+const maxNamespaces = 256
+
 // newNode returns a stopped node with empty storage.
 func newNode(env *Env, index int) *Node {
 	n := &Node{
@@ -127,7 +130,7 @@ func (n *Node) open() (err error) {
 	if n.Disk.Usage().BudgetBytes > 0 {
 		disks = append(disks, n.FaultyDisk)
 	}
-	tiers := tier.Config{Arena: n.RAM, Peers: n.Cluster, TrackChanges: true}
+	tiers := tier.Config{Arena: n.RAM, Peers: n.Cluster, TrackChanges: true, MaxNamespaces: maxNamespaces}
 	if cfg.Store != nil {
 		tiers.Store = cfg.Store
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"math"
@@ -54,8 +55,9 @@ type evacuation struct {
 	ended   chan struct{}
 
 	// Owned by run.
-	capacityBytes map[ids.NodeID]int64     // bytes that each target can still accept
-	failingDisks  map[ids.NodeID]bool      // targets that fail to flush
+	capacityBytes map[ids.NodeID]int64 // bytes that each target can still accept
+	failingDisks  map[ids.NodeID]bool  // targets that fail to flush
+	refusals      map[refusal]bool
 	groupTarget   ids.NodeID               // target of the current group of blocks, if chosen; see groupBlocks
 	blockedReason string                   // why no target can accept more; empty until then
 	unreadable    map[paging.BlockID]int64 // sizes of blocks that could not be read, across attempts
@@ -63,6 +65,12 @@ type evacuation struct {
 	mu       sync.Mutex
 	progress *kvtierv1.EvacuateResponse
 	sent     map[ids.NodeID]int64 // bytes copied to each target
+}
+
+// refusal is a namespace that a target does not register, for example because its pages are too large.
+type refusal struct {
+	ns     paging.NamespaceID
+	target ids.NodeID
 }
 
 // evacuateLocal starts the requested attempt if necessary and returns its progress.
@@ -141,6 +149,7 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 		progress:     &kvtierv1.EvacuateResponse{Attempt: attempt, EarlierBytes: earlierBytes},
 		sent:         map[ids.NodeID]int64{},
 		failingDisks: map[ids.NodeID]bool{},
+		refusals:     map[refusal]bool{},
 		unreadable:   unreadable,
 	}
 
@@ -269,13 +278,18 @@ func (e *evacuation) run(ctx context.Context) {
 		e.reportRemaining(remaining)
 	}
 
+	var refused string
+	if remaining, refused = e.skipRefused(remaining); refused != "" && len(remaining) == 0 {
+		reason = ""
+	}
+
 	// An interrupted attempt reports no result, so that ensureEvacuation starts a new one if needed.
 	if ctx.Err() != nil || !e.isPlanActive() {
 		return
 	}
 
 	// Pass on the block settings last, when the copies exist, and report anything that was lost.
-	for _, note := range []string{e.copySettings(ctx), e.describeLost(remaining), skipped} {
+	for _, note := range []string{e.copySettings(ctx), e.describeLost(remaining), skipped, refused} {
 		if note != "" {
 			reason = strings.TrimSuffix(note+"; "+reason, "; ")
 		}
@@ -285,6 +299,38 @@ func (e *evacuation) run(ctx context.Context) {
 		p.Ended = true
 		p.Reason = reason
 	})
+}
+
+// isRefusedByAll reports whether no target will ever take a namespace's blocks.
+func (e *evacuation) isRefusedByAll(ns paging.NamespaceID, finder *replicaFinder) bool {
+	for target := range finder.up {
+		if !e.refusals[refusal{ns, target}] {
+			return false
+		}
+	}
+	return len(finder.up) > 0
+}
+
+// skipRefused gives up the blocks whose namespace every target refuses, so that one tenant cannot fail the
+// drain. It returns the other blocks, and describes what it has skipped.
+func (e *evacuation) skipRefused(blocks []unreplicatedBlock) (remaining []unreplicatedBlock, note string) {
+	finder := e.r.newReplicaFinder()
+	tenants := map[string]bool{}
+	for _, b := range blocks {
+		if ns := finder.namespaces[b.id.Namespace]; ns != nil && e.isRefusedByAll(b.id.Namespace, finder) {
+			tenants[ns.Tenant] = true
+		} else {
+			remaining = append(remaining, b)
+		}
+	}
+	if len(tenants) == 0 {
+		return remaining, ""
+	}
+
+	e.reportRemaining(remaining)
+	return remaining, fmt.Sprintf("skipped %s of tenant %s that no other node accepts: the pages are too large there, "+
+		"or the tenant has too many namespaces", units.Count(len(blocks)-len(remaining), "block"),
+		strings.Join(slices.Sorted(maps.Keys(tenants)), ", "))
 }
 
 // sortHottestFirst orders blocks as tier.SortForSaving does.
@@ -582,13 +628,13 @@ func (e *evacuation) sendBatch(
 ) (arrived []unreplicatedBlock, lastFailure string) {
 	// skippedTargets holds the targets that failed or had no space for this batch. They are skipped
 	// until every target has been tried.
-	skippedTargets := map[ids.NodeID]bool{}
+	skippedTargets, ns := map[ids.NodeID]bool{}, work.ns.ID()
 	for range maxBatchAttempts {
-		if ctx.Err() != nil || !e.isPlanActive() {
+		if ctx.Err() != nil || !e.isPlanActive() || e.isRefusedByAll(ns, finder) {
 			return arrived, ""
 		}
 
-		to, ok := e.chooseTarget(finder, skippedTargets, work.bytes)
+		to, ok := e.chooseTarget(finder, skippedTargets, ns, work.bytes)
 		if e.blockedReason != "" {
 			return arrived, e.blockedReason
 		}
@@ -664,6 +710,9 @@ func (e *evacuation) copyTo(
 		Limiter: e.limiter,
 		OnBatch: onBatch,
 	})
+	if errors.Is(err, paging.ErrBadLayout) {
+		e.refusals[refusal{work.ns.ID(), to}] = true
+	}
 	if err != nil {
 		return arrived, err.Error(), len(arrived) == 0
 	}
@@ -687,6 +736,7 @@ func sleep(ctx context.Context, d time.Duration) bool {
 func (e *evacuation) chooseTarget(
 	finder *replicaFinder,
 	skippedTargets map[ids.NodeID]bool,
+	ns paging.NamespaceID,
 	size int64,
 ) (best ids.NodeID, ok bool) {
 	// The planner's shares are only a guide. Any reachable node with room can be a target.
@@ -703,7 +753,7 @@ func (e *evacuation) chooseTarget(
 	eligibleTargets := 0
 	blockedReason := reasonNoRoom
 	for id := range finder.up {
-		if !e.r.cluster.Reachable(id) {
+		if !e.r.cluster.Reachable(id) || e.refusals[refusal{ns, id}] {
 			continue
 		}
 

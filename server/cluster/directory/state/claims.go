@@ -6,6 +6,7 @@ import (
 	"math"
 	"math/bits"
 	"slices"
+	"sort"
 
 	"github.com/zeebo/xxh3"
 
@@ -110,15 +111,27 @@ func (t *claimTable) prefetch(keys []ids.BlockKey) (sum uint16) {
 // prefetchBatchKeys is the prefetch batch size, chosen to fit the L1 cache.
 const prefetchBatchKeys = 128
 
+// linearProbes is how many slots find reads before it takes larger steps.
+const linearProbes = 16
+
 // find returns the slot of (k, tag), or its insertion point.
 func (s *claimShard) find(k *ids.BlockKey, tag uint16) (int, bool) {
 	i := s.homeSlot(k)
-	for ; s.slots[i].tag != 0; i++ {
+	for end := i + linearProbes; i < end; i++ {
+		if s.slots[i].tag == 0 {
+			return i, false
+		}
 		if order := s.slots[i].compare(k, tag); order >= 0 {
 			return i, order == 0
 		}
 	}
-	return i, false
+
+	// A tenant can search for keys with one home slot. Bisection works in spite of the gaps, because every
+	// claim after the first gap has a later home slot than k.
+	i += sort.Search(len(s.slots)-i, func(j int) bool {
+		return s.slots[i+j].tag == 0 || s.slots[i+j].compare(k, tag) >= 0
+	})
+	return i, s.slots[i].tag != 0 && s.slots[i].compare(k, tag) == 0
 }
 
 // put sets a claim and returns its previous value. A claim without parts is removed.
@@ -266,17 +279,25 @@ func (t *claimTable) each(k *ids.BlockKey, f func(*claim)) {
 	}
 }
 
+// maxListingProbes limits the slots that eachListing reads. An honest prefix has a few anchors, each claimed by
+// at most every node. A tenant that searches for anchors with one prefix could make it any number.
+const maxListingProbes = 4 * maxNodes
+
 // eachListing calls f with every claim that lists block k after its anchor.
 func (t *claimTable) eachListing(k *ids.BlockKey, f func(*claim)) {
 	var buffer [4]anchorHint
-	fingerprint := runs.FingerprintOf(k)
+	fingerprint, probes := runs.FingerprintOf(k), 0
 	for _, hint := range t.members.hints(k, buffer[:0]) {
 		s, first := &t.shards[hint.shard], ids.BlockKey{hint.prefix[0], hint.prefix[1]}
 
 		// Claims with one prefix may have different home slots, and gaps between them.
 		last := first
 		binary.BigEndian.PutUint64(last[2:], math.MaxUint64)
-		for i, end := s.homeSlot(&first), s.homeSlot(&last); i <= end || s.slots[i].tag != 0; i++ {
+		start, _ := s.find(&first, 0)
+		for i, end := start, s.homeSlot(&last); i <= end || s.slots[i].tag != 0; i++ {
+			if probes++; probes > maxListingProbes {
+				return
+			}
 			c := &s.slots[i]
 			if bytes.Compare(c.key[:2], hint.prefix[:]) > 0 {
 				break

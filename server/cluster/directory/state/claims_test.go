@@ -269,6 +269,25 @@ func TestEqualFingerprintsBoundALookup(t *testing.T) {
 	}
 }
 
+// A tenant can also search for anchors with one prefix. They are all found, but a lookup of a block inside
+// their runs reads only some.
+func TestEqualPrefixesBoundALookup(t *testing.T) {
+	s, block := stateWithClaims(0), memberKey(0, 0)
+	c := runs.Claim{Parts: paging.PartsOf(0), Run: runs.Members{runs.FingerprintOf(&block)}}
+	var anchors []ids.BlockKey
+	for i := range 2 * maxListingProbes {
+		anchors = append(anchors, ids.BlockKey{7, 7, byte(i >> 8), byte(i)})
+		s.applyChanges(s.nodes[s.Nodes()[0].ID], AppendChange(nil, anchors[i], c))
+	}
+
+	found, visited := 0, 0
+	s.Find(anchors, func(int, Holder, bool) { found++ })
+	s.Find([]ids.BlockKey{block}, func(int, Holder, bool) { visited++ })
+	if found != len(anchors) || visited != maxListingProbes {
+		t.Errorf("found %d of %d anchors, and visited %d claims, want %d", found, len(anchors), visited, maxListingProbes)
+	}
+}
+
 // BenchmarkFindInRuns looks up 512 blocks, of which half are absent, among the runs of four full servers.
 func BenchmarkFindInRuns(b *testing.B) {
 	const claims = 720_000

@@ -18,6 +18,7 @@ const namespaceRenewInterval = time.Hour
 type namespaceTotals struct {
 	all           paging.NamespaceUsage
 	byTenant      map[string]paging.NamespaceUsage
+	byTag         map[paging.TenantTag][]string   // the keys of byTenant
 	families      map[paging.NamespaceID][][]byte // the members' encodings, by paging.Namespace.Family
 	familyChanges map[string]uint64               // by tenant
 }
@@ -26,6 +27,7 @@ type namespaceTotals struct {
 func (t *namespaceTotals) add(ns *paging.Namespace, n int64, encoded []byte) {
 	if t.byTenant == nil {
 		t.byTenant = map[string]paging.NamespaceUsage{}
+		t.byTag = map[paging.TenantTag][]string{}
 		t.families = map[paging.NamespaceID][][]byte{}
 		t.familyChanges = map[string]uint64{}
 	}
@@ -48,8 +50,16 @@ func (t *namespaceTotals) add(ns *paging.Namespace, n int64, encoded []byte) {
 	own.Add(n, int64(len(encoded)))
 	t.all.Add(n, int64(len(encoded)))
 	t.byTenant[tenant] = own
-	if own.Count == 0 {
-		delete(t.byTenant, tenant)
+
+	tag := paging.TagOfTenant(tenant)
+	t.byTag[tag] = slices.DeleteFunc(t.byTag[tag], func(name string) bool { return name == tenant })
+	if own.Count > 0 {
+		t.byTag[tag] = append(t.byTag[tag], tenant)
+		return
+	}
+	delete(t.byTenant, tenant)
+	if len(t.byTag[tag]) == 0 {
+		delete(t.byTag, tag)
 	}
 }
 
@@ -77,6 +87,12 @@ func (s *State) Family(family paging.NamespaceID) [][]byte {
 
 // FamilyChanges counts how often this replica has added or removed a tenant's reshardable namespaces.
 func (s *State) FamilyChanges(tenant string) uint64 { return s.namespaceTotals.familyChanges[tenant] }
+
+// SharesTag reports whether another tenant with the same tag has a namespace.
+func (s *State) SharesTag(tenant string) bool {
+	names := s.namespaceTotals.byTag[paging.TagOfTenant(tenant)]
+	return slices.ContainsFunc(names, func(name string) bool { return name != tenant })
+}
 
 // AdmitsNamespace reports whether announcing ns would succeed.
 func (s *State) AdmitsNamespace(ns *paging.Namespace) bool {
