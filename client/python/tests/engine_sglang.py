@@ -755,8 +755,8 @@ def test_invalid_config_and_interface_are_rejected(backend: Any, monkeypatch: py
         backend(types.SimpleNamespace(layout="spiral"))
 
     with monkeypatch.context() as patch:
-        patch.delattr(HostKVCache, "storage_format_tag")
-        with pytest.raises(kvtier.IncompatibleError, match="no storage_format_tag in HostKVCache"):
+        patch.delattr(HostKVCache, "get_data_page")
+        with pytest.raises(kvtier.IncompatibleError, match="no get_data_page in HostKVCache"):
             backend(host, extra=STRICT)
 
     fields = [name for name in HiCacheStorageConfig.__dataclass_fields__ if name != "attn_cp_rank"]
