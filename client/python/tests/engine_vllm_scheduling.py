@@ -80,6 +80,7 @@ def start(weights: str, nodes: Nodes) -> Iterator[Start]:
 def vllm_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.LogCaptureFixture]:
     """Captures what reaches the handlers of vLLM's logger."""
     monkeypatch.setattr(logs, "_last_warning", {})
+    monkeypatch.setattr("vllm.logger.dictConfig", lambda _: None)  # the first engine would replace the handlers
     monkeypatch.setattr(logging.getLogger("vllm"), "handlers", [caplog.handler])
     with caplog.at_level(logging.INFO, "vllm"):
         yield caplog
@@ -616,6 +617,7 @@ def test_device_pool_turns_over(start: Start, nodes: Nodes, traffic: str) -> Non
     for tokens in prompts:
         engine.run(tokens, new=1)
     engine.clear_vllm_cache()
+    copied_before = engine.metric("copied_bytes")
 
     scheduler = engine.connector_scheduler
     requests: list[Any] = []
@@ -633,7 +635,7 @@ def test_device_pool_turns_over(start: Start, nodes: Nodes, traffic: str) -> Non
             if traffic == "aborts" and (name := tracked.save_state.request.request_id) in {"27", "28", "29"}:
                 engine.core.abort_requests([name])
 
-    share = engine.metric("device_copied_bytes") / engine.metric("copied_bytes")
+    share = engine.metric("device_copied_bytes") / (engine.metric("copied_bytes") - copied_before)
     print(f"loaded bytes from HBM: {share:.2f}")
     assert share >= 0.8
 
