@@ -56,7 +56,7 @@ UNUSED = {
     },
 }
 
-OTHER_LIBRARIES = {"torch", "distributed", "np", "blake3", "psutil", "msgspec", "yaml"}
+OTHER_LIBRARIES = {"torch", "distributed", "np", "blake3", "psutil", "msgspec", "yaml", "prometheus_client"}
 NOT_CHECKED = {
     *(name for kind in (dict, list, set, str, bytes, np.ndarray) for name in dir(kind)),
     *("__name__", "__version__", "name", "value"),  # of classes, packages and enums

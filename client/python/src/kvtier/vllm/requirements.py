@@ -112,6 +112,7 @@ _CONNECTOR: Requirements = {
     "vllm.config:ParallelConfig": (
         *("tensor_parallel_size", "pipeline_parallel_size", "world_size", "distributed_executor_backend"),
         *("decode_context_parallel_size", "prefill_context_parallel_size", "cp_kv_cache_interleave_size"),
+        *("data_parallel_rank_local", "data_parallel_size_local"),
         "use_ubatching",
     ),
     "vllm.config:SpeculativeConfig": ("draft_tensor_parallel_size",),
