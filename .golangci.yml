@@ -131,6 +131,7 @@ linters:
             - "${base-path}/server/cluster/topology/**"
             - "${base-path}/server/sessions/migrate/**"
             - "${base-path}/server/cluster/directory/state/**"
+            - "!${base-path}/paging/checksum.go" # pools its buffers
             - "!${base-path}/paging/streamcopy_amd64.go" # pools its buffers
             - "!$test"
           deny:

@@ -132,7 +132,19 @@ func TestChangedPagesStayInRAM(t *testing.T) {
 		return fetchPrefix(t, remote, ns, forPeer, twoParts) != 0 || second.Metrics().Cluster.Transport.PagesCorrupt > 0
 	})
 	for i := range blocks {
-		if fetchPrefix(t, remote, ns, forPeer[i:i+1], twoParts)+fetchPrefix(t, local, ns, forDisk[i:i+1], twoParts) > 0 {
+		if fetchPrefix(
+			t,
+			remote,
+			ns,
+			forPeer[i:i+1],
+			twoParts,
+		)+fetchPrefix(
+			t,
+			local,
+			ns,
+			forDisk[i:i+1],
+			twoParts,
+		) > 0 {
 			t.Errorf("changed block %d was a hit", i)
 		}
 	}

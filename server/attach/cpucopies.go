@@ -37,8 +37,12 @@ func (c CPUCopies) CauseName() string {
 }
 
 func (c CPUCopies) String() string {
-	return fmt.Sprintf("the CPU copies loaded pages, which is slower than DMA, in %d of the workers of tenant %q, because %s",
-		c.Workers, c.Tenant, cpuCopyAdvice[c.Cause])
+	return fmt.Sprintf(
+		"the CPU copies loaded pages, which is slower than DMA, in %d of the workers of tenant %q, because %s",
+		c.Workers,
+		c.Tenant,
+		cpuCopyAdvice[c.Cause],
+	)
 }
 
 // SetCPUCopies records why the engine's loads lack DMA. A cause that this node does not know counts as

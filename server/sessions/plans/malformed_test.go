@@ -42,7 +42,10 @@ func (m *testNode) writeAt(ns paging.NamespaceID, hash paging.BlockHash, positio
 func (m *testNode) openWithBlocks(ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t := m.tc.T
 	t.Helper()
-	_, err := m.sessionService.Open(t.Context(), &kvtierv1.OpenSessionRequest{Session: "s", Tenant: "t", NamespaceId: ns[:]})
+	_, err := m.sessionService.Open(
+		t.Context(),
+		&kvtierv1.OpenSessionRequest{Session: "s", Tenant: "t", NamespaceId: ns[:]},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}

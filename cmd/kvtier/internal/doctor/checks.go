@@ -295,8 +295,12 @@ func checkUnreservedHugePages(h *Host) finding {
 	if release, _ := h.kernelRelease(); releaseBefore(release, 6, 1) {
 		reason = "MADV_COLLAPSE needs Linux 6.1"
 	}
-	return warn("reserve huge pages (vm.nr_hugepages) and set huge-pages and seal-memory for about 1.3x faster CPU copies",
-		"the RAM tier uses %s pages: %s", units.FormatBytes(h.pageBytes), reason)
+	return warn(
+		"reserve huge pages (vm.nr_hugepages) and set huge-pages and seal-memory for about 1.3x faster CPU copies",
+		"the RAM tier uses %s pages: %s",
+		units.FormatBytes(h.pageBytes),
+		reason,
+	)
 }
 
 // releaseBefore reports whether a kernel release is known to be older than the given version.

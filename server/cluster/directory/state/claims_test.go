@@ -284,7 +284,13 @@ func TestEqualPrefixesBoundALookup(t *testing.T) {
 	s.Find(anchors, func(int, Holder, bool) { found++ })
 	s.Find([]ids.BlockKey{block}, func(int, Holder, bool) { visited++ })
 	if found != len(anchors) || visited != maxListingProbes {
-		t.Errorf("found %d of %d anchors, and visited %d claims, want %d", found, len(anchors), visited, maxListingProbes)
+		t.Errorf(
+			"found %d of %d anchors, and visited %d claims, want %d",
+			found,
+			len(anchors),
+			visited,
+			maxListingProbes,
+		)
 	}
 }
 
