@@ -98,8 +98,7 @@ func (c *Client) lookupChain(
 
 // Fetch loads cached pages and returns a lease on them, which the caller must release. Blocks that
 // cannot be served in time are listed in Lease.Misses and are not an error. A complete miss returns
-// a lease with ID 0. An object store lists blocks by run, so a few from the middle of a chain may miss
-// there unless a Lookup of the whole chain came first.
+// a lease with ID 0.
 //
 // The call ends at the deadline of ctx, or else after r.Timeout plus Config.CallTimeout. On a
 // remote client, blocks that exceed Config.ReadBufferBytes miss with ReasonNoSpace.

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/harness"
 )
 
 // testDiskBytes is just enough for a node's NVMe tier and Raft log.
@@ -100,7 +101,7 @@ func TestClusterSurvivesDiskFaults(t *testing.T) {
 		t.Skip("requires KVTIER_TORTURE")
 	}
 
-	startFaultCluster(t, func(_ int, dir string) { mountDisk(t, dir) }).runFaults([]fault{
+	startFaultCluster(t, func(cfg *harness.NodeConfig) { mountDisk(t, cfg.Dir) }).runFaults([]fault{
 		{
 			name:   "disk of a follower full",
 			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.TargetFollower) },

@@ -40,8 +40,8 @@ const faultClusterNodes = 3
 const requestInterval = 20 * time.Millisecond
 
 // startFaultCluster starts the cluster and its load. If set, prepare is called on each node's
-// directory first.
-func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultCluster {
+// configuration first, once its directory exists.
+func startFaultCluster(t *testing.T, prepare func(*harness.NodeConfig)) *faultCluster {
 	t.Helper()
 	trace, err := bench.OpenTrace(bench.ChatWorkload, 1 /* seed */, bench.DefaultBlockTokens)
 	if err != nil {
@@ -77,20 +77,19 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 	// Prepare the directories before registering close, so that the nodes stop before any cleanup
 	// that prepare registers, such as unmounting a disk.
 	dir := clusterTempDir(t)
-	for i := range faultClusterNodes {
-		nodeDir := filepath.Join(dir, harness.NodeName(i))
-		if err := os.Mkdir(nodeDir, 0o700); err != nil {
+	configs := slices.Repeat([]harness.NodeConfig{c.Config.Node}, faultClusterNodes)
+	for i := range configs {
+		configs[i].Dir = filepath.Join(dir, harness.NodeName(i))
+		if err := os.Mkdir(configs[i].Dir, 0o700); err != nil {
 			t.Fatal(err)
 		}
 		if prepare != nil {
-			prepare(i, nodeDir)
+			prepare(&configs[i])
 		}
 	}
 
 	t.Cleanup(c.close)
-	for i := range faultClusterNodes {
-		cfg := c.Config.Node
-		cfg.Dir = filepath.Join(dir, harness.NodeName(i))
+	for i, cfg := range configs {
 		if c.net != nil {
 			cfg.Program = c.net.writeLauncher(i, cfg.Program, dir)
 		}

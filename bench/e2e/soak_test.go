@@ -7,8 +7,10 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"text/tabwriter"
@@ -83,9 +85,43 @@ func (c *faultCluster) injectRandomFault(random *rand.Rand, victim int) string {
 	return fmt.Sprint("pause ", duration)
 }
 
-// soakRound appends to a new session, injects a fault, and checks that the session survived.
-func (c *faultCluster) soakRound(random *rand.Rand, round int) (fault string) {
-	ctx, cancel := context.WithTimeout(c.t.Context(), 3*bench.RecoveryTimeout)
+// disturb injects a fault into a node or the bucket, or runs an operator's command. It describes what
+// it did.
+func (l *tenantLoad) disturb(random *rand.Rand, victim int) string {
+	name := harness.NodeName(victim)
+	switch random.IntN(12) {
+	case 0:
+		l.must(os.Rename(l.bucket, l.bucket+".unmounted"))
+		l.sleep(2 * faultDuration)
+		l.must(os.Rename(l.bucket+".unmounted", l.bucket))
+		return "bucket outage"
+
+	case 1:
+		l.damagePacks(random)
+		return "damaged packs"
+
+	case 2:
+		// The drain may fail, since the other nodes may be full.
+		output, ok := l.command(victim, "drain --deadline 25s "+name)
+		if !ok {
+			l.t.Log(output)
+		}
+		l.undrain(victim, victim)
+		return fmt.Sprintf("drain of %s (complete: %v)", name, ok)
+
+	case 3:
+		plan := filepath.Join(l.t.TempDir(), "plan.yaml")
+		l.command(victim, "rebalance plan -f "+plan)
+		_, ok := l.command(victim, "rebalance apply --deadline 20s "+plan)
+		return fmt.Sprintf("rebalance (applied: %v)", ok)
+	}
+	return l.injectRandomFault(random, victim) + " of " + name
+}
+
+// soakRound appends to a new session, injects a fault, and checks that the session survived. In
+// every third round, a purge runs during the fault.
+func (c *faultCluster) soakRound(random *rand.Rand, round int, tenants *tenantLoad) (fault string) {
+	ctx, cancel := context.WithTimeout(c.t.Context(), 6*bench.RecoveryTimeout)
 	defer cancel()
 
 	owner, victim := random.IntN(faultClusterNodes), random.IntN(faultClusterNodes)
@@ -99,7 +135,15 @@ func (c *faultCluster) soakRound(random *rand.Rand, round int) (fault string) {
 	c.must(s.Wait(ctx))
 	s.Close()
 
-	fault = c.injectRandomFault(random, victim) + " of " + harness.NodeName(victim)
+	var purge sync.WaitGroup
+	defer purge.Wait()
+	if round%3 == 0 {
+		target := tenants.scopes[random.IntN(len(tenants.scopes))]
+		selector := [][2]string{{target.tenant, target.model}, {target.tenant, ""}, {"", target.model}}[random.IntN(3)]
+		purge.Go(func() { tenants.purge(nextNode(victim, 1), selector[0], selector[1]) })
+	}
+
+	fault = tenants.disturb(random, victim)
 	c.must(c.Fleet.AwaitStable(ctx))
 	c.awaitHealthy(ctx)
 	c.checkSessionUsable(ctx, c.awaitOwner(ctx, name), name, hashes)
@@ -108,6 +152,7 @@ func (c *faultCluster) soakRound(random *rand.Rand, round int) (fault string) {
 
 // The cluster runs under load and random faults for $KVTIER_SOAK, such as "20m". It must serve
 // correct pages, keep every acknowledged append, and not leak memory, goroutines or descriptors.
+// The invariants of tenantLoad must hold throughout, and its hit rate must recover.
 func TestSoak(t *testing.T) {
 	skipIfShort(t)
 	duration := 30 * time.Second
@@ -126,7 +171,14 @@ func TestSoak(t *testing.T) {
 		t.Logf("\n%s", &table)
 	}()
 
-	cluster := startFaultCluster(t, nil)
+	bucket, config := t.TempDir(), filepath.Join(t.TempDir(), "kvtier.yaml")
+	if err := os.WriteFile(config, fmt.Appendf(nil, soakConfig, bucket, soakBucketBytes, os.Getuid()), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	cluster := startFaultCluster(t, func(cfg *harness.NodeConfig) {
+		cfg.RAM, cfg.NVMe = 80<<20, 256<<20
+		cfg.SetFlags("--config", config)
+	})
 	if !cluster.net.canDrop() {
 		// The short default run is part of the e2e suite, which must also pass without root.
 		const message = "network faults need root, network namespaces and nftables"
@@ -136,10 +188,13 @@ func TestSoak(t *testing.T) {
 		t.Log(message + "; pausing nodes instead")
 	}
 
+	tenants := startTenantLoad(cluster, bucket)
+	hitRateBefore := tenants.warmHitRate()
+
 	random := rand.New(rand.NewPCG(cluster.Config.Seed, 0))
 	var samples []resourceUse
-	for round, start := 0, time.Now(); time.Since(start) < duration; round++ {
-		fault := cluster.soakRound(random, round)
+	for round, start := 0, time.Now(); time.Since(start) < duration && !t.Failed(); round++ {
+		fault := cluster.soakRound(random, round, tenants)
 
 		elapsed := time.Since(start).Round(time.Second)
 		fmt.Fprintf(report, "%v\t%s\t%d", elapsed, fault, cluster.Stats.ServedRequests.Load())
@@ -152,6 +207,15 @@ func TestSoak(t *testing.T) {
 		}
 		fmt.Fprintln(report)
 	}
+
+	if os.Getenv("KVTIER_SOAK") != "" {
+		hitRateAfter := tenants.warmHitRate()
+		t.Logf("hit rate: %.2f before the faults, %.2f after", hitRateBefore, hitRateAfter)
+		if hitRateAfter < 0.85*hitRateBefore {
+			t.Error("the hit rate has not recovered")
+		}
+	}
+	tenants.checkFeaturesWereUsed()
 
 	failed, wrong := cluster.Stats.FailedRequests.Load(), cluster.Stats.WrongPages.Load()
 	if failed != 0 || wrong != 0 {
