@@ -551,6 +551,13 @@ def test_source_that_serves_other_weights_misses(engine_hits: Any, model: Any, s
     assert not engine_hits(**settings)
 
 
+def test_model_that_loads_other_files_misses_when_they_change(engine_hits: Any, model: Any) -> None:
+    model.allow_patterns_overrides = ["transformer/*.safetensors"]
+    assert [engine_hits(model_path=__file__) for _ in range(2)] == [False, True]
+    model.bias[0] += 1
+    assert not engine_hits(model_path=__file__)
+
+
 def test_released_weights_are_not_read(backend: Any, engine: Any, model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     engine()
     host, hashes = pool("page_first"), keys(1, seed=55)

@@ -19,7 +19,9 @@ from engine_vllm_child import transfer_config
 from engine_vllm_parallel import CBOR, tp
 from engine_vllm_scheduling import Start, node, pause_calls, prompt, start, start_with_tier, vllm_log  # noqa: F401
 from engine_vllm_sim import MAX_ADAPTERS, SimulatedEngine, SimulatedWorker
+from safetensors.torch import save_file
 from vllm.lora.request import LoRARequest
+from vllm.model_executor.model_loader import DefaultModelLoader
 
 from kvtier._integration import weights as digests
 from kvtier._integration.loader import Loader
@@ -171,6 +173,26 @@ def test_request_that_loads_during_a_change_saves_nothing(start: Start, node: No
     assert engine.metric("saved_bytes") == 3 * 3 * 4096
 
 
+@pytest.mark.parametrize("mode", ["copy", "in_place"])
+def test_loaded_prefix_does_not_survive_a_reset(start: Start, node: Node, mode: str) -> None:
+    """A request that has mapped its prefix, and has not run yet, holds none of vLLM's own blocks."""
+    engine, replica = mixing(start(node, load_mode=mode)), start(node)
+    hit(replica, prompt(100))
+    engine.add(prompt(200))
+    engine.step_until(lambda: engine.metric("loads"))
+    pause(engine)
+    call_extension(engine)
+    was_reset = engine.core.reset_prefix_cache()
+    resume(engine)
+    hit(engine, prompt(300))
+    hit(engine, prompt(400))
+
+    call_extension(replica)
+    assert replica.run(prompt(100)) + replica.run(prompt(400)) == [0, 96]
+    assert not was_reset
+    assert engine.run(prompt(400)) == [384]
+
+
 @pytest.mark.parametrize("action", ["sleep", "update"])
 def test_queued_saves_are_cancelled(start: Start, node: Node, action: str) -> None:
     """An abort leaves a save for the next step. By then, its blocks are gone or may be of other weights."""
@@ -238,13 +260,16 @@ def test_sleeping_weights_are_not_read_after_an_early_resume(start: Start, node:
     assert hit(engine, prompt(100)) == 0
 
 
-def test_another_connector_keeps_an_updated_engine_private(start: Start, node: Node, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_another_connector_keeps_an_updated_engine_private(start: Start, node: Node, is_nested: bool) -> None:
     """Its blocks survive a reset, and the engine builds on them."""
     other = {"kv_connector": "DecodeBenchConnector", "kv_role": "kv_both"}
     multi = transfer_config("") | {"kv_connector": "MultiConnector", "kv_connector_module_path": None}
     multi["kv_connector_extra_config"] = {"connectors": [transfer_config(node.socket, load_mode="copy"), other]}
-    engine = start(node, engine={"kv_transfer_config": multi})
-    tracker = engine.scheduler.connector._connectors[0].scheduler._weights
+    outer = multi | {"kv_connector_extra_config": {"connectors": [multi]}}
+    engine = start(node, engine={"kv_transfer_config": outer if is_nested else multi})
+    first = engine.scheduler.connector._connectors[0]
+    tracker = (first._connectors[0] if is_nested else first).scheduler._weights
     request = engine.add(prompt(10))
     for action, is_private in ((reset, False), (then(call_extension, reset), True), (reset, True)):
         engine.core.abort_requests([request.request_id])
@@ -342,6 +367,44 @@ def test_source_of_another_loader_is_part_of_the_identity(
     assert [first_hit(*source) for source in sources] == [0, 0, 0, 96]
 
 
+# For each source, vLLM's options and the attributes by which a model directs the default loader.
+UNSAMPLED_SOURCES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
+    "bucket": ({"model_weights": "s3://models/legal", "load_format": "runai_streamer"}, {}),
+    "pattern": ({"load_format": "sharded_state", "model_loader_extra_config": {"pattern": "tp/{rank}-{part}"}}, {}),
+    "second checkpoint": ({}, {"secondary_weights": [DefaultModelLoader.Source("org/text-model", None)]}),
+    "subdirectory": ({}, {"allow_patterns_overrides": ["transformer/*.safetensors"]}),
+}
+
+
+@pytest.mark.parametrize("source", UNSAMPLED_SOURCES)
+def test_weights_that_no_sample_covers_are_identified_by_their_digest(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    options, attributes = UNSAMPLED_SOURCES[source]
+
+    def first_hit(contents: int) -> int:
+        def load(worker: SimulatedWorker) -> None:
+            worker.model.weight.fill_(contents)
+            vars(worker.model).update(attributes)
+
+        monkeypatch.setattr(SimulatedWorker, "reload_weights", load)
+        return hit(start(node, engine=options), prompt(100))
+
+    assert [first_hit(contents) for contents in (1, 2, 1)] == [0, 0, 96]
+
+
+def test_bucket_with_a_revision_is_shared_between_parallel_sizes(start: Start, node: Node) -> None:
+    options = UNSAMPLED_SOURCES["bucket"][0] | {"revision": "v1"}
+    assert [hit(start(node, kv_heads=2, engine=options | tp(size)), prompt(100)) for size in (1, 2)] == [0, 96]
+
+
+def test_loaders_that_choose_different_files_share_nothing(start: Start, node: Node, weights: str) -> None:
+    """The default loader prefers Mistral's files, which fine-tuning with transformers leaves as they were."""
+    save_file({"weight": torch.zeros(1)}, Path(weights, "consolidated.safetensors"))
+    loaders = "auto", "hf", "safetensors"
+    assert [hit(start(node, engine={"load_format": name}), prompt(100)) for name in loaders] == [0, 0, 96]
+
+
 # Adapters.
 
 
@@ -381,6 +444,23 @@ def test_adapter_is_identified_again_after_its_eviction(start_any: Start, node: 
 
     other = start_any(node)
     assert [hit(other, prompt(100, seed), adapter(tmp_path / "a", "old")) for seed in range(3)] == [96, 96, 0]
+
+
+def test_waiting_requests_do_not_evict_a_running_adapter(start: Start, node: Node, tmp_path: Path) -> None:
+    """vLLM would read its files again, which may have changed or gone."""
+    engine, other = start(node), start(node)
+    running = engine.add(prompt(100), 400, lora_request=adapter(tmp_path / "a", "old"))
+    engine.step_until(lambda: running.num_output_tokens)
+    adapter(tmp_path / "a", "new")
+
+    loras = [adapter(tmp_path / str(number), "other", number) for number in range(2, 2 + MAX_ADAPTERS)]
+    for lora in loras:
+        hit(other, prompt(100), lora)
+    with pause_calls(Loader, "_run") as loading:
+        waiting = [engine.add(prompt(100), lora_request=lora) for lora in loras]
+        engine.step_until(loading.is_set)
+        engine.core.abort_requests([request.request_id for request in (running, *waiting)])
+    engine.drain()
 
 
 def test_adapter_that_arrives_after_startup_is_shared(start: Start, node: Node, tmp_path: Path) -> None:

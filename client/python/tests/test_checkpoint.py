@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Callable
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 from conftest import eventually
 
-from kvtier._integration.checkpoint import changed_since, source_stamp
+from kvtier._integration.checkpoint import changed_since, checkpoint_digest, source_stamp
 
 
 def clock_tick(directory: Path) -> float:
@@ -43,6 +44,10 @@ def rewrite_keeping_times(file: Path) -> None:
     os.utime(file, ns=(stat.st_atime_ns, stat.st_mtime_ns))
 
 
+def write_index(model: Path, shard: str) -> None:
+    (model / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"weight": shard}}))
+
+
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
     """Two releases, of which "current" leads to the first through two symlinks. Its files are symlinks too."""
@@ -60,6 +65,7 @@ def root(tmp_path: Path) -> Path:
 CHANGES: dict[str, Callable[[Path], object]] = {
     "weights are rewritten": lambda root: rewrite_keeping_times(root / "blob1"),
     "config is rewritten": lambda root: (root / "1/model/config.json").write_text("[]"),
+    "index is written": lambda root: write_index(root / "1/model", "model.safetensors"),
     "file is added": lambda root: (root / "1/model/more.bin").write_text("3"),
     "file is removed": lambda root: (root / "1/model/model.safetensors").unlink(),
     "directory is removed": lambda root: shutil.rmtree(root / "1"),
@@ -79,6 +85,28 @@ def test_change_is_noticed(root: Path, change: str) -> None:
     CHANGES[change](root)
     assert source_stamp(path) != stamp
     assert changed_since(path, started)
+
+
+@pytest.mark.parametrize("folder", [".", "shards"])
+def test_index_chooses_the_weights(tmp_path: Path, folder: str) -> None:
+    (tmp_path / folder).mkdir(exist_ok=True)
+    for step in "12":
+        (tmp_path / folder / f"{step}.safetensors").write_text(step)
+
+    found = []
+    for step in "12":
+        write_index(tmp_path, f"{folder}/{step}.safetensors")
+        found += checkpoint_digest(str(tmp_path)), source_stamp(str(tmp_path))
+        clock_tick(tmp_path)
+    (tmp_path / folder / "2.safetensors").write_text("3")
+    found += checkpoint_digest(str(tmp_path)), source_stamp(str(tmp_path))
+    assert len(set(found)) == 6
+
+
+@pytest.mark.parametrize("index", ["{", "[]", "{}", '{"weight_map": {"a": 1}}', '{"weight_map": {"a": "gone"}}'])
+def test_unusable_index_is_tolerated(root: Path, index: str) -> None:
+    (root / "1/model/pytorch_model.bin.index.json").write_text(index)
+    assert checkpoint_digest(str(root / "1/model"))
 
 
 def test_other_activity_is_ignored(root: Path) -> None:

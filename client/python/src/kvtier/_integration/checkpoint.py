@@ -23,8 +23,10 @@ from kvtier.types import MAX_ALIAS_BYTES, MAX_ALIASES
 log = logging.getLogger("kvtier")
 
 _WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
+# These choose the weight files that a loader reads, which may be in subdirectories.
+_INDEX_FILES = ("model.safetensors.index.json", "consolidated.safetensors.index.json", "pytorch_model.bin.index.json")
 _CONFIG_FILES = (
-    *("config.json", "adapter_config.json"),
+    *("config.json", "adapter_config.json", *_INDEX_FILES),
     # These affect image embeddings.
     *("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"),
 )
@@ -158,9 +160,16 @@ def _symlinks(path: Path) -> list[Path]:
 
 
 def _weight_files(root: Path) -> list[Path]:
-    if root.is_dir():
-        return sorted(file for file in root.iterdir() if file.suffix in _WEIGHT_SUFFIXES and file.is_file())
-    return [root] if root.is_file() else []
+    if not root.is_dir():
+        return [root] if root.is_file() else []
+
+    files = {file for file in root.iterdir() if file.suffix in _WEIGHT_SUFFIXES}
+    for name in _INDEX_FILES:
+        # A loader cannot have used an index that is missing or malformed.
+        with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
+            shards = set(json.loads((root / name).read_bytes())["weight_map"].values())
+            files |= {root / shard for shard in shards}
+    return sorted(file for file in files if file.is_file())
 
 
 def _read_index(file: Path) -> _TensorIndex | None:

@@ -32,6 +32,12 @@ def model_tensors(model: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
                 yield f"{prefix}.{name}", value
 
 
+def loads_other_files(model: torch.nn.Module) -> bool:
+    """Return whether a model directs vLLM's or SGLang's loader to a second checkpoint or to a subdirectory."""
+    patterns = getattr(model, "allow_patterns_overrides", None) or ()
+    return bool(getattr(model, "secondary_weights", ())) or any("/" in pattern for pattern in patterns)
+
+
 def tensor_digest(tensors: Iterable[tuple[str, torch.Tensor]]) -> bytes:
     """Hash the names, shapes, types and all bytes of tensors. Each byte's position matters, but no stride does.
 

@@ -202,7 +202,7 @@ def _source(args: dict[str, Any]) -> dict[str, Any]:
     # A peer, a daemon or a bucket may serve other weights tomorrow under the same address.
     paths = [_resolve_path(args[p], args[r], args["download_dir"]) for p, r in _CHECKPOINTS.items() if args[p]]
     reads_files = loaders <= _CHECKPOINT_LOADERS and args["weight_cache_mode"] != "client"
-    if not reads_files or not all(map(file_stamps, paths)):
+    if not reads_files or weights.has_other_files() or not all(map(file_stamps, paths)):
         source["loaded"] = weights.loaded_digests()
     return source
 

@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from kvtier._integration.weights import model_tensors, tensor_digest
+from kvtier._integration.weights import loads_other_files, model_tensors, tensor_digest
 from kvtier.client import Client
 from kvtier.errors import UnavailableError
 from kvtier.sglang import callers
@@ -77,6 +77,14 @@ def watch() -> None:
 def watch_flush_requests() -> None:
     """Compare the weights at a flush that does not reach the adapter, as with a decode engine's offloading."""
     observe("managers.scheduler_components.flush_wrapper.SchedulerFlushWrapper.handle", _on_continue)
+
+
+def has_other_files() -> bool:
+    """Return whether the model or a draft has loaded files that a sample of its checkpoint does not cover."""
+    try:
+        return _state.scheduler is not None and any(map(loads_other_files, _models()))
+    except Exception:  # `_digest` has reported it
+        return False
 
 
 def loaded_digests() -> list[str]:
@@ -165,12 +173,15 @@ def _are_readable() -> bool:
     return manager is None or "weights" not in manager.offload_tags
 
 
+def _models() -> list[Any]:
+    workers = filter(None, (_state.scheduler.tp_worker, _state.scheduler.draft_worker))
+    return [runner.model for worker in workers for _, runner in worker.weight_update_runners()]
+
+
 def _digest() -> bytes:
     """Digest the model and its drafts. After a failure, the result equals no other."""
     try:
-        workers = filter(None, (_state.scheduler.tp_worker, _state.scheduler.draft_worker))
-        models = [runner.model for worker in workers for _, runner in worker.weight_update_runners()]
-        return tensor_digest(tensor for model in models for tensor in model_tensors(model))
+        return tensor_digest(tensor for model in _models() for tensor in model_tensors(model))
     except Exception as e:
         log.warning("kvtier: cannot digest the weights, so the next flush counts as an update: %s", e)
         return os.urandom(16)

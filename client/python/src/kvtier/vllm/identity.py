@@ -10,6 +10,7 @@ import platform
 import sys
 from collections.abc import Iterator
 from dataclasses import fields
+from pathlib import Path
 from typing import Any
 
 import blake3
@@ -102,8 +103,16 @@ def checkpoint_names(vllm_config: Any) -> list[str]:
 
 
 def loads_from_elsewhere(vllm_config: Any) -> bool:
-    """Return whether a loader may read something other than the named checkpoints."""
-    return any(name not in _OTHER_FILE_LOADERS for name, _ in _loader_settings(vllm_config))
+    """Return whether a loader may read weights that neither a sample of local files nor a revision identifies."""
+    for model in filter(None, (vllm_config.model_config, draft_model(vllm_config))):
+        if not os.path.exists(checkpoint_name(model)) and not _revision(model):
+            log.warning(
+                "%s has no revision, so only a digest of the loaded weights can identify it, which depends on the "
+                "parallel sizes: to share more pages, set --revision, and change it whenever the weights change",
+                checkpoint_name(model),
+            )
+            return True
+    return any(name not in _OTHER_FILE_LOADERS or "pattern" in config for name, config in _loader_settings(vllm_config))
 
 
 def _loader_settings(vllm_config: Any) -> list[tuple[str, Any]]:
@@ -181,10 +190,12 @@ def _fingerprint(vllm_config: Any, model: Any) -> str:
     digest.update(f"{model.quantization} {dummy_seed}".encode())
     overrides = [model.quantization_config, model.model_class_overrides, _media_settings(model)]
     overrides += _loader_settings(vllm_config)
-    digest.update(json.dumps(overrides, sort_keys=True, default=repr).encode())
     name = checkpoint_name(model)
-    if "://" in name:
-        log.warning("weights at %s are identified by name and revision only: change the salt when they change", name)
+    if vllm_config.load_config.load_format == "auto" and any(Path(name).glob("consolidated*.safetensors")):
+        overrides.append("mistral")  # the other default loaders read other files
+    digest.update(json.dumps(overrides, sort_keys=True, default=repr).encode())
+    if "://" in name and _revision(model):
+        log.warning("weights at %s are identified by name and revision only: change --revision when they change", name)
     digest.update(checkpoint_digest(name).encode())
     return digest.hexdigest(16)
 

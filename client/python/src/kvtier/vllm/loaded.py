@@ -17,7 +17,7 @@ import torch
 
 from kvtier._integration import checkpoint
 from kvtier._integration.logs import log_failure
-from kvtier._integration.weights import model_tensors, tensor_digest
+from kvtier._integration.weights import loads_other_files, model_tensors, tensor_digest
 from kvtier.errors import IncompatibleError
 from kvtier.vllm import identity
 
@@ -32,6 +32,7 @@ class Source:
 
     files: tuple[str, ...]  # each checkpoint's digest, as the worker's machine sees it
     problem: str = ""  # why the files may not be what the worker has loaded
+    has_other_files: bool = False  # a model has also loaded files that those digests do not cover
 
 
 def before_load(worker: Any) -> None:
@@ -69,19 +70,26 @@ def describe_source(worker: Any) -> Source:
     for path, stamp in zip(paths, _stamps[worker], strict=True):
         if checkpoint.source_stamp(path) != stamp:
             return Source(files, f"{path} changed while the engine was starting: restart the engine")
-    return Source(files)
+
+    try:
+        return Source(files, has_other_files=any(map(loads_other_files, _models(worker).values())))
+    except Exception as e:  # a worker of another platform may not expose its models
+        log_failure("inspecting the model", e)
+        return Source(files)
+
+
+def _models(worker: Any) -> dict[str, Any]:
+    """Return the worker's model and, if it has one, its draft model."""
+    models = {"model": worker.get_model(), "draft": worker.get_draft_model()}
+    return {role: model for role, model in models.items() if model is not None}
 
 
 def digest_weights(worker: Any) -> bytes | None:
     """Digest the worker's share of the model and of the draft model. Returns None if that fails."""
     _adapters.clear()  # whatever may have written the weights may have written these too
     try:
-        models = {"model": worker.get_model(), "draft": worker.get_draft_model()}
         return tensor_digest(
-            (f"{role}.{name}", tensor)
-            for role, model in models.items()
-            if model is not None
-            for name, tensor in _weights(model)
+            (f"{role}.{name}", tensor) for role, model in _models(worker).items() for name, tensor in _weights(model)
         )
     except Exception as e:
         log_failure("digesting the weights", e)
@@ -121,8 +129,8 @@ def load_adapters(worker: Any, requests: Sequence[Any]) -> dict[int, bytes]:
 
         # Every load creates a new object.
         resident = worker.model_runner.lora_manager._adapter_manager.list_adapters()
-        for adapter in (resident[request.lora_int_id] for request in requests):
-            if adapter not in _adapters:
+        for adapter in (resident.get(request.lora_int_id) for request in requests):
+            if adapter is not None and adapter not in _adapters:
                 _adapters[adapter] = tensor_digest(_adapter_tensors(adapter))
         return {id_: _adapters[adapter] for id_, adapter in resident.items() if adapter in _adapters}
     except Exception as e:

@@ -150,15 +150,15 @@ class Scheduler:
             vllm_config, settings.audit, self._groups, self._block_tokens, manager, self.link.client, self.metrics
         )
         self._virtual_blocks = VirtualBlockPool(manager)
-        self._drop_backlogs_on_reset()
+        self._intercept_resets()
 
         self._requests: dict[str, _Request] = {}
         self._queued: dict[str, _Request] = {}  # not yet admitted, in order of arrival
         self._loads: dict[str, _Load] = {}
         self._plan = StepPlan(describe=True)
 
-    def _drop_backlogs_on_reset(self) -> None:
-        """Release the backlogs' blocks when vLLM resets its prefix cache.
+    def _intercept_resets(self) -> None:
+        """Make a reset of vLLM's prefix cache release the backlogs' blocks, and count virtual blocks as held.
 
         A weight update preempts the running requests and fails if any block is still referenced.
         vLLM tells the connector only afterwards, so the manager's method is wrapped.
@@ -167,6 +167,11 @@ class Scheduler:
 
         def reset(*args: Any, **kwargs: Any) -> Any:
             self._saves.drop_backlogs()
+
+            # A request that has only mapped its prefix would put it back into the emptied cache.
+            if self._virtual_blocks.in_use():
+                log.warning("cannot reset the prefix cache while requests read pages in place: let them finish")
+                return False
             return reset_prefix_cache(*args, **kwargs)
 
         self._manager.reset_prefix_cache = reset

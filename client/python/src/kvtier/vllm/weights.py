@@ -16,7 +16,7 @@ from typing import Any
 import blake3
 
 from kvtier._integration.logs import log_failure
-from kvtier.vllm import identity, loaded, plugin
+from kvtier.vllm import handover, identity, loaded, plugin
 from kvtier.vllm.salts import HashSalts
 
 log = logging.getLogger("kvtier")
@@ -59,13 +59,14 @@ class WeightTracker:
 
         # The workers check the files only after this has read them.
         self.revision = identity.content_revision(vllm_config)
-        problem = self._startup_problem()
+        sources: list[loaded.Source] = self._call_workers(loaded.describe_source) if core is not None else []
+        problem = self._startup_problem(sources)
 
         digest = None if problem or not _has_stable_parameters(vllm_config) else self._digest()
         self._can_digest = digest is not None
-        if identity.loads_from_elsewhere(vllm_config):
+        if identity.loads_from_elsewhere(vllm_config) or any(source.has_other_files for source in sources):
             self.revision += f"+{digest.hex()[:32]}" if digest else ""
-            problem = problem or ("" if digest else "its weights do not come from the checkpoint, and have no digest")
+            problem = problem or ("" if digest else "neither local files, a revision nor a digest cover its weights")
 
         if problem:
             log.error("this engine shares no pages with others, because %s", problem)
@@ -75,11 +76,10 @@ class WeightTracker:
         if core is not None:
             self._watch(core)
 
-    def _startup_problem(self) -> str:
+    def _startup_problem(self, sources: Sequence[loaded.Source]) -> str:
         """Return why the checkpoint may not identify the weights, or ""."""
         if self._core is None:
             return "vLLM has not loaded kvtier's plugin: install the package with pip, and add it to VLLM_PLUGINS"
-        sources = self._call_workers(loaded.describe_source)
         if not sources:
             return "its workers did not say what they have loaded"
         if problem := next((source.problem for source in sources if source.problem), ""):
@@ -148,8 +148,12 @@ class WeightTracker:
         # An evicted adapter is expected to return unchanged. Loading it here would make the adapters of
         # waiting requests evict each other in every step.
         lora = request.lora_request
-        if not self.is_identified(request) and not self._salts.has_seen(lora):
-            self._load_adapters([lora])
+        if self._core is not None and not self.is_identified(request) and not self._salts.has_seen(lora):
+            # Use the running requests' adapters first, so that the load evicts none of them. vLLM would
+            # read such an adapter's files again, and stop if they are gone.
+            running = (other.lora_request for other in self._core.scheduler.running)
+            in_use = {other.lora_int_id: other for other in running if other is not None}
+            self._load_adapters([*in_use.values(), lora])
 
     def prepare_step(self, output: Any) -> list[Any]:
         """Bring `salt` up to date for the requests of a SchedulerOutput, and return them."""
@@ -228,8 +232,9 @@ def _has_stable_parameters(vllm_config: Any) -> bool:
 
 def _has_other_connectors(vllm_config: Any) -> bool:
     """Return whether an engine can load blocks or media embeddings through a connector other than kvtier's."""
-    extra_config = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
-    return len(extra_config.get("connectors", ())) > 1 or vllm_config.ec_transfer_config is not None
+    transfer = vllm_config.kv_transfer_config
+    names = list(handover.connector_names(transfer.kv_connector, transfer.kv_connector_extra_config))
+    return len(names) > 1 or vllm_config.ec_transfer_config is not None
 
 
 def _observe(core: Any, name: str, before: Callable[..., None], after: Callable[..., None] | None = None) -> None:

@@ -123,6 +123,10 @@ class VirtualBlockPool:
         if mapping_id in self._mappings:
             self._pool.evict_blocks({block.block_id for block in self._mappings[mapping_id].blocks})
 
+    def in_use(self) -> bool:
+        """Return whether a request holds a virtual block."""
+        return any(mapping.in_use() for mapping in self._mappings.values())
+
     def has_unused(self) -> bool:
         """Return whether `free_unused` would free a mapping."""
         return not all(mapping.in_use() for mapping in self._mappings.values())
