@@ -16,11 +16,24 @@ const cacheLineBytes = 64
 //go:noescape
 func streamCopy(dst, private, src *byte, n int)
 
+func canStream(dst []byte, n int) bool {
+	address := uintptr(unsafe.Pointer(unsafe.SliceData(dst)))
+	return cpu.X86.HasAVX && address%cacheLineBytes == 0 && n%cacheLineBytes == 0
+}
+
+// copyOut copies a private buffer, which must not be empty, to dst. It bypasses the CPU cache if it can.
+func copyOut(dst, private []byte) {
+	if canStream(dst, len(private)) {
+		streamCopy(&dst[0], &private[0], &private[0], len(private))
+	} else {
+		copy(dst, private)
+	}
+}
+
 // tryStreamCopy is copyWithScratch for aligned pages. It is faster, because it copies once and never
 // reads dst into the cache.
 func tryStreamCopy(sums, dst, src []byte) (sum uint64, ok bool) {
-	address := uintptr(unsafe.Pointer(unsafe.SliceData(dst)))
-	if !cpu.X86.HasAVX || address%cacheLineBytes != 0 || len(src)%cacheLineBytes != 0 {
+	if !canStream(dst, len(src)) {
 		return 0, false
 	}
 
