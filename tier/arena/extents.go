@@ -50,6 +50,7 @@ type extent[M Memory] struct {
 	slots     int        // allocated slots
 	mappers   int        // processes that have not confirmed unmapping it
 	shared    bool       // a process has received its descriptor
+	forfeited bool       // see Arena.Forfeit
 	recall[M]            // progress of the latest recall
 }
 
@@ -324,17 +325,21 @@ func (a *Arena[M]) closeMemory(e *extent[M]) {
 	}
 }
 
-// releaseBudgetLocked returns the memory of a closed extent to the budget.
+// releaseBudgetLocked returns the memory of a closed extent to the budget, unless it is forfeited.
 func (a *Arena[M]) releaseBudgetLocked(e *extent[M]) {
+	freed := e.size
+	if e.forfeited {
+		freed = 0
+	}
 	if e.tenant != nil {
-		e.tenant.allocatedBytes -= e.size
+		e.tenant.allocatedBytes -= freed
 		e.recipient.earmarkedUntil = time.Now().Add(earmarkTimeout)
 		a.mu.recalled = slices.DeleteFunc(a.mu.recalled, func(other *extent[M]) bool { return other == e })
 	}
 
 	a.setTableLocked(e.tableKey(), nil)
 	a.mu.poolIndexes[e.poolIndex] = false
-	a.mu.allocated -= e.size
+	a.mu.allocated -= freed
 	wake(a.grow)
 }
 

@@ -82,7 +82,7 @@ func (m *mapper[M]) Writable(id paging.ExtentID) (shm.Extent, bool) {
 	if e == nil || a.mu.closed || a.cfg.WritableFD == nil {
 		return shm.Extent{}, false
 	}
-	fd, ok := a.cfg.WritableFD(e.mem)
+	fd, ok := a.cfg.WritableFD(id, e.mem, m.tenant.name)
 	return shm.Extent{ID: id, Kind: shm.KindWritable, Bytes: e.size, FD: fd}, ok
 }
 

@@ -197,6 +197,25 @@ func (a *Arena[M]) startRecallLocked(e *extent[M], recipient *tenant[M], want in
 	wake(a.release)
 }
 
+// Forfeit recalls a tenant's extent in which a process has punched a hole. A device or a pipe may still
+// hold the removed pages, and the kernel does not report when they are freed. So the extent is never
+// replaced, and stays charged to its tenant.
+func (a *Arena[M]) Forfeit(id paging.ExtentID) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	for _, e := range *a.table.Load() {
+		if e == nil || e.id != id || e.forfeited {
+			continue
+		}
+		e.forfeited = true
+		e.tenant.forfeitedBytes += e.size
+		if e.state == inService {
+			a.startRecallLocked(e, e.tenant, 0, time.Now())
+		}
+	}
+}
+
 // TakeRecalled implements tier.Arena.
 func (a *Arena[M]) TakeRecalled() (owners []uint32) {
 	a.mu.Lock()
@@ -298,7 +317,7 @@ func (a *Arena[M]) advanceRecalls(now time.Time) (unmapped []*extent[M], poll ti
 
 	// Give up on extents whose pages have stayed pinned for too long.
 	a.mu.recalled = slices.DeleteFunc(a.mu.recalled, func(e *extent[M]) bool {
-		stuck := e.state == draining && now.Sub(e.recalledAt) >= drainTimeout
+		stuck := e.state == draining && !e.forfeited && now.Sub(e.recalledAt) >= drainTimeout
 		if stuck {
 			e.unpark()
 			e.state = inService
@@ -378,6 +397,12 @@ func (a *Arena[M]) describeStuckRecallsLocked(now time.Time) (lines []string) {
 	for name, n := range pinned {
 		lines = append(lines, fmt.Sprintf("leases or pins of tenant %q hold %v %s; release them, or give it a quota",
 			name, units.Size(n), effect))
+	}
+	for _, t := range a.mu.tenants {
+		if t.forfeitedBytes > 0 {
+			lines = append(lines, fmt.Sprintf("a process of tenant %q has punched holes in %v of its memory, "+
+				"which is out of use; stop that process and restart the node", t.name, units.Size(t.forfeitedBytes)))
+		}
 	}
 	slices.Sort(lines)
 	return lines

@@ -50,6 +50,7 @@ type tenant[M Memory] struct {
 	extents        []*extent[M]        // in service or draining
 	usedBytes      int64               // bytes of slots in use
 	allocatedBytes int64               // bytes of extents, including recalled ones that are not free yet
+	forfeitedBytes int64               // the part of allocatedBytes that is lost; see Arena.Forfeit
 	pendingBytes   int64               // size of the extent that is being created for it, or 0
 
 	// Memory that is being recalled from others is earmarked for this tenant.
