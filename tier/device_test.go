@@ -182,6 +182,30 @@ func TestHBMTurnsOver(t *testing.T) {
 	})
 }
 
+// A caller resumes at the first refused block, so resident blocks behind that one must count as refused.
+func TestHBMPrefetchRefusesASuffix(t *testing.T) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
+		hashes := promptHashes(1, 44)
+		cache.putPrefix(hashes)
+		prefetch := func(first int) *tier.PrefetchHandle {
+			p, err := cache.Prefetch(tier.PrefetchRequest{
+				Namespace: cache.nsID, Hashes: hashes[first:], FirstBlock: first,
+				Target: paging.TierHBM, Deadline: time.Now().Add(time.Minute),
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+			return p
+		}
+
+		prefetch(40).Cancel()
+		if p := prefetch(0); p.RefusedBlocks == 0 || p.AdmittedBlocks+p.RefusedBlocks != len(hashes) {
+			t.Errorf("%d blocks admitted and %d refused, of %d", p.AdmittedBlocks, p.RefusedBlocks, len(hashes))
+		}
+	})
+}
+
 // A prefix larger than HBM is served from its head, even if its tail is resident.
 func TestPrefixLargerThanHBM(t *testing.T) {
 	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {

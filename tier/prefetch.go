@@ -42,7 +42,7 @@ type PrefetchRequest struct {
 // deadline or Cancel.
 type PrefetchHandle struct {
 	AdmittedBlocks int // blocks being loaded
-	RefusedBlocks  int // blocks skipped for lack of space
+	RefusedBlocks  int // blocks skipped for lack of space; for HBM, all from the first such block on
 	ResidentBlocks int // blocks already in the target tier
 
 	h      *Hierarchy
@@ -122,7 +122,7 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 
 	// Find the first row that exceeds the tenant's budget or the limit on loading prefetches.
 	freeBytes := h.retention.prefetchBytesLeft(p.target, l.ns.tenant)
-	missingBlocks := 0
+	storedRows, missingBlocks := l.plannedRows, 0
 	for i := range l.plannedRows {
 		h.mu.maybeYield(lookupCost)
 		wanted, b := l.wantedPartsLocked(i), l.blockLocked(i)
@@ -170,6 +170,10 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 		}
 	}
 	p.RefusedBlocks = max(0, missingBlocks-p.AdmittedBlocks)
+	if p.target.kind == paging.TierHBM {
+		// Later blocks may be resident, but nothing keeps them. The caller resumes at the first of them.
+		p.RefusedBlocks = max(0, storedRows-l.plannedRows)
+	}
 }
 
 // reportLocked queues a resident row for Next, unless it has been reported before.

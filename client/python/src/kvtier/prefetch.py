@@ -20,7 +20,7 @@ class Ticket:
     Attributes:
         id: The node's ID for the prefetch, or 0 if there was nothing to load.
         admitted: Number of blocks that will be loaded.
-        refused: Number of blocks skipped for lack of space.
+        refused: Number of blocks skipped for lack of space. For HBM, they are the end of the stored prefix.
     """
 
     def __init__(self, conn: Connection, ticket: int, blocks: int, admitted: int, refused: int) -> None:
