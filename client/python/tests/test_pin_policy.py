@@ -85,3 +85,11 @@ def test_workers_together_hold_the_lock_for_a_fifth_of_the_time(workers: int, se
         pacers[rank].record(free_at, free_at - start, GIB)
         heapq.heappush(turns, (pacers[rank].turn(free_at, GIB), rank))
     assert 0.15 <= 128 * workers * seconds / free_at <= 0.202
+
+
+def test_one_slow_call_delays_a_worker_by_little_more_than_its_share() -> None:
+    """A call for 64 MiB of staging memory waits 2 s for the device. That says nothing about larger extents."""
+    pacer = Pacer(rank=7, workers=8)
+    end = pacer.turn(0, GIB // 16) + 2
+    pacer.record(end, 2, GIB // 16)
+    assert pacer.turn(end, GIB) - end <= 2 * (2 * 8 * 5)

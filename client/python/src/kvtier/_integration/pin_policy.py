@@ -14,6 +14,7 @@ _BYTES_PER_TABLE_BYTE = 512  # the driver maps host memory with an 8-byte entry 
 _MAX_MEASURED_FACTOR = 4  # a larger drop in free memory is the engine's own allocation
 _LOCK_SHARE = 5  # an engine's workers together are in the driver for one part in this many
 _REPORTED_SECONDS_PER_BYTE = 1e-10  # of a registration, until one has been timed
+_MAX_EXPECTED_SECONDS = 1.0  # a longer estimate comes from a call that waited for the device
 
 
 @dataclass(eq=False)
@@ -101,7 +102,7 @@ class Pacer:
     def turn(self, now: float, size: int) -> float:
         """Return when the next call may start. size is its extent's, and counts only when a cycle begins."""
         if self._turn is None:
-            self._offset = self._rank * _LOCK_SHARE * size * self._seconds_per_byte
+            self._offset = self._rank * _LOCK_SHARE * min(size * self._seconds_per_byte, _MAX_EXPECTED_SECONDS)
             self._turn = max(now, self._cycle_end) + self._offset
         return self._turn
 
