@@ -84,14 +84,18 @@ bench-vllm: build $(ENGINES)/ready ## Compare kvtier with vLLM's own offloading 
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
 	$(PLOTS)/bin/python bench/scripts/publish.py
 
+# Of the client's dependencies, vLLM lacks only xxhash. The package has it for each Python that vLLM supports.
 gpu-check: build $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine and execute its run.sh
 	rm -rf $(GPU_CHECK) && mkdir -p $(GPU_CHECK)/kernels
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./bench/gpucheck
 	$(GO) test -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
-	cp $(CUDA_STUB) bench/gpucheck/*.py bench/gpucheck/run.sh $(GPU_CHECK)/
+	cp $(CUDA_STUB) bench/gpucheck/*.py bench/gpucheck/run.sh bench/scripts/host_offloading.py $(GPU_CHECK)/
 	gzip -c bin/kvtier > $(GPU_CHECK)/kvtier.gz
 	$(PYTHON) -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $(GPU_CHECK)/python ./client/python
-	cp client/python/src/kvtier/_memory/cuda.py $(GPU_CHECK)/kvtier_cuda.py
+	for version in 3.11 3.12 3.13 3.14; do \
+		$(PYTHON) -m pip download -q --disable-pip-version-check --only-binary :all: --python-version $$version \
+			-d $(GPU_CHECK) xxhash==4.1.0 && \
+		$(PYTHON) -m zipfile -e $(GPU_CHECK)/*.whl $(GPU_CHECK)/python && rm $(GPU_CHECK)/*.whl || exit 1; done
 	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
 	@test $$(du -sm $(GPU_CHECK) | cut -f1) -le 64 || { echo "$(GPU_CHECK) exceeds 64 MiB"; exit 1; }
 
@@ -303,8 +307,8 @@ lint-go:
 RUFF := cd client/python && $(CURDIR)/$(PYENV)/bin/ruff --config pyproject.toml
 
 lint-python: $(PYENV)/ready
-	$(RUFF) check . ../../examples ../../bench/scripts
-	$(RUFF) format --check . ../../examples ../../bench/scripts
+	$(RUFF) check . ../../examples ../../bench/scripts ../../bench/gpucheck
+	$(RUFF) format --check . ../../examples ../../bench/scripts ../../bench/gpucheck
 	cd client/python && $(CURDIR)/$(PYENV)/bin/mypy
 
 lint-cuda: $(CUDA_H)/ready
@@ -312,7 +316,7 @@ lint-cuda: $(CUDA_H)/ready
 
 fmt: $(PYENV)/ready ## Format the Go and Python code
 	$(LINTER) fmt ./...
-	$(RUFF) format . ../../examples ../../bench/scripts
+	$(RUFF) format . ../../examples ../../bench/scripts ../../bench/gpucheck
 
 docs: $(MKDOCS)/ready ## Build the documentation site into bin/site
 	$(MKDOCS)/bin/mkdocs build --strict

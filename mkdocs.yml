@@ -34,6 +34,7 @@ nav:
       - guides/vllm.md
       - guides/sglang.md
       - guides/device-pool.md
+      - guides/gpu-check.md
       - guides/sessions.md
       - guides/failover.md
       - guides/cluster.md

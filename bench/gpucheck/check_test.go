@@ -5,37 +5,13 @@ package main
 import (
 	"debug/elf"
 	"encoding/json"
-	"errors"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
-	"time"
 )
-
-// The program must time out, and print its report, before run.sh kills it.
-func TestTimeoutPrecedesScriptTimeout(t *testing.T) {
-	script, err := os.ReadFile("run.sh")
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	_, rest, _ := strings.Cut(string(script), "\ntimeout ")
-	var seconds int
-	_, err = fmt.Sscan(rest, &seconds)
-	if err != nil ||
-		time.Duration(seconds)*time.Second < runTimeout+30*time.Second {
-		t.Errorf(
-			"run.sh kills the program after %d s, want at least 30 s after %v; error: %v",
-			seconds,
-			runTimeout,
-			err,
-		)
-	}
-}
 
 // runConformance passes the requested GPU ordinal to the conformance suite and disables the stub.
 func TestConformanceDevice(t *testing.T) {
@@ -49,15 +25,14 @@ func TestConformanceDevice(t *testing.T) {
 	}
 }
 
-// The output of "make gpu-check" is self-contained. It passes on the stub driver and reports a
-// missing driver.
+// The parts that need no engine pass on the stub driver. A part that is left out or cannot run fails.
 func TestPackagedCheck(t *testing.T) {
 	if testing.Short() {
 		t.Skip("runs make gpu-check, which takes 15 s")
 	}
 
 	dir := t.TempDir()
-	out, err := exec.CommandContext(t.Context(), "make", "-C", "../..", "gpu-check",
+	out, err := exec.CommandContext(t.Context(), "make", "-C", "../..", "gpu-check", "bin/python/ready",
 		"GPU_CHECK="+dir).CombinedOutput()
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -76,29 +51,33 @@ func TestPackagedCheck(t *testing.T) {
 		t.Errorf("the stub depends on this machine's compiler libraries: %v, %v", libraries, err)
 	}
 
-	for library, wantSuccess := range map[string]bool{
-		filepath.Join(dir, "libcuda-stub.so"): true,
-		filepath.Join(dir, "nothing.so"):      false,
+	python, err := filepath.Abs("../../bin/python/bin") // it has no vLLM
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("PATH", python+":"+os.Getenv("PATH"))
+
+	for _, c := range []struct {
+		setting, args string
+		want          []string // the start of each failure
+	}{
+		{"CUDA_STUB_READONLY=1", "--only device dma", []string{"kvtier: skipped"}},
+		{"CUDA_STUB_READONLY=0", "", []string{"kvtier: ModuleNotFoundError"}},
+		{"KVTIER_SEAL_MEMORY=true", "--only dma", []string{"dma: gpu0, writable", "kvtier: skipped"}},
+		{"CUDA_STUB_DEVICES=2", "--only dma --tensor-parallel-size 2 --ram 1TiB", []string{"kvtier: skipped"}},
+		{"CUDA_STUB_DEVICES=0", "--only device dma", []string{"dma: CudaError", "kvtier: skipped", "device: "}},
 	} {
-		var report struct{ Device result }
-		out, err := exec.CommandContext(t.Context(), filepath.Join(dir, "run.sh"), "-library", library, "-scale",
-			"64").Output()
-		var exit *exec.ExitError
-		if err != nil && !errors.As(err, &exit) {
-			t.Fatal(err)
-		}
+		args := strings.Fields("--rehearse --quick " + c.args)
+		cmd := exec.CommandContext(t.Context(), filepath.Join(dir, "run.sh"), args...)
+		cmd.Dir, cmd.Env = t.TempDir(), append(os.Environ(), c.setting)
+		out, exit := cmd.Output()
 
+		var report struct{ Failures []string }
 		if err := json.Unmarshal(out, &report); err != nil {
-			t.Fatalf("no report: %v\n%s", err, out)
+			t.Fatalf("%s: no report: %v, %v", c.setting, exit, err)
 		}
-		r := report.Device
-		if ok := err == nil && len(r.Errors) == 0; ok != wantSuccess {
-			t.Errorf("%s: got %v and errors %v, want success: %v", filepath.Base(library), err, r.Errors, wantSuccess)
-		}
-
-		passed := r.CrossProcess == "ok" && r.Conformance == "ok"
-		if wantSuccess && (!passed || len(r.Attention) != 3 || len(r.Copies.Copies) == 0) {
-			t.Errorf("incomplete report: %+v", r)
+		if exit == nil || !slices.EqualFunc(report.Failures, c.want, strings.HasPrefix) {
+			t.Errorf("%s: got %v, want status 1 and the failures %q:\n%s", c.setting, exit, c.want, out)
 		}
 	}
 }

@@ -1,201 +1,205 @@
-"""Compare kvtier with vLLM's own offloading, with vLLM's default settings. No GPU has run this yet.
+"""Checks and times one variant of vLLM, through its public interface and with its default settings."""
 
-Each variant runs in its own process. The report is printed as JSON. The exit status is 1 if a
-variant failed, loaded nothing or generated wrong tokens.
-"""
-
-import argparse
-import contextlib
-import json
-import os
 import random
 import statistics
-import subprocess
-import sys
-import tempfile
 import time
+from collections import Counter
 
-import kvtier
+import torch
+import transformers
+import vllm
+from vllm.platforms import current_platform
 
-# The first two are the baselines. The last reads pages in place, and only its tokens are checked.
-VARIANTS = ("none", "offloading", "kvtier", "kvtier_hbm", "in_place")
-RAM_GIB = 8  # for kvtier and for vLLM's offloading alike
 VOCABULARY = 256
 ROUNDS = 5
-VARIANT_TIMEOUT = 1200  # seconds
-
-# kvtier is on a par with vLLM's offloading within these ratios.
-MAX_LOAD_RATIO = 1.1
-MIN_DECODE_RATIO = 0.98
+WAIT_TIMEOUT = 120  # seconds, for saves to end and for a load to take its path
 
 
-def save_model(directory, scale):
+def require_platform(rehearse):
+    if not (current_platform.is_cpu() if rehearse else current_platform.is_cuda()):
+        raise RuntimeError("a rehearsal needs vLLM's CPU build" if rehearse else "vLLM finds no NVIDIA GPU")
+
+
+def save_model(directory, args):
     """Save a random model with the KV cache of Llama 8B. Its narrow layers make a connector's cost stand out."""
-    import torch
-    import transformers
-
     torch.manual_seed(0)
-    heads = max(1, 8 // scale)
+    heads = max(args.tensor_parallel_size, 8 // args.scale)
     config = transformers.LlamaConfig(
-        num_hidden_layers=32,
+        num_hidden_layers=4 if args.rehearse else 32,
         num_attention_heads=heads,
         num_key_value_heads=heads,
         hidden_size=128 * heads,
         intermediate_size=128 * heads,
         vocab_size=VOCABULARY,
-        max_position_embeddings=16384 // scale + 256,
-        initializer_range=0.2,
+        max_position_embeddings=16384 // args.scale + 512,
+        initializer_range=(128 * heads) ** -0.5,
     )
-    transformers.LlamaForCausalLM(config).to(torch.bfloat16).save_pretrained(directory)
+    model = transformers.LlamaForCausalLM(config).requires_grad_(False)
+
+    # Attention must be sharp enough for the prefix to matter. But layers that change much would amplify
+    # rounding errors until correct pages fail their audits.
+    model.model.embed_tokens.weight.normal_()
+    for layer in model.model.layers:
+        layer.self_attn.q_proj.weight *= 3
+        layer.self_attn.o_proj.weight *= 0.25
+        layer.mlp.down_proj.weight *= 0.25
+    model.to(torch.bfloat16).save_pretrained(directory)
+    return directory
 
 
-def start_engine(args):
+def start_engine(variant, model, args):
     """Start vLLM with only the settings that the variant needs."""
-    import vllm
-    from vllm.platforms import current_platform
+    options = {"skip_tokenizer_init": True, "disable_log_stats": False, "enforce_eager": args.rehearse}
+    if args.rehearse:
+        options["block_size"] = 32
 
-    options = {"skip_tokenizer_init": True}
-    if args.run == "offloading":
-        options["kv_offloading_size"] = RAM_GIB
-    elif args.run != "none":
+    if variant == "offloading" and args.rehearse:
+        spec = {"spec_name": "HostTiering", "spec_module_path": "host_offloading", "cpu_bytes_to_use": args.ram_bytes}
+        options["kv_transfer_config"] = {
+            "kv_connector": "OffloadingConnector",
+            "kv_role": "kv_both",
+            "kv_connector_extra_config": spec,
+        }
+    elif variant == "offloading":
+        options["kv_offloading_size"] = args.ram
+    elif variant != "none":
         options["kv_transfer_config"] = {
             "kv_connector": "KvtierConnector",
             "kv_connector_module_path": "kvtier.vllm",
             "kv_role": "kv_both",
             "kv_load_failure_policy": "recompute",
-            "kv_connector_extra_config": {
-                "kvtier.load_mode": "copy",  # the default on a GPU
-                "kvtier.audit": "off",  # the first hits would be a block short
-            },
+            "kv_connector_extra_config": {"kvtier.load_mode": "copy"} if args.rehearse else {},  # as on a GPU
         }
-    if current_platform.is_cpu():
-        options["enforce_eager"] = True
-    elif args.run == "kvtier_hbm":
+
+    if variant == "kvtier_hbm":
+        options["max_num_seqs"] = 1  # only queued requests are prefetched
         options["gpu_memory_utilization"] = 0.8  # as in the Helm chart
-    return vllm.LLM(args.model, **options)
+    return vllm.LLM(model, tensor_parallel_size=args.tensor_parallel_size, **options)
 
 
-def measure(llm, scale, expect_loads):
-    """Check the tokens generated from loaded prefixes, and time prefills, loads and decoding."""
-    import vllm
+class Engine:
+    """Sends requests to vLLM, and reads its metrics."""
 
-    rng = random.Random(0)
+    def __init__(self, llm, variant):
+        self._llm = llm
+        self._variant = variant
+
+    def generate(self, prompts, count, **options):
+        """Return the last prompt's output, and the seconds that all of them took."""
+        sampling = vllm.SamplingParams(temperature=0, max_tokens=count, ignore_eos=True, detokenize=False, **options)
+        start = time.perf_counter()
+        outputs = self._llm.generate([{"prompt_token_ids": prompt} for prompt in prompts], sampling, use_tqdm=False)
+        return outputs[-1], time.perf_counter() - start
+
+    def answer(self, prompt):
+        """Return the next tokens and their log probability."""
+        (output,) = self.generate([prompt], 8, logprobs=0)[0].outputs
+        return tuple(output.token_ids), output.cumulative_logprob
+
+    def metrics(self):
+        """Return the counters and gauges, without the prefix "vllm:"."""
+        self.generate([[0]], 1)  # they arrive only with a step's outputs
+        values = Counter()
+        for metric in self._llm.get_metrics():
+            name = metric.name.removeprefix("vllm:")
+            if cause := metric.labels.get("cause"):
+                name += f"_{cause}"
+            values[name] += getattr(metric, "value", 0)
+        return values
+
+    def clear_own_cache(self):
+        """Wait for the saves, which a reset would cancel, and then empty vLLM's own cache."""
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        if self._variant == "offloading":  # it has no gauge of pending saves
+            time.sleep(1)
+        while self.metrics()["kvtier_pending_saves"] or not self._llm.reset_prefix_cache():
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the saves have not ended in {WAIT_TIMEOUT} s")
+            time.sleep(0.1)
+
+    def load(self, prompt, tokens):
+        """Load a prompt's first `tokens` tokens. Returns the checks of the path that they took, and the seconds.
+
+        A load is repeated if an audit has shortened it, or if it came before a registration or a prefetch.
+        """
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        ahead = 1
+        while True:
+            self.clear_own_cache()
+            before = self.metrics()
+            if self._variant == "kvtier_hbm":  # it waits behind other requests
+                ahead = min(2 * ahead, 32)
+                output, seconds = self.generate([[0]] * ahead + [prompt], 8)
+            else:
+                output, seconds = self.generate([prompt], 1)
+            change = self.metrics() - before
+            checks = path_checks(self._variant, tokens, output.num_cached_tokens, change)
+
+            # After a miss, another attempt would only find what this one has saved.
+            missed = output.num_cached_tokens + change["kvtier_audit_tokens"] < tokens
+            is_late = time.monotonic() > deadline + (WAIT_TIMEOUT if change["kvtier_audit_tokens"] else 0)
+            if all(checks.values()) or missed or is_late:
+                return checks, seconds
+
+
+def path_checks(variant, tokens, cached_tokens, change):
+    """Check where a prompt came from. change has the increase of each metric during its request."""
+    if variant == "none":
+        return {"recomputed": cached_tokens == 0}
+
+    checks = {"loaded": change["external_prefix_cache_hits"] == cached_tokens == tokens > 0}
+    copied, from_hbm = change["kvtier_copied_bytes"], change["kvtier_device_copied_bytes"]
+    if variant == "kvtier":
+        checks["from_ram"] = copied > 0 and from_hbm == 0
+    if variant == "kvtier_hbm":
+        checks["from_hbm"] = from_hbm == copied > 0
+    if variant != "offloading":
+        checks["without_cpu_copies"] = change["kvtier_buffered_bytes"] == 0
+    return checks
+
+
+def measure(llm, variant, scale):
+    """Check the answers from loaded prefixes, and time prefills, loads and decoding."""
+    engine, rng = Engine(llm, variant), random.Random(0)
 
     def random_tokens(count):
         return rng.choices(range(VOCABULARY), k=count)
 
-    def generate(prompts, count):
-        sampling = vllm.SamplingParams(temperature=0, max_tokens=count, ignore_eos=True, detokenize=False)
-        start = time.perf_counter()
-        outputs = llm.generate([{"prompt_token_ids": prompt} for prompt in prompts], sampling, use_tqdm=False)
-        return outputs[0], time.perf_counter() - start
-
-    def clear_engine_cache():
-        for _ in range(300):
-            if llm.reset_prefix_cache():
-                return
-            time.sleep(0.1)
-            generate([[0]], 1)  # a step releases the blocks of finished saves
-        raise TimeoutError("vLLM's blocks are still in use")
-
     # Each round has a new prompt, which is computed, found in vLLM's own cache, and then loaded.
+    length = (4096 if variant == "kvtier_hbm" else 8192) // scale  # prefetches get half of the pool
     suffix = random_tokens(3)
-    times = {"prefill_ms": [], "own_cache_ms": [], "load_ms": []}
-    answers, loaded, correct = set(), True, True
+    times, wanted, repeated, loaded = [], [], [], []
     for _ in range(ROUNDS):
-        prompt = random_tokens(8192 // scale) + suffix
-        times["prefill_ms"].append(generate([prompt], 1)[1])
-        times["own_cache_ms"].append(generate([prompt], 1)[1])
-        want, _ = generate([prompt], 8)
-        answers.add(tuple(want.outputs[0].token_ids))
-        if expect_loads:
-            clear_engine_cache()
-            first, seconds = generate([prompt], 1)
-            times["load_ms"].append(seconds)
-            loaded &= first.num_cached_tokens == want.num_cached_tokens > 0
-            correct &= generate([prompt], 8)[0].outputs[0].token_ids == want.outputs[0].token_ids
+        prompt = random_tokens(length) + suffix
+        _, prefill_seconds = engine.generate([prompt], 1)
+        own_hit, own_seconds = engine.generate([prompt], 1)
+        wanted.append(engine.answer(prompt))
+        repeated.append(engine.answer(prompt))
+        checks, load_seconds = engine.load(prompt, own_hit.num_cached_tokens)
+        loaded.append(engine.answer(prompt))
+        times.append((prefill_seconds, own_seconds, load_seconds))
+        if not all(checks.values()):
+            break
+
+    # Equal pages give equal probabilities, unless the engine's own kernels are not repeatable. The prompts
+    # end alike, so equal answers would mean that wrong pages could go unnoticed.
+    result = {"checks": checks, "vllm": vllm.__version__, "repeatable": repeated == wanted}
+    if not result["repeatable"]:
+        wanted, loaded = ([tokens for tokens, _ in answers] for answers in (wanted, loaded))
+    if variant != "none" and all(checks.values()):
+        checks |= {"answers_match": loaded == wanted, "prefix_matters": len(set(wanted)) > 1}
 
     # Decoding without reuse shows what a connector costs when nothing hits.
-    requests, count = max(2, 256 // scale), max(2, 256 // scale)
-    seconds = [generate([random_tokens(64) for _ in range(requests)], count)[1] for _ in range(ROUNDS)]
+    if variant != "kvtier_hbm":
+        medians = (1e3 * statistics.median(column) for column in zip(*times, strict=True))
+        result |= dict(zip(("prefill_ms", "own_cache_ms", "load_ms"), medians, strict=True))
+        requests = count = 256 // scale
+        seconds = [engine.generate([random_tokens(64) for _ in range(requests)], count)[1] for _ in range(ROUNDS)]
+        result["decode_tokens_per_s"] = requests * count / statistics.median(seconds)
 
-    # The prompts end alike, so equal answers would mean that wrong pages could go unnoticed.
-    checks = {"loaded": loaded, "tokens_match": correct, "prefix_matters": len(answers) > 1}
-    result = {name: 1e3 * statistics.median(values) for name, values in times.items() if values}
-    result["decode_tokens_per_s"] = requests * count / statistics.median(seconds)
-    return {"passed": all(checks.values()), **checks, **result}
-
-
-def run_in_this_process(args):
-    if args.run != "in_place":
-        return measure(start_engine(args), args.scale, expect_loads=args.run != "none")
-
-    import vllm_check
-
-    with tempfile.TemporaryDirectory() as model:
-        return vllm_check.compare_with_own_cache(vllm_check.start_engine(model, "in_place"), "in_place")
-
-
-def run_variant(variant, args):
-    """Run a variant in a child process, with a new node if it needs one."""
-    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as cleanup:
-        socket, result = f"{directory}/kvtier.sock", f"{directory}/result.json"
-        env = os.environ | {"KVTIER_SOCKET": socket}
-        try:
-            if variant not in VARIANTS[:2]:
-                hbm = 0 if variant == "kvtier" else 2048 // args.scale
-                flags = f"--http-listen=off --nvme=0 --ram={RAM_GIB * 1024 // args.scale}MiB --hbm={hbm}MiB".split()
-                command = [args.kvtier, "serve", f"--dir={directory}/data", f"--device={args.device}", *flags]
-                node = cleanup.enter_context(subprocess.Popen(command, env=env, stdout=sys.stderr))
-                cleanup.callback(node.terminate)
-                with kvtier.Client(socket) as client:
-                    client.wait_ready(60)
-
-            options = [f"--run={variant}", f"--result={result}", f"--model={args.model}", f"--scale={args.scale}"]
-            command = [sys.executable, __file__, *options]
-            subprocess.run(command, env=env, stdout=sys.stderr, timeout=VARIANT_TIMEOUT, check=True)
-        except (subprocess.SubprocessError, kvtier.KvtierError) as e:
-            return {"passed": False, "error": str(e)}
-        with open(result) as file:
-            return json.load(file)
-
-
-def add_ratios(results):
-    """Compare each of kvtier's copy variants with the baselines that ran."""
-    none, offloading = (results.get(name, {}) for name in VARIANTS[:2])
-    for result in (results.get("kvtier", {}), results.get("kvtier_hbm", {})):
-        if result.get("passed") and none.get("passed"):
-            result["decode_vs_none"] = result["decode_tokens_per_s"] / none["decode_tokens_per_s"]
-        if result.get("passed") and offloading.get("passed"):
-            load = result["load_vs_offloading"] = result["load_ms"] / offloading["load_ms"]
-            decode = result["decode_vs_offloading"] = result["decode_tokens_per_s"] / offloading["decode_tokens_per_s"]
-            result["on_a_par"] = load <= MAX_LOAD_RATIO and decode >= MIN_DECODE_RATIO
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--kvtier", default="kvtier", help="path of the kvtier binary")
-    parser.add_argument("--device", default="all", help="the node's --device")
-    parser.add_argument("--model", help="a model to use instead of the random one")
-    parser.add_argument("--scale", type=int, default=1, help="divide all sizes by this factor, up to 64")
-    parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS)
-    parser.add_argument("--run", help=argparse.SUPPRESS)  # set in the child processes
-    parser.add_argument("--result", help=argparse.SUPPRESS)
-    args = parser.parse_args()
-    if args.run:
-        with open(args.result, "w") as file:
-            json.dump(run_in_this_process(args), file)
-        return
-
-    with tempfile.TemporaryDirectory() as directory:
-        if not args.model:
-            args.model = directory
-            save_model(directory, args.scale)
-        results = {variant: run_variant(variant, args) for variant in args.variants}
-    add_ratios(results)
-    print(json.dumps(results, indent=2))
-    sys.exit(not all(result["passed"] for result in results.values()))
-
-
-if __name__ == "__main__":
-    main()
+    if variant.startswith("kvtier"):
+        metrics = engine.metrics()
+        result["metrics"] = {name: value for name, value in metrics.items() if name.startswith("kvtier_")}
+        checks["audits_match"] = metrics["kvtier_audits"] > 0 and metrics["kvtier_audit_mismatches"] == 0
+        checks["no_failed_loads"] = metrics["kvtier_failed_loads"] == 0
+    return result

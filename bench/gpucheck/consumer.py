@@ -7,7 +7,7 @@ import json
 import sys
 import time
 
-from kvtier_cuda import Device, Memory  # copied from the Python client by make gpu-check
+from kvtier._memory.cuda import Device, Memory
 
 
 def compare(torch, address, layout):
@@ -17,7 +17,7 @@ def compare(torch, address, layout):
 
     def tensor_at(name, count, dtype):
         size = count * torch.finfo(dtype).bits // 8
-        return memory[layout[name]:layout[name] + size].view(dtype)
+        return memory[layout[name] : layout[name] + size].view(dtype)
 
     # View the page pool, the query and kvtier's output at their offsets in the shared memory.
     heads, dim, tokens = layout["kv_heads"], layout["dim"], layout["page_tokens"]
@@ -35,7 +35,7 @@ def compare(torch, address, layout):
         kv = pool[torch.tensor(layout["tables"][b], device=device)].double()
         k = kv[:, 0].reshape(-1, heads, dim)[:length]
         v = kv[:, 1].reshape(-1, heads, dim)[:length]
-        scores = torch.einsum("hgd,thd->hgt", q[b], k) / dim ** 0.5
+        scores = torch.einsum("hgd,thd->hgt", q[b], k) / dim**0.5
         reference = torch.einsum("hgt,thd->hgd", torch.softmax(scores, dim=-1), v)
         worst = max(worst, float((kvtier_output[b] - reference).norm() / reference.norm()))
     return {"torch": torch.__version__, "same_address": memory.data_ptr() == address, "relerr": worst}

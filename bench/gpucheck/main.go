@@ -1,5 +1,5 @@
-// Command gpucheck tests and benchmarks one CUDA device. "make gpu-check" packages it to run on a
-// machine that only has the driver. It prints a JSON report and exits with 1 on any failure.
+// Command gpucheck tests and benchmarks one CUDA device. "make gpu-check" packages it as one
+// part of run.sh. It prints a JSON report and exits with 1 on any failure.
 package main
 
 import (
@@ -51,7 +51,7 @@ type attentionResult struct {
 // maxRelErr allows for the GPU's approximate exponentials.
 const maxRelErr = 1e-4
 
-// runTimeout leaves time to print the report before run.sh's 300 s limit.
+// runTimeout bounds all checks together.
 const runTimeout = 270 * time.Second
 
 // options holds the command-line settings.

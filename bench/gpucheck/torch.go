@@ -15,13 +15,7 @@ import (
 )
 
 // compareWithTorch has a Python process map a pool and compare our attention output with PyTorch's.
-// It is skipped if python3 is missing.
 func compareWithTorch(ctx context.Context, d gpu.Device, o options) (json.RawMessage, error) {
-	python, err := exec.LookPath("python3")
-	if err != nil {
-		return json.RawMessage(`"no python3"`), nil
-	}
-
 	// Run the kernel first, so that the exported memory holds both its inputs and its output.
 	c, _, err := newDecodeCase(ctx, d, gpu.BF16, accuracyBatch, accuracyTokens)
 	if err != nil {
@@ -56,7 +50,7 @@ func compareWithTorch(ctx context.Context, d gpu.Device, o options) (json.RawMes
 
 	var report json.RawMessage
 	err = withExport(c.mem, func(f *os.File) error {
-		cmd := exec.CommandContext(ctx, python, filepath.Join(o.dir, "consumer.py"), string(layout))
+		cmd := exec.CommandContext(ctx, "python3", filepath.Join(o.dir, "consumer.py"), string(layout))
 		cmd.ExtraFiles = []*os.File{f}
 		var stderr bytes.Buffer
 		cmd.Stderr = &stderr

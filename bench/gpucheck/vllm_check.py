@@ -1,30 +1,30 @@
 """Check the vLLM connector on a GPU: a prefix from kvtier must give the answer that vLLM's own cache gives.
 
-It needs vLLM, the kvtier package and a node with an HBM tier at KVTIER_SOCKET. compare.py runs it.
+It needs vLLM, the kvtier package and a node with an HBM tier at KVTIER_SOCKET. run.py runs it.
 """
 
 import os
 import random
 import time
 
-os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"  # keep the connector's counters in this process
-
-import kvtier
 import torch
 import transformers
 import vllm
 
+import kvtier
+
 BLOCK_TOKENS = 32
 
 
-def start_engine(directory, mode, **overrides):
+def start_engine(directory, **overrides):
     """Save a tiny random Llama model in directory and start vLLM on it with the kvtier connector."""
+    os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"  # keep the connector's counters in this process
     torch.manual_seed(0)
     sizes = {"hidden_size": 128, "intermediate_size": 128, "num_attention_heads": 2, "num_key_value_heads": 1}
     config = transformers.LlamaConfig(**sizes, vocab_size=256, num_hidden_layers=2, initializer_range=0.2)
     transformers.LlamaForCausalLM(config).save_pretrained(directory)
 
-    settings = {"load_mode": mode, "in_place_tier": "hbm", "stall_timeout": 20, "fetch_timeout": 20}
+    settings = {"load_mode": "in_place", "in_place_tier": "hbm", "stall_timeout": 20, "fetch_timeout": 20}
     settings["audit"] = "off"  # both runs must compute the same tokens
     options = {
         "skip_tokenizer_init": True,
@@ -43,12 +43,12 @@ def start_engine(directory, mode, **overrides):
             "kv_connector_extra_config": {f"kvtier.{name}": value for name, value in settings.items()},
         },
     }
-    if mode == "in_place" and hasattr(vllm.EngineArgs, "enable_extensible_kv_cache"):
+    if hasattr(vllm.EngineArgs, "enable_extensible_kv_cache"):
         options["enable_extensible_kv_cache"] = False
     return vllm.LLM(directory, **options | overrides)
 
 
-def compare_with_own_cache(llm, mode):
+def compare_with_own_cache(llm):
     """Compare the tokens generated from vLLM's own cache with those generated from kvtier's pages."""
     scheduler = llm.llm_engine.engine_core.engine_core.scheduler
     connector = scheduler.connector.scheduler
@@ -78,7 +78,10 @@ def compare_with_own_cache(llm, mode):
     client.write(namespace, hashes, lambda block, part, page: page.fill(0), raise_on_failure=True)
     wrong, _ = generate()
 
-    copied_nothing = counts["copied_bytes"] == 0
-    loaded_as_requested = counts["hit_tokens"] == 2 * BLOCK_TOKENS and copied_nothing == (mode == "in_place")
-    passed = loaded_as_requested and got == want and wrong != want
-    return {"mode": mode, "passed": passed, "tokens": [want, got, wrong], **counts}
+    checks = {
+        "loaded": counts["hit_tokens"] == 2 * BLOCK_TOKENS,
+        "read_in_place": counts["in_place_bytes"] > 0 and counts["copied_bytes"] == 0,
+        "answers_match": got == want,
+        "prefix_matters": wrong != want,
+    }
+    return {"checks": checks, "tokens": [want, got, wrong], **counts}

@@ -136,19 +136,24 @@ def test_bench_runs_every_measurement() -> None:
         assert re.search(rf"^{label}.* \d", output, re.MULTILINE), output
 
 
-def test_gpu_comparison_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Runs the comparison of `make gpu-check`, except for vLLM's offloading, which needs a GPU."""
-    script = ROOT / "bench/gpucheck/compare.py"
-    options = f"--kvtier {BINARY} --device host:0 --scale 64 --variants none kvtier".split()
-    report = json.loads(run_script([str(script), *options], VLLM_CPU_CI_ENV="1"))
-    result = report["kvtier"]
-    assert result["passed"]
-    assert result["decode_vs_none"] > 0
-    assert "on_a_par" not in result
+def test_gpu_check_rehearsal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs every part of `make gpu-check`, on a CPU and a stub driver that refuses read-only memory."""
+    package = tmp_path / "package"
+    subprocess.run(["make", "-C", ROOT, "gpu-check", f"GPU_CHECK={package}"], check=True)
+    monkeypatch.chdir(tmp_path)
+    output = run_script(
+        [str(package / "run.py"), "--rehearse"],
+        PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        CUDA_STUB_READONLY="0",
+        VLLM_CPU_CI_ENV="1",
+    )
+    report = json.loads(output)
+    assert report["verdict"] == "full rehearsal without a GPU passed"
 
-    monkeypatch.syspath_prepend(script.parent)
-    import compare
+    monkeypatch.syspath_prepend(package)
+    import run
 
+    ours = report["parts"]["kvtier"]
     for speedup, on_a_par in ((1, True), (2, False)):
-        compare.add_ratios(report | {"offloading": result | {"load_ms": result["load_ms"] / speedup}})
-        assert result["on_a_par"] == on_a_par
+        speed = run.compare_speed({"kvtier": ours, "offloading": ours | {"load_ms": ours["load_ms"] / speedup}})
+        assert speed["on_a_par"] == on_a_par

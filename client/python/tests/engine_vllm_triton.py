@@ -41,9 +41,9 @@ def test_triton_backend_reads_the_device_pool(nodes: Nodes, tmp_path: Path, monk
     import vllm_check
 
     options = {"dtype": "float32", "enforce_eager": True, "compilation_config": {"custom_ops": ["none"]}}
-    llm = vllm_check.start_engine(str(tmp_path / "model"), "in_place", **options)
+    llm = vllm_check.start_engine(str(tmp_path / "model"), **options)
     try:
-        result = vllm_check.compare_with_own_cache(llm, "in_place")
+        result = vllm_check.compare_with_own_cache(llm)
     finally:
         llm.llm_engine.engine_core.shutdown()
-    assert result["passed"], result
+    assert all(result["checks"].values()), result

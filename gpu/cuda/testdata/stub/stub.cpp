@@ -112,7 +112,7 @@ long from_env(const char *name, long otherwise) {
   return v ? atol(v) : otherwise;
 }
 const std::map<std::string, long> defaults{{"devices", from_env("CUDA_STUB_DEVICES", 1)}, {"version", 12080}, {"memory", from_env("CUDA_STUB_MEMORY", 1l << 30)}, {"first", from_env("CUDA_STUB_FIRST", 0)},
-  {"cpu", from_env("CUDA_STUB_CPU", 0)}, {"readonly", 1}, {"batch", 1}, {"vmm", from_env("CUDA_STUB_VMM", 1)}, {"fd", 1}, {"eager", 0}, {"wait", 0}, {"capture", 0}, {"pace", 0}, {"stall", 0}, {"compute", 9}};
+  {"cpu", from_env("CUDA_STUB_CPU", 0)}, {"readonly", from_env("CUDA_STUB_READONLY", 1)}, {"batch", 1}, {"vmm", from_env("CUDA_STUB_VMM", 1)}, {"fd", 1}, {"eager", 0}, {"wait", 0}, {"capture", 0}, {"pace", 0}, {"stall", 0}, {"compute", 9}};
 std::map<std::string, long> settings = defaults;
 struct Fault {
   std::string call;
@@ -1031,6 +1031,7 @@ API int cuLaunchKernel(Function *f, u32 gx, u32 gy, u32 gz, u32 bx, u32 by, u32 
 API int cuGetProcAddress_v2(const char *name, void **fn, int version, u64, int *status) {
   static const std::map<std::string, std::pair<void *, int>> all = {
 #define E(plain, symbol, since) {#plain, {(void *)symbol, since}}
+      E(cuDriverGetVersion, cuDriverGetVersion, 2020),
       E(cuDeviceGet, cuDeviceGet, 2000), E(cuDeviceGetCount, cuDeviceGetCount, 2000), E(cuDeviceGetName, cuDeviceGetName, 2000),
       E(cuDeviceGetAttribute, cuDeviceGetAttribute, 2000), E(cuDeviceGetUuid, cuDeviceGetUuid_v2, 11040), E(cuDeviceTotalMem, cuDeviceTotalMem_v2, 3020),
       E(cuDeviceCanAccessPeer, cuDeviceCanAccessPeer, 4000), E(cuDevicePrimaryCtxRetain, cuDevicePrimaryCtxRetain, 7000),

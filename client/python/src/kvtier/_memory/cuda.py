@@ -1,8 +1,6 @@
 """Maps, registers and copies memory with the CUDA driver API, through ctypes.
 
 Unlike a call of the CUDA runtime, a failed driver call leaves no error for the next kernel launch.
-
-This module must not import the rest of kvtier: `make gpu-check` ships it as a standalone file.
 """
 
 from __future__ import annotations
@@ -22,7 +20,6 @@ _RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 _READ_ONLY = 8  # CU_MEMHOSTREGISTER_READ_ONLY
 _STREAM_ORDER = 1  # CU_MEMCPY_SRC_ACCESS_ORDER_STREAM
 _COMPUTE_MAJOR = 75  # CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR
-_READ_ONLY_SUPPORTED = 113  # CU_DEVICE_ATTRIBUTE_READ_ONLY_HOST_REGISTER_SUPPORTED
 OUT_OF_MEMORY = 2  # CUDA_ERROR_OUT_OF_MEMORY
 _TIB = 1 << 40
 
@@ -245,11 +242,6 @@ class Device:
         version = ctypes.c_int()
         self._driver("cuDriverGetVersion", ctypes.byref(version))
         return version.value
-
-    @property
-    def registers_read_only(self) -> bool:
-        """What the driver says about read-only registration. It may still refuse some memory."""
-        return bool(self.attribute(_READ_ONLY_SUPPORTED))
 
     @cached_property
     def _copies_batches(self) -> bool:

@@ -1,0 +1,201 @@
+"""Check kvtier on this machine's GPUs, and compare it with vLLM's own offloading. No GPU has run this yet.
+
+Each part runs in its own process. The report is printed as JSON and kept as report.json in the current
+directory. The exit status is 1 if a part fails, cannot run or is left out.
+"""
+
+# Only the parts import more than the standard library, so that a broken environment still gets a report.
+import argparse
+import contextlib
+import gzip
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+PARTS = ("device", "dma", "none", "offloading", "kvtier", "kvtier_hbm", "in_place")
+QUICK_PARTS = ("dma", "kvtier")
+PART_TIMEOUT = 1800  # seconds
+TIMEOUT_PER_GIB = 4  # further seconds, to fill the RAM tier
+MIN_RAM_GIB = 8
+HBM_MIB = 2048
+REHEARSAL_SCALE = 64
+
+# kvtier is on a par with vLLM's offloading within these ratios.
+MAX_LOAD_RATIO = 1.1
+MIN_DECODE_RATIO = 0.98
+
+
+def parse_args(argv):
+    parser = argparse.ArgumentParser(prog="run.sh", description=__doc__)
+    parser.add_argument("--quick", action="store_true", help="check only DMA and the default path, with one engine")
+    parser.add_argument("--tensor-parallel-size", type=int, default=1, choices=(1, 2, 4, 8), help="GPUs to use")
+    parser.add_argument("--ram", type=gibibytes, default=MIN_RAM_GIB, help="size of the RAM tier, such as 512GiB")
+    parser.add_argument("--model", help="a model to use instead of the random one")
+    parser.add_argument("--only", nargs="+", choices=PARTS, help="repeat these parts; the others count as failed")
+    parser.add_argument("--rehearse", action="store_true", help="test this check, on a CPU and a stub driver")
+    parser.add_argument("--part", nargs=2, help=argparse.SUPPRESS)  # a child's part and directory
+    args = parser.parse_args(argv)
+    if args.ram < MIN_RAM_GIB:
+        parser.error(f"--ram must be at least {MIN_RAM_GIB}GiB")
+
+    args.scale = REHEARSAL_SCALE if args.rehearse else 1
+    args.ram_bytes = (args.ram << 30) // args.scale
+    args.library = str(HERE / "libcuda-stub.so") if args.rehearse else ""
+    return args
+
+
+def gibibytes(text):
+    return int(text.removesuffix("TiB")) << 10 if text.endswith("TiB") else int(text.removesuffix("GiB"))
+
+
+def check_device(args):
+    """Test the node's use of the first GPU."""
+    command = [HERE / "check", "-library", args.library, "-scale", str(args.scale)]
+    process = subprocess.run(command, stdout=subprocess.PIPE)
+    result = json.loads(process.stdout)
+    checks = {"no_errors": process.returncode == 0}
+    if not args.rehearse:  # PyTorch cannot use the stub
+        checks["compared_with_torch"] = "relerr" in result.get("torch", {})
+    return {"checks": checks, **result}
+
+
+def start_node(part, args, directory):
+    """Start a node, which ends with this process's group."""
+    import kvtier
+
+    binary = directory / "kvtier"
+    binary.write_bytes(gzip.decompress((HERE / "kvtier.gz").read_bytes()))
+    binary.chmod(0o700)
+
+    ram_bytes = args.ram_bytes if part.startswith("kvtier") else (MIN_RAM_GIB << 30) // args.scale
+    flags = [f"--dir={directory}/data", "--http-listen=off", "--nvme=0", f"--ram={ram_bytes >> 20}MiB"]
+    if part in ("kvtier_hbm", "in_place"):
+        kind = "host" if args.rehearse else "cuda"
+        flags += [f"--hbm={HBM_MIB // args.scale}MiB"]
+        flags += [f"--device={kind}:{ordinal}" for ordinal in range(args.tensor_parallel_size)]
+
+    socket = os.environ["KVTIER_SOCKET"] = f"{directory}/kvtier.sock"
+    subprocess.Popen([binary, "serve", *flags])
+    with kvtier.Client(socket) as client:
+        client.wait_ready(120)
+    return socket
+
+
+def check_part(part, args, directory):
+    """Run a part in this process. Its result has "checks", which must all be true."""
+    if part == "device":
+        return check_device(args)
+
+    import host_memory
+
+    socket = None if part in ("none", "offloading") else start_node(part, args, directory)
+    if part == "dma":
+        return host_memory.check_dma(socket, args.tensor_parallel_size, args.library)
+
+    import compare
+
+    compare.require_platform(args.rehearse)
+    model = str(directory / "model")
+    if part == "in_place":
+        import vllm_check
+
+        options = {"attention_backend": None, "enforce_eager": True} if args.rehearse else {}
+        return vllm_check.compare_with_own_cache(vllm_check.start_engine(model, **options))
+
+    mapped_bytes = host_memory.warm_up(socket, args.ram_bytes) if socket else 0
+    llm = compare.start_engine(part, args.model or compare.save_model(model, args), args)
+    try:
+        return compare.measure(llm, part, args.scale) | {"mapped_bytes": mapped_bytes}
+    finally:
+        llm.llm_engine.engine_core.shutdown()  # a killed engine would leave its files in /dev/shm
+
+
+def run_child(args):
+    part, directory = args.part[0], Path(args.part[1])
+    try:
+        result = check_part(part, args, directory)
+        result["failures"] = [name for name, passed in result["checks"].items() if not passed]
+    except Exception as e:
+        traceback.print_exc()
+        result = {"failures": [f"{type(e).__name__}: {e}"]}
+    (directory / "result.json").write_text(json.dumps(result))
+
+
+def run_part(part, args):
+    """Run a part in a process group of its own, so that no node or worker keeps a GPU afterwards."""
+    print(f"== {part}", file=sys.stderr, flush=True)
+    start = time.monotonic()
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
+        command = [sys.executable, "-u", __file__, *sys.argv[1:], "--part", part, directory]
+        child = subprocess.Popen(command, stdout=sys.stderr, start_new_session=True)
+        try:
+            status = child.wait(PART_TIMEOUT + TIMEOUT_PER_GIB * args.ram)
+            result = json.loads(Path(directory, "result.json").read_text())
+        except subprocess.TimeoutExpired as e:
+            result = {"failures": [f"did not end in {e.timeout:.0f} s"]}
+        except (OSError, ValueError):
+            result = {"failures": [f"ended with status {status} and no result"]}
+        finally:
+            kill_group(child, timeout=10 + args.ram)
+    return result | {"seconds": round(time.monotonic() - start)}
+
+
+def kill_group(leader, timeout):
+    """Kill a process group, and give the kernel time to free its memory."""
+    deadline = time.monotonic() + timeout
+    with contextlib.suppress(ProcessLookupError):
+        while time.monotonic() < deadline:
+            os.killpg(leader.pid, signal.SIGKILL)
+            leader.poll()
+            time.sleep(0.1)
+
+
+def compare_speed(parts):
+    """Compare kvtier's default path with the baselines. Only parts that have passed count."""
+    passed = {name: result for name, result in parts.items() if not result["failures"]}
+    ours, none, offloading = (passed.get(name) for name in ("kvtier", "none", "offloading"))
+    speed = {}
+    if ours and none:
+        speed["decode_vs_none"] = ours["decode_tokens_per_s"] / none["decode_tokens_per_s"]
+    if ours and offloading:
+        load = speed["load_vs_offloading"] = ours["load_ms"] / offloading["load_ms"]
+        decode = speed["decode_vs_offloading"] = ours["decode_tokens_per_s"] / offloading["decode_tokens_per_s"]
+        speed["on_a_par"] = load <= MAX_LOAD_RATIO and decode >= MIN_DECODE_RATIO
+    return speed
+
+
+def main():
+    args = parse_args(sys.argv[1:])
+    if args.part:
+        run_child(args)
+        os._exit(0)  # a normal exit can wait forever for vLLM's processes
+
+    # An interrupted run must end its part, and leave no earlier report.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    Path("report.json").write_text("")
+
+    required = QUICK_PARTS if args.quick else PARTS
+    parts = {part: {"failures": ["skipped"]} for part in required}
+    parts |= {part: run_part(part, args) for part in args.only or required}
+    failures = [f"{part}: {failure}" for part, result in parts.items() for failure in result["failures"]]
+    form = f"{'quick' if args.quick else 'full'} {'rehearsal without a GPU' if args.rehearse else 'check'}"
+    verdict = f"{form} {'FAILED' if failures else 'passed'}"
+
+    summary = {"verdict": verdict, "failures": failures, "speed": compare_speed(parts), "arguments": sys.argv[1:]}
+    report = json.dumps(summary | {"parts": parts}, indent=2)
+    Path("report.json").write_text(report + "\n")
+    print(report, flush=True)
+    print(verdict, *failures, sep="\n  ", file=sys.stderr)
+    sys.exit(1 if failures else 0)
+
+
+if __name__ == "__main__":
+    main()
