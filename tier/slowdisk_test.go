@@ -162,10 +162,11 @@ func TestEquallySlowDisksStayInUse(t *testing.T) {
 func TestCorruptPagesDoNotExcludeTheirDisk(t *testing.T) {
 	t.Parallel()
 	runWithDisks(t, 4, func(t *testing.T, cache *testCache, disks []*tiertest.Faulty) {
+		const bytesPerSecond = 4 * pageBytes // only reads that take long count against a disk
 		for _, d := range disks[1:] {
-			limitReads(d, 2*mib)
+			limitReads(d, bytesPerSecond)
 		}
-		equallyFast := &throttle{bytesPerSecond: 2 * mib}
+		equallyFast := &throttle{bytesPerSecond: bytesPerSecond}
 		disks[0].SetLoad(func(ctx context.Context, p tier.Page) error {
 			if err := equallyFast.wait(ctx, p); err != nil || p.Checksum == 0 { // a probe has no checksum
 				return err
@@ -173,8 +174,9 @@ func TestCorruptPagesDoNotExcludeTheirDisk(t *testing.T) {
 			return paging.ErrCorrupt
 		})
 
-		for range 20 {
-			if cache.serveFor(time.Second); cache.slowDisks() != nil {
+		for prompt := range 200 {
+			cache.putOnDiskOnly(promptHashes(prompt, 1))
+			if cache.fetchWithin(promptHashes(prompt, 1)); cache.slowDisks() != nil {
 				t.Fatalf("slow disks %v, want none", cache.slowDisks())
 			}
 		}
