@@ -120,6 +120,19 @@ func TestTenantIsolation(t *testing.T) {
 		t.Errorf("commit of A's reservation: got %v, want ErrNotFound", err)
 	}
 
+	// B tries the same IDs in the Reserve that goes with a commit of its own.
+	own := engineB.reserve(nsB, blockHashes(3000, 1), time.Minute).GetReservation()
+	for want, next := range map[error]*kvtierv1.ReserveRequest{
+		paging.ErrUnknownAttachment: {Attachment: engineA.id, NamespaceId: nsB, BlockHashes: packHashes(hashes)},
+		paging.ErrUnknownNamespace:  {Attachment: engineB.id, NamespaceId: nsA, BlockHashes: packHashes(hashes)},
+	} {
+		_, err = engineB.pages.Commit(engineB.ctx,
+			&kvtierv1.CommitRequest{Attachment: engineB.id, Reservation: own, Next: next})
+		if !errors.Is(kvstatus.Err(err), want) {
+			t.Errorf("commit that reserves with A's IDs: got %v, want %v", err, want)
+		}
+	}
+
 	// Neither tenant's pages are in memory that the other can map.
 	checkNotMapped(t, engineB, expectedPage(4096, hashes[0], 0)[:64])
 	checkNotMapped(t, engineA, expectedPage(4096, blockHashes(2000, 1)[0], 0)[:64])

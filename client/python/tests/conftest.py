@@ -200,9 +200,10 @@ def parents(monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
     unary = Connection.unary
 
     def record(conn: Connection, method: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
-        if isinstance(request, pages_pb2.ReserveRequest):
-            hashes = unpack_hashes(request.block_hashes)
-            named.update(zip(hashes, [request.parent_hash, *hashes], strict=False))
+        reserve = request.next if isinstance(request, pages_pb2.CommitRequest) else request
+        if isinstance(reserve, pages_pb2.ReserveRequest):
+            hashes = unpack_hashes(reserve.block_hashes)
+            named.update(zip(hashes, [reserve.parent_hash, *hashes], strict=False))
         return unary(conn, method, request, *args, **kwargs)
 
     monkeypatch.setattr(Connection, "unary", record)

@@ -83,7 +83,7 @@ def test_rpcs_per_decode_step(start: Start, nodes: Nodes, monkeypatch: pytest.Mo
     worker_calls = calls[engine.workers[0].connector.worker.link.client.attachment]
     scheduler_calls = calls[scheduler_client.attachment]
     print(f"RPCs per step: {worker_calls / steps:.2f} in the worker, {scheduler_calls / steps:.2f} in the scheduler")
-    assert steps < worker_calls <= 2 * steps
+    assert requests < worker_calls <= 2 * steps
     assert steps / 2 < scheduler_calls <= 3 * steps
     assert not any(request.is_finished() or request.num_preemptions for request in running)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
+import os
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -22,6 +24,7 @@ from kvtier._integration import blocks as blocks_module
 from kvtier._integration.blocks import Blocks, Copier, DeviceCopier, HostCopier
 from kvtier._integration.jobs import SaveJob, Shard
 from kvtier._integration.saver import Saver
+from kvtier._transport.connection import Connection
 from kvtier.vllm.inplace.table import PageTable
 from kvtier.vllm.layout import CONTIGUOUS_LAYOUTS
 
@@ -39,8 +42,8 @@ def numbered_blocks(layers: int, count: int, size: int) -> Blocks:
 class Rank:
     """A worker's Saver with its own client and namespace."""
 
-    def __init__(self, node: Node, blocks: Blocks, copier: Copier) -> None:
-        self.client = local_client(node)
+    def __init__(self, node: Node, blocks: Blocks, copier: Copier, **options: Any) -> None:
+        self.client = local_client(node, **options)
         self.ns = self.client.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", blocks.page_bytes),)))
         self._failure_masks: list[int] = []
         link: Any = SimpleNamespace(client=self.client, namespace=lambda: self.ns, part=lambda _: 0)
@@ -53,7 +56,7 @@ class Rank:
         )
 
     def save(self, hashes: list[bytes], ids: Any, computed: Any = COMPLETED_EVENT) -> None:
-        self.saver.submit(SaveJob(1, 0, hashes, {0: list(ids)}), computed)
+        self.saver.submit([SaveJob(1, 0, hashes, {0: list(ids)})], computed)
 
     def wait_for_failure_masks(self) -> list[int]:
         """Wait for the jobs and return each one's mask of unsaved blocks."""
@@ -68,7 +71,7 @@ class Rank:
 @pytest.fixture
 def new_rank(nodes: Nodes) -> Iterator[Callable[..., Rank]]:
     with contextlib.ExitStack() as stack:
-        yield lambda *args: stack.enter_context(contextlib.closing(Rank(*args)))
+        yield lambda *args, **options: stack.enter_context(contextlib.closing(Rank(*args, **options)))
 
 
 def vllm_caches(name: str, kernel_block: int = 32) -> tuple[dict[str, torch.Tensor], int]:
@@ -154,6 +157,86 @@ def test_failed_copy_stores_nothing_and_later_jobs_succeed(nodes: Nodes, new_ran
     rank.save(chain(2, 3), [1, 0, 3])  # ID 0 means that there is nothing to save
     assert rank.wait_for_failure_masks() == [0b11, 0b11, 0]
     assert [bool(tier) for tier in rank.client.lookup(rank.ns, chain(1, 2) + chain(2, 3)).tiers] == [0, 0, 1, 0, 1]
+
+
+@pytest.mark.parametrize("staged_rows", [1, 5])
+@pytest.mark.parametrize("fault", ["copy", "request", "response", "next reserve"])
+def test_saves_survive_a_fault_at_any_point(
+    shared_node: Node, new_rank: Any, monkeypatch: pytest.MonkeyPatch, fault: str, staged_rows: int
+) -> None:
+    """Jobs that share calls report no block that is missing, store no wrong page and free their staging memory."""
+    blocks, copier = numbered_blocks(1, 13, 4096), HostCopier()
+    rank = new_rank(shared_node, blocks, copier, staging_bytes=staged_rows * 4096)
+    spans = list(itertools.pairwise([0, 8, 9, 12]))
+    countdown = 0
+
+    def strikes(point: str) -> bool:
+        nonlocal countdown
+        if point != fault:
+            return False
+        countdown -= 1
+        return countdown == 0
+
+    def save(*args: Any, real: Any = copier.save) -> None:
+        if strikes("copy"):
+            raise RuntimeError("injected")
+        real(*args)
+
+    def unary(
+        conn: Connection, method: Any, request: Any, operation: str, *args: Any, real: Any = Connection.unary
+    ) -> Any:
+        if operation == "commit" and request.HasField("next") and strikes("next reserve"):
+            request.next.parent_hash = b"too short"
+        if strikes("request"):
+            raise kvtier.UnavailableError("injected")
+        response = real(conn, method, request, operation, *args)
+        if strikes("response"):
+            raise kvtier.UnavailableError("injected")
+        return response
+
+    def is_staging_free() -> bool:
+        with rank.client.reserve(rank.ns, chain(0, staged_rows)) as reservation:
+            return reservation.rows == staged_rows
+
+    monkeypatch.setattr(copier, "save", save)
+    monkeypatch.setattr(Connection, "unary", unary)
+    for nth in range(1, 6):
+        countdown = nth
+        hashes = [os.urandom(32) for _ in range(12)]
+        jobs = [SaveJob(1, first, hashes[first:end], {0: list(range(first + 1, end + 1))}) for first, end in spans]
+        rank.saver.submit(jobs, COMPLETED_EVENT)
+        masks = rank.wait_for_failure_masks()[len(jobs) * (nth - 1) :]
+        failed = sum(mask << job.first for mask, job in zip(masks, jobs, strict=True))
+        assert bool(failed) == (fault != "next reserve")
+        for i, block in enumerate(hashes):
+            with rank.client.fetch(rank.ns, [block], first_block=i) as lease:
+                if lease.usable_blocks:
+                    assert np.array_equal(lease.page(0), blocks.views[0][i + 1].flatten())
+                else:
+                    assert failed >> i & 1
+        eventually("the staging memory to be free", is_staging_free)
+
+
+def test_saves_copy_during_a_commit(shared_node: Node, new_rank: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The commit then fails, but the staging memory stays reserved until that copy has ended."""
+    copier = HostCopier()
+    rank = new_rank(shared_node, numbered_blocks(1, 3, 4096), copier, staging_bytes=2 * 4096)
+    overlap, calls = threading.Barrier(2, timeout=60), []
+
+    def unary(
+        conn: Connection, method: Any, request: Any, operation: str, *args: Any, real: Any = Connection.unary
+    ) -> Any:
+        calls.append(operation)
+        if calls == ["reserve", "commit"]:
+            overlap.wait()
+            raise kvtier.UnavailableError("injected")
+        return real(conn, method, request, operation, *args)
+
+    monkeypatch.setattr(copier, "save", lambda _, ids, __: ids[0] == 2 and overlap.wait())
+    monkeypatch.setattr(Connection, "unary", unary)
+    rank.save(chain(1, 2), [1, 2])
+    assert rank.wait_for_failure_masks() == [0b01]
+    assert calls == ["reserve", "commit", "commit", "abort"]
 
 
 def test_full_node_refuses_the_rest_of_a_job(nodes: Nodes, new_rank: Any) -> None:

@@ -3011,7 +3011,10 @@ type CommitRequest struct {
 	// Cancellation fence. Rows not fully read when it is reached are discarded, so the
 	// engine can reuse its memory without waiting for the response. Absent: the pages stay unchanged
 	// until the response.
-	AbortFence    *Fence `protobuf:"bytes,8,opt,name=abort_fence,json=abortFence,proto3" json:"abort_fence,omitempty"`
+	AbortFence *Fence `protobuf:"bytes,8,opt,name=abort_fence,json=abortFence,proto3" json:"abort_fence,omitempty"`
+	// A Reserve to run on the same attachment once the commit has succeeded, which saves a call. It may be
+	// granted the staging slots of the committed rows. Absent: none.
+	Next          *ReserveRequest `protobuf:"bytes,9,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3088,11 +3091,20 @@ func (x *CommitRequest) GetAbortFence() *Fence {
 	return nil
 }
 
+func (x *CommitRequest) GetNext() *ReserveRequest {
+	if x != nil {
+		return x.Next
+	}
+	return nil
+}
+
 // CommitResponse is the response of Commit.
 type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One WriteOutcome byte per row committed, in the order of the request.
-	Outcomes      []byte `protobuf:"bytes,1,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
+	Outcomes []byte `protobuf:"bytes,1,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
+	// The response to CommitRequest.next. Absent if that failed: call Reserve to learn why.
+	Next          *ReserveResponse `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3130,6 +3142,13 @@ func (*CommitResponse) Descriptor() ([]byte, []int) {
 func (x *CommitResponse) GetOutcomes() []byte {
 	if x != nil {
 		return x.Outcomes
+	}
+	return nil
+}
+
+func (x *CommitResponse) GetNext() *ReserveResponse {
+	if x != nil {
+		return x.Next
 	}
 	return nil
 }
@@ -5091,7 +5110,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\rin_flight_for\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\vinFlightFor\x12\x18\n" +
 	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1f\n" +
 	"\vbegan_after\x18\x06 \x01(\x04R\n" +
-	"beganAfter\"\xe6\x01\n" +
+	"beganAfter\"\x95\x02\n" +
 	"\rCommitRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5101,9 +5120,11 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\adurable\x18\x04 \x01(\bR\adurable\x122\n" +
 	"\tretention\x18\x05 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x121\n" +
 	"\vabort_fence\x18\b \x01(\v2\x10.kvtier.v1.FenceR\n" +
-	"abortFence\",\n" +
+	"abortFence\x12-\n" +
+	"\x04next\x18\t \x01(\v2\x19.kvtier.v1.ReserveRequestR\x04next\"\\\n" +
 	"\x0eCommitResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"P\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\x12.\n" +
+	"\x04next\x18\x02 \x01(\v2\x1a.kvtier.v1.ReserveResponseR\x04next\"P\n" +
 	"\fAbortRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5420,61 +5441,63 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	67, // 40: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
 	46, // 41: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
 	10, // 42: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	68, // 43: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	67, // 44: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	70, // 45: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	67, // 46: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	46, // 47: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	3,  // 48: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
-	68, // 49: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	67, // 50: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	1,  // 51: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	57, // 52: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	58, // 53: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	28, // 54: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	60, // 55: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	58, // 56: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	46, // 57: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	63, // 58: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	5,  // 59: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	18, // 60: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
-	20, // 61: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	22, // 62: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	29, // 63: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	35, // 64: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	37, // 65: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	39, // 66: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	41, // 67: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	44, // 68: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	47, // 69: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	49, // 70: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	51, // 71: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	53, // 72: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	55, // 73: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	59, // 74: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	62, // 75: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	11, // 76: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	19, // 77: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
-	21, // 78: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	23, // 79: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	30, // 80: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	36, // 81: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	38, // 82: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	40, // 83: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	42, // 84: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	45, // 85: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	48, // 86: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	50, // 87: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	52, // 88: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	54, // 89: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	56, // 90: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	61, // 91: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	64, // 92: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	76, // [76:93] is the sub-list for method output_type
-	59, // [59:76] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	35, // 43: kvtier.v1.CommitRequest.next:type_name -> kvtier.v1.ReserveRequest
+	36, // 44: kvtier.v1.CommitResponse.next:type_name -> kvtier.v1.ReserveResponse
+	68, // 45: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	67, // 46: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	70, // 47: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	67, // 48: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	46, // 49: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	3,  // 50: kvtier.v1.RetainRequest.mode:type_name -> kvtier.v1.RetainMode
+	68, // 51: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	67, // 52: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	1,  // 53: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	57, // 54: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	58, // 55: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	28, // 56: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	60, // 57: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	58, // 58: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	46, // 59: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	63, // 60: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	5,  // 61: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	18, // 62: kvtier.v1.PagesService.Ping:input_type -> kvtier.v1.PingRequest
+	20, // 63: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	22, // 64: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	29, // 65: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	35, // 66: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	37, // 67: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	39, // 68: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	41, // 69: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	44, // 70: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	47, // 71: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	49, // 72: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	51, // 73: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	53, // 74: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	55, // 75: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	59, // 76: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	62, // 77: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	11, // 78: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	19, // 79: kvtier.v1.PagesService.Ping:output_type -> kvtier.v1.PingResponse
+	21, // 80: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	23, // 81: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	30, // 82: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	36, // 83: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	38, // 84: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	40, // 85: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	42, // 86: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	45, // 87: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	48, // 88: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	50, // 89: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	52, // 90: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	54, // 91: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	56, // 92: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	61, // 93: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	64, // 94: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	78, // [78:95] is the sub-list for method output_type
+	61, // [61:78] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }

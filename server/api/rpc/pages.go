@@ -277,7 +277,7 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	return out, nil
 }
 
-// Commit completes a write by publishing the pages of a reservation.
+// Commit completes a write by publishing the pages of a reservation. It may also start the next write.
 func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*kvtierv1.CommitResponse, error) {
 	att := callFrom(ctx).attachment
 	var req attach.CommitRequest
@@ -301,7 +301,12 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.CommitResponse{Outcomes: outcomes}, nil
+
+	resp := &kvtierv1.CommitResponse{Outcomes: outcomes}
+	if next := m.GetNext(); next != nil {
+		resp.Next, _ = p.Reserve(ctx, next) // a failure must not hide the commit's outcomes
+	}
+	return resp, nil
 }
 
 // Abort discards the uncommitted blocks of a reservation.

@@ -116,6 +116,13 @@ func (g *guard) scopeToTenant(c *call, m any) error {
 	case *kvtierv1.WritePagesRequest:
 		// Only the header of a write names a namespace. For a chunk, it is nil and has no IDs.
 		m = r.GetHeader()
+	case *kvtierv1.CommitRequest:
+		// The nested request is checked first, so that the call runs on the commit's attachment.
+		if next := r.GetNext(); next != nil {
+			if err := g.scopeToTenant(c, next); err != nil {
+				return err
+			}
+		}
 	case *kvtierv1.LocateRequest:
 		if c.caller.Admin {
 			// An administrator may locate the blocks of any tenant.

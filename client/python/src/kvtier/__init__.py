@@ -40,7 +40,7 @@ from kvtier.errors import (
 )
 from kvtier.lease import Lease
 from kvtier.prefetch import Ticket
-from kvtier.reservation import Reservation
+from kvtier.reservation import PendingCommit, Reservation
 from kvtier.session import (
     MigrationProgress,
     Session,
@@ -97,6 +97,7 @@ __all__ = [
     "NotFoundError",
     "OverQuotaError",
     "Part",
+    "PendingCommit",
     "Pool",
     "Prefix",
     "Reason",

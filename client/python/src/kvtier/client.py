@@ -38,7 +38,7 @@ from kvtier.errors import (
 )
 from kvtier.lease import Lease, LeaseState
 from kvtier.prefetch import Ticket
-from kvtier.reservation import Reservation, Writer, check_lengths, reservation_from_response
+from kvtier.reservation import PendingCommit, Reservation, Writer, check_lengths, reservation_from_response
 from kvtier.types import (
     BLOCK_HASH_BYTES,
     PROTOCOL_VERSION,
@@ -785,6 +785,7 @@ class Client:
         call_timeout: float | None = None,
         began_after: int | None = None,
         handover: bool = False,
+        after: PendingCommit | None = None,
     ) -> Reservation:
         """Reserve staging memory for as many leading blocks as fit.
 
@@ -803,6 +804,8 @@ class Client:
                 been purged since, the blocks are not stored and get PURGED. Defaults to now.
             handover: Another engine is about to read the blocks. They are evicted after the tenant's
                 others for a minute.
+            after: Rows that a local client commits first, in the same call. Their staging memory is then
+                free for these blocks. The rules and errors of `Reservation.commit` apply.
 
         Returns:
             The reservation. Its `outcomes` explain the blocks that were not granted.
@@ -811,8 +814,10 @@ class Client:
             InvalidError: An argument is invalid.
             UnknownNamespaceError: ns is not registered on the node.
         """
-        conn = self._connection()
+        conn = after.reservation.conn if after else self._connection()
         if conn.streamed:
+            if after:
+                raise InvalidError("reserve: only a local client can commit in the same call")
             parts = parts or ns.layout.parts_of_ranks(self.ranks)
             return _stream.reserve(
                 self.write_budget,
@@ -847,7 +852,9 @@ class Client:
         with conn.lock:
             conn.reserves_in_flight += 1
         try:
-            response: pb.ReserveResponse = conn.unary(conn.pages.Reserve, request, "reserve", rpc_timeout)
+            response = after.send(request, rpc_timeout) if after else None
+            if response is None:
+                response = conn.unary(conn.pages.Reserve, request, "reserve", rpc_timeout)
             return reservation_from_response(conn, ns, count_blocks(hashes), response)
         except BaseException:
             # The client chose the ID, so it can abort even if the response never arrived.

@@ -7,6 +7,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import numpy as np
@@ -187,9 +188,14 @@ class Reservation:
         """
         self.conn.check_not_forked("the reservation")
         retention_proto = retention.to_proto() if retention is not None else None
+        return self._commit(rows, lambda sink, selected: sink.commit(selected, durable, retention_proto, timeout))
+
+    def _commit(
+        self, rows: Sequence[int] | None, send: Callable[[Sink, list[int]], Sequence[int]]
+    ) -> list[WriteOutcome]:
         sink, selected_rows = self._begin_commit(rows)
         try:
-            outcomes = sink.commit(selected_rows, durable, retention_proto, timeout)
+            outcomes = send(sink, selected_rows)
             if len(outcomes) != len(selected_rows):
                 raise InvalidError(f"commit: {len(outcomes)} outcomes for {len(selected_rows)} rows")
         except BaseException as e:
@@ -287,6 +293,34 @@ class Reservation:
         return f"Reservation({self.rows} rows, {len(self._open_rows)} open)"
 
 
+@dataclass
+class PendingCommit:
+    """Filled rows of a local reservation, for `Client.reserve` to commit in its own call to the node.
+
+    Attributes:
+        outcomes: One per row once the commit has succeeded, even if the new reservation then fails.
+    """
+
+    reservation: Reservation
+    rows: Sequence[int]
+    retention: Retention | None = None
+    outcomes: list[WriteOutcome] = field(default_factory=list, init=False)
+
+    def send(self, reserve: pb.ReserveRequest | None = None, timeout: float | None = None) -> pb.ReserveResponse | None:
+        """Commit the rows, and return the response to reserve if that succeeded too. For internal use."""
+        staging = self.reservation._staging()
+        retention = self.retention.to_proto() if self.retention is not None else None
+        response = pb.CommitResponse()
+
+        def call(_: Sink, rows: list[int]) -> bytes:
+            nonlocal response
+            response = staging.send_commit(rows, pb.CommitRequest(retention=retention, next=reserve), timeout)
+            return response.outcomes
+
+        self.outcomes = self.reservation._commit(self.rows, call)
+        return response.next if response.HasField("next") else None
+
+
 class _StagingView:
     """The base object of a page's array. It keeps the staging memory reserved."""
 
@@ -328,17 +362,17 @@ class _SharedMemorySink:
     def commit(
         self, rows: Sequence[int], durable: bool, retention: pb.Retention | None, timeout: float | None
     ) -> Sequence[int]:
-        request = pb.CommitRequest(
-            attachment=self.conn.attachment,
-            reservation=self._token,
-            durable=durable,
-            retention=retention,
-            rows=struct.pack(f"<{len(rows)}I", *rows),
-        )
+        return self.send_commit(rows, pb.CommitRequest(durable=durable, retention=retention), timeout).outcomes
+
+    def send_commit(self, rows: Sequence[int], request: pb.CommitRequest, timeout: float | None) -> pb.CommitResponse:
+        """Address a request to rows of this reservation, and send it."""
+        request.attachment = self.conn.attachment
+        request.reservation = self._token
+        request.rows = struct.pack(f"<{len(rows)}I", *rows)
         response: pb.CommitResponse = self.conn.unary(
             self.conn.pages.Commit, request, "commit", timeout or self.conn.timeouts.call
         )
-        return response.outcomes
+        return response
 
     def abort(self, timeout: float) -> None:
         """Abort on the node. With a timeout of 0, or if the call fails, send a one-way abort."""

@@ -1,14 +1,17 @@
 """Stores a worker's blocks in the background, in batches that fit the client's staging memory.
 
-One thread copies a batch into staging while the node commits the previous one.
+One thread copies a batch into staging while the node commits the previous one. Each commit also
+reserves the next batch, of the same job or another, so n batches in a row take n + 1 calls.
 """
 
 from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future, wait
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -20,7 +23,7 @@ from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import ExpiredError, NoSpaceError
-from kvtier.reservation import Reservation
+from kvtier.reservation import PendingCommit, Reservation
 from kvtier.types import WriteOutcome
 
 # The engine cannot reuse a job's blocks until it is reported, so these limit how long a slow node
@@ -33,6 +36,16 @@ _STORED = [outcome for outcome in WriteOutcome if outcome.stored]
 _HANDLED = [*_STORED, WriteOutcome.GRANTED, WriteOutcome.IN_FLIGHT, WriteOutcome.REPEATED, WriteOutcome.PURGED]
 
 
+@dataclass
+class _Run:
+    """Rows of a job that are yet to be reserved, and in which the same shards have pages to save."""
+
+    shards: list[Shard]
+    row: int
+    end: int
+    found_existing: bool = False  # the last call granted nothing, so the next rows probably need no staging
+
+
 class _Save:
     """One job on one worker. A row is an index into the job's hashes."""
 
@@ -42,11 +55,25 @@ class _Save:
         self.deadline = time.monotonic() + _MAX_LAG
         self.written_bytes = 0
         self.began_after = job.began_after
-
-        # Each row is cleared by one thread: the copying one if the node has it, else the committing one.
+        self.runs: deque[_Run] = deque()
         self.unsaved: npt.NDArray[np.bool_] = np.zeros(len(job.hashes), np.bool_)
         for shard_ids in ids.values():
             self.unsaved |= shard_ids != 0
+
+    def skip_rest(self, cause: Exception) -> None:
+        """Leave the rows that have not been reserved unsaved."""
+        log_failure("save", cause)
+        self.runs.clear()
+
+
+@dataclass
+class _Batch:
+    """Reserved rows that are copied and committed together."""
+
+    save: _Save
+    rows: Int64Array  # of the job
+    commit: PendingCommit
+    copied: Future[int]  # the bytes written
 
 
 class Saver:
@@ -69,34 +96,39 @@ class Saver:
         self._shards = shards
         self._copier = copier
         self._report = report
-        self._thread = start_pool(1, "kvtier-save")
-        self._committer = start_pool(1, "kvtier-commit")
+        self._waiting_thread = start_pool(1, "kvtier-computed")
+        self._calling_thread = start_pool(1, "kvtier-commit")
+        self._copying_thread = start_pool(1, "kvtier-save")
+        self._computed: deque[_Save] = deque()  # from the waiting thread to the calling thread
 
-        # Owned by the copying thread.
-        self._last_commit: Future[None] = self._committer.submit(lambda: None)
+        # Owned by the calling thread.
+        self._reserved: deque[_Save] = deque()  # these wait only for commits, their own or earlier ones
+        self._batches: deque[_Batch] = deque()  # at most two
         self._staging_bytes = 0  # as of the last reservation
 
-    def submit(self, job: SaveJob, computed: Any) -> None:
-        """Queue a job without blocking. It starts after `computed`, a device event."""
+    def submit(self, jobs: Sequence[SaveJob], computed: Any) -> None:
+        """Queue jobs without blocking. They start after `computed`, a device event."""
+        self._waiting_thread.submit(self._run, [_Save(job, self._own_ids(job)) for job in jobs], computed)
+
+    def _own_ids(self, job: SaveJob) -> dict[Shard, Int64Array]:
         # A shard that is replicated across ranks is saved by one of them, chosen round-robin by job ID.
-        ids = {
+        return {
             shard: np.array(job.blocks[shard.group], np.int64)
             for shard in self._shards
             if shard.group in job.blocks and shard.ranks[job.id % len(shard.ranks)] == self._rank
         }
-        self._thread.submit(self._run, _Save(job, ids), computed)
 
-    def _run(self, save: _Save, computed: Any) -> None:
+    def _run(self, saves: list[_Save], computed: Any) -> None:
         try:
             computed.synchronize()
-            for shards, row, end in self._runs(save):
-                self._save_run(save, shards, row, end)
+            for save in saves:
+                save.runs.extend(self._runs(save))
         except Exception as e:  # this only causes a retry or a later miss
             log_failure("save", e)
-        self._committer.submit(self._finish, save)
+        self._computed.extend(saves)
+        self._calling_thread.submit(self._drain)
 
-    def _runs(self, save: _Save) -> Iterator[tuple[list[Shard], int, int]]:
-        """Yield the shards, first row and end of each run of rows in which the same shards have pages to save."""
+    def _runs(self, save: _Save) -> Iterator[_Run]:
         if not save.unsaved.any():
             return
 
@@ -113,89 +145,120 @@ class Saver:
         changes = np.flatnonzero(np.diff(wanted, axis=1).any(axis=0)) + 1
         for row, end in itertools.pairwise([0, *changes.tolist(), len(rows)]):
             if shards := [shard for shard, flags in zip(save.ids, wanted, strict=True) if flags[row]]:
-                yield shards, row, end
+                yield _Run(shards, row, end)
 
-    def _save_run(self, save: _Save, shards: list[Shard], row: int, end: int) -> None:
-        """Reserve and copy the rows in batches, and queue their commits.
+    def _drain(self) -> None:
+        """Store and report the computed jobs, including those that arrive meanwhile."""
+        while True:
+            save = self._next_to_reserve()
+            while self._reserved and not any(batch.save is self._reserved[0] for batch in self._batches):
+                self._finish(self._reserved.popleft())
+
+            if self._batches:
+                self._commit(self._batches.popleft())
+            elif save is None:
+                return
+            else:
+                try:
+                    self._reserve(save)
+                except Exception as e:
+                    save.skip_rest(e)
+
+    def _next_to_reserve(self) -> _Save | None:
+        while self._computed:
+            save = self._computed[0]
+            if save.runs and time.monotonic() > save.deadline:
+                save.skip_rest(ExpiredError(f"the node is more than {_MAX_LAG:g} s behind the engine"))
+            if save.runs:
+                return save
+            self._reserved.append(self._computed.popleft())
+        return None
+
+    def _commit(self, batch: _Batch) -> None:
+        """Wait for a batch's copy and commit it. The same call reserves the next rows, if there are any."""
+        commit, following = batch.commit, None
+        try:
+            batch.copied.result()
+            if following := self._next_to_reserve():
+                self._reserve(following, commit)
+            else:
+                commit.send()
+        except Exception as e:
+            failed = following if following and commit.outcomes else batch.save
+            failed.skip_rest(e)
+
+        if commit.outcomes:
+            outcomes = np.frombuffer(bytes(commit.outcomes), np.uint8)
+            batch.save.unsaved[batch.rows[np.isin(outcomes, _STORED)]] = False
+            batch.save.written_bytes += batch.copied.result()
+
+        # Free the rows that have failed, but not while another batch is being copied into the reservation.
+        if not any(other.commit.reservation is commit.reservation for other in self._batches):
+            commit.reservation.abort()
+
+    def _batch_rows(self, run: _Run) -> int:
+        """Return how many rows fit half of the staging memory."""
+        return self._staging_bytes // sum(self._shards[shard].slot_bytes for shard in run.shards) // 2
+
+    def _reserve(self, save: _Save, after: PendingCommit | None = None) -> None:
+        """Reserve the job's next rows and start copying them.
 
         Raises:
-            KvtierError: The node refused a block or is too slow.
+            KvtierError: The commit failed, or the node refused the first row.
         """
-        row_bytes = sum(self._shards[shard].slot_bytes for shard in shards)
-        found_existing = False
-        while row < end:
-            if time.monotonic() > save.deadline:
-                raise ExpiredError(f"the node is more than {_MAX_LAG:g} s behind the engine")
-
-            # Take half of the staging memory, because a commit may hold the other half. Take all of
-            # it if that saves a call, or if the blocks probably need none.
-            fitting = self._staging_bytes // row_bytes
-            count = min(end - row, fitting // 2)
-            if found_existing or count == 0 or count < end - row <= fitting:
-                count = min(end - row, _MAX_RESERVE_BLOCKS)
-                wait([self._last_commit])
-
-            alone = self._last_commit.done()
-            handled, granted = self._save_batch(save, shards, slice(row, row + count), alone)
-            row += handled
-            found_existing = not granted
-
-    def _save_batch(self, save: _Save, shards: list[Shard], batch: slice, alone: bool) -> tuple[int, int]:
-        """Return how many leading rows of the batch need no further call, and how many of them were granted.
-
-        alone is whether no commit holds staging memory.
-        """
-        job = save.job
+        job, run = save.job, save.runs[0]
+        count = self._batch_rows(run) * (2 - len(self._batches))
+        if run.found_existing or not count:
+            count = _MAX_RESERVE_BLOCKS
         reservation = self._link.client.reserve(
             self._link.namespace(),
-            job.hashes[batch],
-            first_block=job.first + batch.start,
-            parent=job.hashes[batch.start - 1] if batch.start else job.parent,
-            parts=sum(1 << self._link.part(shard.name) for shard in shards),
+            job.hashes[run.row : min(run.row + count, run.end)],
+            first_block=job.first + run.row,
+            parent=job.hashes[run.row - 1] if run.row else job.parent,
+            parts=sum(1 << self._link.part(shard.name) for shard in run.shards),
             timeout=_RESERVE_TIMEOUT,
             began_after=save.began_after,
             handover=job.handover,
+            after=after,
         )
         save.began_after = reservation.began_after
         outcomes = np.frombuffer(bytes(reservation.outcomes), np.uint8)
-        save.unsaved[batch.start + np.flatnonzero(np.isin(outcomes, _STORED))] = False
+        save.unsaved[run.row + np.flatnonzero(np.isin(outcomes, _STORED))] = False
         if reservation.rows:
-            self._copy_and_commit(save, shards, reservation, batch.start + np.array(reservation.blocks))
+            self._start_copies(save, run, reservation)
 
         # Another writer's blocks stay unsaved, and a later job checks them again.
         refused = np.flatnonzero(~np.isin(outcomes, _HANDLED))
         handled = int(refused[0]) if len(refused) else len(outcomes)
-        if not handled and (alone or outcomes[0] != WriteOutcome.STAGING_FULL):
+        awaits_staging = after is not None and outcomes[0] == WriteOutcome.STAGING_FULL
+        if not handled and not awaits_staging:
             raise NoSpaceError(f"the node refused a block with {reservation.outcomes[0].name}: see `kvtier tiers`")
-        return handled, reservation.rows
 
-    def _copy_and_commit(self, save: _Save, shards: list[Shard], reservation: Reservation, rows: Int64Array) -> None:
+        run.found_existing = not reservation.rows
+        run.row += handled
+        if run.row == run.end:
+            save.runs.popleft()
+
+    def _start_copies(self, save: _Save, run: _Run, reservation: Reservation) -> None:
+        """Queue the granted rows, as two batches if that lets a copy overlap a commit."""
+        self._staging_bytes = reservation.memory.nbytes
+        is_split = not self._batches and reservation.rows > max(self._batch_rows(run), 1)
+        job_rows = run.row + np.array(reservation.blocks)
+        addresses = {shard: reservation.addresses(self._link.part(shard.name)) for shard in run.shards}
+        for rows in np.array_split(np.arange(reservation.rows), 2 if is_split else 1):
+            pages = {shard: (save.ids[shard][job_rows[rows]], addresses[shard][rows]) for shard in run.shards}
+            commit = PendingCommit(reservation, rows.tolist(), save.job.retention)
+            self._batches.append(_Batch(save, job_rows[rows], commit, self._copying_thread.submit(self._copy, pages)))
+
+    def _copy(self, pages: Mapping[Shard, tuple[Int64Array, Int64Array]]) -> int:
+        """Copy each shard's block IDs to their addresses, and return the bytes written."""
         written_bytes = 0
-        try:
-            self._staging_bytes = reservation.memory.nbytes
-            for shard in shards:
-                # The node grants no slot for a page that it has.
-                addresses = reservation.addresses(self._link.part(shard.name))
-                granted = np.flatnonzero(addresses)
-                if len(granted):
-                    ids = save.ids[shard][rows[granted]]
-                    self._copier.save(self._shards[shard], ids, addresses[granted])
-                    written_bytes += len(granted) * shard.page_bytes
-        except BaseException:
-            reservation.abort()
-            raise
-
-        wait([self._last_commit])
-        self._last_commit = self._committer.submit(self._commit, save, reservation, rows, written_bytes)
-
-    def _commit(self, save: _Save, reservation: Reservation, rows: Int64Array, written_bytes: int) -> None:
-        try:
-            with reservation:
-                outcomes = np.frombuffer(bytes(reservation.commit(retention=save.job.retention)), np.uint8)
-            save.unsaved[rows[np.isin(outcomes, _STORED)]] = False
-            save.written_bytes += written_bytes
-        except Exception as e:
-            log_failure("save", e)
+        for shard, (ids, addresses) in pages.items():
+            granted = np.flatnonzero(addresses)  # the node grants no slot for a page that it has
+            if len(granted):
+                self._copier.save(self._shards[shard], ids[granted], addresses[granted])
+                written_bytes += len(granted) * shard.page_bytes
+        return written_bytes
 
     def _finish(self, save: _Save) -> None:
         """Report a mask of the blocks that were not stored."""
@@ -204,10 +267,11 @@ class Saver:
 
     def wait_for_jobs(self) -> None:
         """Wait for the jobs submitted so far."""
-        self._thread.submit(lambda: None).result()
-        self._committer.submit(lambda: None).result()
+        self._waiting_thread.submit(lambda: None).result()
+        self._calling_thread.submit(lambda: None).result()
 
     def close(self) -> None:
-        self._thread.shutdown()
-        self._committer.shutdown()
+        self._waiting_thread.shutdown()
+        self._calling_thread.shutdown()
+        self._copying_thread.shutdown()
         self._copier.close()

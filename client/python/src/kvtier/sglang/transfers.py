@@ -127,7 +127,7 @@ class Transfers:
         def start(hashes: list[bytes], ids: BlockIDs, result: Future[bool]) -> None:
             self._saves[job_id] = result
             job = SaveJob(job_id, pages.first, hashes, ids, retention, began_after, pages.parent)
-            self._saver.submit(job, pages.ready)
+            self._saver.submit([job], pages.ready)
 
         return self._start("save", pages, start)
 

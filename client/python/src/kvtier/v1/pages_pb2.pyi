@@ -491,26 +491,30 @@ class ReserveResponse(_message.Message):
     def __init__(self, reservation: _Optional[bytes] = ..., outcomes: _Optional[bytes] = ..., slots: _Optional[bytes] = ..., in_flight_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[_Iterable[int]] = ..., began_after: _Optional[int] = ...) -> None: ...
 
 class CommitRequest(_message.Message):
-    __slots__ = ("attachment", "reservation", "rows", "durable", "retention", "abort_fence")
+    __slots__ = ("attachment", "reservation", "rows", "durable", "retention", "abort_fence", "next")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     RESERVATION_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     ABORT_FENCE_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     reservation: bytes
     rows: bytes
     durable: bool
     retention: Retention
     abort_fence: Fence
-    def __init__(self, attachment: _Optional[bytes] = ..., reservation: _Optional[bytes] = ..., rows: _Optional[bytes] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., abort_fence: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
+    next: ReserveRequest
+    def __init__(self, attachment: _Optional[bytes] = ..., reservation: _Optional[bytes] = ..., rows: _Optional[bytes] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., abort_fence: _Optional[_Union[Fence, _Mapping]] = ..., next: _Optional[_Union[ReserveRequest, _Mapping]] = ...) -> None: ...
 
 class CommitResponse(_message.Message):
-    __slots__ = ("outcomes",)
+    __slots__ = ("outcomes", "next")
     OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
     outcomes: bytes
-    def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
+    next: ReserveResponse
+    def __init__(self, outcomes: _Optional[bytes] = ..., next: _Optional[_Union[ReserveResponse, _Mapping]] = ...) -> None: ...
 
 class AbortRequest(_message.Message):
     __slots__ = ("attachment", "reservation")

@@ -4,7 +4,7 @@ A save holds a reference to its blocks in vLLM's block pool. Workers can therefo
 node's pace through a small staging area, and the model thread never waits for them.
 
 Generated blocks are collected in a backlog and sent as one job, because every job costs each worker
-two calls to the node. The backlog takes its reference when a block completes: vLLM reuses the blocks
+a call to the node. The backlog takes its reference when a block completes: vLLM reuses the blocks
 of a preempted request, of a sliding window and of recurrent states without notice.
 
 Block indexes refer to request.block_hashes. Sets of blocks are bit masks. A session is the node's

@@ -233,9 +233,7 @@ class Worker:
             return
 
         if plan.saves:
-            computed = blocks.record_event(self._device)
-            for job in plan.saves:
-                self.saver.submit(job, computed)
+            self.saver.submit(plan.saves, blocks.record_event(self._device))
 
         for audit in plan.audits:
             if late:  # an audit holds no reference, so vLLM may have reused its block
