@@ -192,6 +192,13 @@ func TestCopiesAfterAFailure(t *testing.T) {
 					t.Errorf("pending I/O = %v, want %v; error: %v", done != nil, tc.wantPendingIO, batch.errs[0])
 				}
 
+				synctest.Wait()
+				select {
+				case <-done:
+					t.Error("the buffer was released while its copy is stalled")
+				default:
+				}
+
 				// The caller reuses its buffer. A late copy may land only if it was reported as
 				// pending.
 				clear(memory)

@@ -1,4 +1,7 @@
-"""Counts what the linker costs, with SGLang's pools on a recording CUDA runtime that executes nothing."""
+"""Counts what the linker costs, with SGLang's pools on a recording CUDA runtime that executes nothing.
+
+Its waits for the device are checked on a lazy one.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ with mock.patch.object(torch.cuda, "is_available", return_value=False):  # or SG
     import sglang_ranks
 
 import contextlib
+import functools
 import subprocess
 import sys
 import threading
@@ -23,7 +27,9 @@ import prometheus_client
 import pytest
 from conftest import BINARY, Node, Nodes, eventually
 from engine_sglang_linker import engines, model, prompt  # noqa: F401
-from sglang_ranks import PAGE, Engine
+from lazy_device import LazyDevice, lazy_device  # noqa: F401
+from sglang.srt.mem_cache.unified_cache import unified_cache_linker
+from sglang_ranks import PAGE, Engine, Rank
 
 from kvtier._integration.blocks import DeviceCopier
 
@@ -81,6 +87,26 @@ def test_copy_budgets(engines: Any, node: Node, monkeypatch: Any, failures: Any,
     assert engine.restore(tokens, verify=False) == pages * PAGE
     assert_within_budget("bytes to device", pages * blocks.page_bytes)
     assert not failures()
+
+
+def test_transfers_wait_for_the_device(lazy_device: LazyDevice, engines: Any, node: Node, monkeypatch: Any) -> None:  # noqa: F811
+    """As with overlap scheduling, slot indices come from the scheduler's stream, and the model has its own."""
+    forward = lazy_device.model
+    create = functools.partial(sglang_ranks.create_unified_cache_linker, forward_stream=forward)
+    monkeypatch.setattr(sglang_ranks, "create_unified_cache_linker", create)
+    monkeypatch.setattr(unified_cache_linker, "device_module", lazy_device)
+    monkeypatch.setattr(Rank, "forward", forward.deferring(Rank.forward))
+    pool, tokens = sglang_ranks.attention_pool(), prompt(5)
+    engine = engines(node, pool=pool)
+    engine.compute(tokens)
+    engine.flush()
+
+    for buffer in (*pool.k_buffer, *pool.v_buffer):  # a queued pass still writes to the freed slots
+        forward.launch(buffer.zero_)
+    assert engine.restore(tokens) == 5 * PAGE
+    forward.synchronize()
+    (rank,) = engine.ranks
+    assert rank.cached_tokens(rank.request(tokens)) == 5 * PAGE
 
 
 def test_cpu_copies_are_explained(engines: Any, nodes: Nodes, caplog: Any) -> None:  # noqa: F811

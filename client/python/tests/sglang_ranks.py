@@ -167,6 +167,10 @@ class Rank:
         sampling = SamplingParams(custom_params=fields.pop("custom_params", None))
         return Req(name, "", array("q", tokens), sampling, session_id=session, cache_salt=salt, **fields)
 
+    def forward(self, tokens: list[int], slots: torch.Tensor, state: Any) -> None:
+        for raw, rows, want in self._contents(tokens, slots, state):
+            raw[rows] = want
+
     def insert(self, req: Req, fill: bool = True) -> None:
         """Compute a request's full pages and insert them into the tree, which offloads the new ones."""
         key = RadixKey.from_req(req, req.origin_input_ids, is_bigram=self._params.is_eagle).page_aligned(PAGE)
@@ -176,8 +180,8 @@ class Rank:
         else:
             slots = self._allocator.alloc(len(key))
         state = self._allocator.state_slots.alloc(1) if self._allocator.state is not None else None
-        for raw, rows, want in self._contents(list(req.origin_input_ids), slots, state) if fill else ():
-            raw[rows] = want
+        if fill:
+            self.forward(list(req.origin_input_ids), slots, state)
         self.cache.insert(InsertParams(key=key, value=slots, mamba_value=state, session_id=req.session_id))
 
     def cached_tokens(self, req: Req, verify: bool = True) -> int:
