@@ -148,11 +148,12 @@ def run_part(part, args):
 
 
 def kill_group(leader, timeout):
-    """Kill a process group, and give the kernel time to free its memory."""
-    deadline = time.monotonic() + timeout
+    """End a process group, and give the kernel time to free its memory."""
+    start = time.monotonic()
     with contextlib.suppress(ProcessLookupError):
-        while time.monotonic() < deadline:
-            os.killpg(leader.pid, signal.SIGKILL)
+        while (waited := time.monotonic() - start) < timeout:
+            # Python's resource tracker survives SIGTERM, and removes the others' shared memory.
+            os.killpg(leader.pid, signal.SIGTERM if waited < 5 else signal.SIGKILL)
             leader.poll()
             time.sleep(0.1)
 
