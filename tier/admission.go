@@ -65,15 +65,26 @@ func (f *fetch) admitLocked(ctx context.Context) (done func()) {
 		return func() {}
 	}
 
-	queue := &ram.shares[f.ns.tenant.num].loads
+	share := ram.shares[f.ns.tenant.num]
+	queue := &share.loads
 	giveUp := newCutoff(ctx, time.Now(), 0).safeDeadline
 	mayWait := func() bool { return time.Now().Before(giveUp) && ctx.Err() == nil && !h.lifecycle.closed }
 	queue.waiting = append(queue.waiting, f)
 
 	bytes, pinned := f.bytesToLoadLocked()
 	for bytes > 0 && mayWait() && (queue.waiting[0] != f || !f.hasRoomLocked(bytes, pinned)) {
+		pinnedBefore := share.pinned
 		f.releaseLocked()
-		for first := true; mayWait() && (first || queue.waiting[0] != f); first = false {
+		released := min(max(0, pinnedBefore-share.pinned), pinned) // others hold the rest too
+
+		// Wake-ups are frequent, so judge them by the totals of the last pass. Those are out of date once
+		// another load has begun or ended, since it may share blocks with this one.
+		admitted, nextPass := queue.admittedBytes, time.Now().Add(f.passInterval())
+		isPassDue := func() bool {
+			isOutdated := queue.admittedBytes != admitted || !time.Now().Before(nextPass)
+			return queue.waiting[0] == f && (isOutdated || f.hasRoomLocked(bytes+released, pinned-released))
+		}
+		for first := true; mayWait() && (first || !isPassDue()); first = false {
 			h.mu.wait(ctx, h.catalog.loadEnded.next(), min(time.Until(giveUp), admissionPollInterval))
 		}
 

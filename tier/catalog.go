@@ -440,6 +440,12 @@ func (c *catalog) markClean(b *block) {
 // recovered time may be this much too old.
 const metaRefreshSeconds = 600
 
+// refreshesMeta reports whether the hit updates the last use on disk. The first hit does, and then one per
+// metaRefreshSeconds.
+func (h hit) refreshesMeta() bool {
+	return h.block.hits == 0 || h.block.lastUsed/metaRefreshSeconds != h.now/metaRefreshSeconds
+}
+
 // recordHit reports a hit to the eviction policies. The hit also counts in the levels below the one
 // that served it, where the block would otherwise look cold.
 func (c *catalog) recordHit(h hit) {
@@ -481,8 +487,7 @@ func (c *catalog) recordHit(h hit) {
 	c.ram.recordHit(h)
 	c.disk.recordHit(h)
 
-	// Update the last use on disk at the first hit, and then once per metaRefreshSeconds.
-	staleOnDisk := b.hits == 0 || b.lastUsed/metaRefreshSeconds != h.now/metaRefreshSeconds
+	staleOnDisk := h.refreshesMeta()
 	b.lastUsed, b.usedAt = h.now, h.at
 	b.hits = min(b.hits, math.MaxUint8-1) + 1
 	if len(c.disks) == 0 {

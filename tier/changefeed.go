@@ -2,6 +2,7 @@ package tier
 
 import (
 	"context"
+	"slices"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -89,6 +90,7 @@ func (h *Hierarchy) Changes(ctx context.Context, out []BlockState) (_ []BlockSta
 
 	// Read the current state in batches to keep lock holds short. A block that changes in the
 	// meantime is reported again by the next call.
+	out = slices.Grow(out, len(items))
 	for remaining := items; len(remaining) > 0; {
 		n := min(len(remaining), changeBatchSize)
 		h.mu.Lock()
@@ -110,7 +112,7 @@ func (h *Hierarchy) Changes(ctx context.Context, out []BlockState) (_ []BlockSta
 }
 
 // changeBatchSize is the number of changes resolved per lock hold, which takes well under 1 ms.
-const changeBatchSize = 1024
+const changeBatchSize = 256
 
 // currentState returns the current state of a changed block.
 func (c *catalog) currentState(changed *changedBlock) BlockState {
@@ -125,7 +127,7 @@ func (c *catalog) currentState(changed *changedBlock) BlockState {
 // out the pages on excluded disks.
 func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 	c := h.catalog
-	var batch []BlockState
+	batch := make([]BlockState, 0, walkBlocks)
 	for from := blockID(1); from != 0; {
 		batch = batch[:0]
 		h.mu.Lock()

@@ -240,3 +240,10 @@ func (h *Hierarchy) Hits(ns paging.NamespaceID, hash paging.BlockHash) (hits int
 	_ = h.forEachBlock(ns, []paging.BlockHash{hash}, func(_ int, b *block) { hits = int(b.hits) })
 	return hits
 }
+
+// LockCost returns the estimated cost of all work under the lock so far.
+func (h *Hierarchy) LockCost() int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.mu.totalCost
+}

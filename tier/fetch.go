@@ -671,7 +671,7 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 			remote: f.rows[i].from == paging.TierRemote,
 
 			otherRank: !countsTokens(&f.req, f.ns),
-		})
+		}, f.ns.numParts)
 	}
 	pinned.ids[i] = b.id
 }

@@ -347,11 +347,11 @@ func (idx *index) memoryBytes() int64 {
 	return bytes
 }
 
-// walk visits the blocks among the next maxHoldCost ids, starting at id from. visit may remove its
+// walk visits the blocks among the next walkBlocks ids, starting at id from. visit may remove its
 // block and release the lock. walk returns the id to resume from, or 0 at the end.
 func (idx *index) walk(from blockID, visit func(b *block)) blockID {
 	id := from
-	for ; id <= idx.blocks.last && id < from+maxHoldCost; id++ {
+	for ; id <= idx.blocks.last && id < from+walkBlocks; id++ {
 		if b := idx.at(id); b.id != 0 {
 			visit(b)
 		}

@@ -380,6 +380,11 @@ type rateMeter struct {
 	estimate speed.Rate
 	busy     time.Duration // of the samples
 	samples  int
+	testedAt time.Time // the latest sample, or the start of a confirmation
+
+	// bytesToConfirm is positive after a transfer that was much faster than the estimate. The resource
+	// has recovered if this many more bytes are as fast.
+	bytesToConfirm int64
 }
 
 const (
@@ -399,8 +404,7 @@ const (
 func (m *rateMeter) record(start, end time.Time, bytes int64, hasBacklog bool) {
 	// Discard the old measurement if it is stale, or if the resource has recovered.
 	elapsed := end.Sub(start)
-	recovered := m.rate(end) > 0 && m.estimate.IsOutdatedBy(elapsed, float64(bytes))
-	if recovered || m.estimate.Age(end) > rateLifetime {
+	if m.hasRecovered(end, elapsed, bytes) || end.Sub(m.testedAt) > rateLifetime {
 		*m = rateMeter{}
 	}
 
@@ -409,14 +413,32 @@ func (m *rateMeter) record(start, end time.Time, bytes int64, hasBacklog bool) {
 	if isSaturated := hasBacklog || (bytes >= slowReadBytes && elapsed >= slowReadTime); isSaturated {
 		m.busy += m.estimate.Record(start, end, float64(bytes))
 		m.samples++
+		m.testedAt = end
 	} else if m.rate(end) == 0 {
 		*m = rateMeter{}
 	}
 }
 
+// hasRecovered counts a transfer for or against the estimate, and reports whether that is now disproved.
+// One fast transfer proves nothing: a throttled disk allows a burst after each pause, and a slow one
+// may have a cache.
+func (m *rateMeter) hasRecovered(now time.Time, took time.Duration, bytes int64) bool {
+	switch rate := m.rate(now); {
+	case rate == 0 || !m.estimate.IsOutdatedBy(took, float64(bytes)):
+		m.bytesToConfirm = 0
+	case m.bytesToConfirm == 0:
+		m.bytesToConfirm = max(2*bytes, int64(rate*minRateTime.Seconds()))
+		m.testedAt = now
+	default:
+		m.bytesToConfirm -= bytes
+		return m.bytesToConfirm <= 0
+	}
+	return false
+}
+
 // rate returns the throughput in bytes per second, or 0 if it is unknown.
 func (m *rateMeter) rate(now time.Time) float64 {
-	if m.busy < minRateTime || m.samples < minRateSamples || m.estimate.Age(now) > rateLifetime {
+	if m.busy < minRateTime || m.samples < minRateSamples || now.Sub(m.testedAt) > rateLifetime {
 		return 0
 	}
 	return m.estimate.BytesPerSecond()

@@ -3,6 +3,7 @@ package tier_test
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -123,15 +124,74 @@ func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 			t.Errorf("prefetch: got %d blocks, want 64", got)
 		}
 
-		// Make the disk fast. The first fetch still skips it but reads one page as a probe, so the
-		// next fetch sees the new speed.
+		// Make the disk fast. Two fetches still skip it, but one probes it and the other confirms the
+		// result, so the next fetch sees the new speed.
 		limitReads(disk, 1000*mib)
-		fetch(0, tier.FetchRequest{PrefillRate: 10000})
-		time.Sleep(time.Millisecond)
+		for range 2 {
+			fetch(0, tier.FetchRequest{PrefillRate: 10000})
+			time.Sleep(time.Millisecond)
+		}
 		if got, _ := fetch(0, tier.FetchRequest{PrefillRate: 10000}); got.UsableBlocks != 64 {
 			t.Errorf("after recovery: got %d blocks, want 64; misses %v", got.UsableBlocks, got.Misses)
 		}
 	})
+}
+
+// A throttled disk serves a burst at full speed after every pause. It must still be known as slow.
+func TestBurstDoesNotHideASlowDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const rounds = 10
+		cache, disk := openWithSlowDisk(t, rounds)
+		var burstPages atomic.Int32
+		limit := &throttle{bytesPerSecond: 2 * mib}
+		disk.SetLoad(func(ctx context.Context, p tier.Page) error {
+			if burstPages.Add(-1) >= 0 {
+				return nil
+			}
+			return limit.wait(ctx, p)
+		})
+
+		for round := range rounds {
+			time.Sleep(3 * time.Second)
+			burstPages.Store(2)
+			got, took := cache.timedFetch(time.Minute, tier.FetchRequest{Hashes: promptHashes(round, 64), PrefillRate: 10000})
+			if took > 0 {
+				t.Errorf("round %d waited %v for %d blocks", round, took, got.UsableBlocks)
+			}
+		}
+	})
+}
+
+// A load that waits, for the disk or for RAM, does as much work per second whatever its length.
+func TestWaitingCostsTheSameAtAnyLength(t *testing.T) {
+	work := func(blocks int, ramIsFull bool) (cost int) {
+		synctest.Test(t, func(t *testing.T) {
+			disk := newFakeDisk(64 * mib)
+			cache := openCache(t, singlePartNamespace(4*kib), int64(blocks)*6*kib, tier.Config{}, disk)
+			cache.putAndDemote(promptHashes(1, blocks))
+			if ramIsFull {
+				cache.putAndDemote(promptHashes(2, blocks))
+				defer cache.fetch(t.Context(), tier.FetchRequest{Hashes: promptHashes(2, blocks)}).Release()
+			}
+			limitReads(disk, 128*kib)
+
+			var load sync.WaitGroup
+			defer load.Wait()
+			load.Go(func() { cache.timedFetch(time.Hour, tier.FetchRequest{Hashes: promptHashes(1, blocks)}) })
+			time.Sleep(10 * time.Second)
+			before := cache.LockCost()
+			time.Sleep(5 * time.Second)
+			cost = cache.LockCost() - before
+			cache.Close(timeoutContext(t, time.Second)) //nolint:errcheck // a lease may be open
+		})
+		return cost
+	}
+
+	for _, ramIsFull := range []bool{false, true} {
+		if short, long := work(800, ramIsFull), work(4000, ramIsFull); short == 0 || long > 2*short {
+			t.Errorf("full RAM %v: 800 blocks cost %d, and 4,000 cost %d", ramIsFull, short, long)
+		}
+	}
 }
 
 // Writes and reads of one prompt are spread over all disks.

@@ -17,6 +17,8 @@ import (
 const (
 	// lossCheckTicks is the number of maintenance intervals between checks for a lost disk.
 	lossCheckTicks = 4
+	// A check lists at most this many segment files on average, so a large disk is listed about once a minute.
+	segmentsPerLossCheck = 64
 	// A disk is lost once no read has worked for this many times Config.HangTimeout.
 	unreadableTimeouts = 3
 )
@@ -40,7 +42,7 @@ func (t *Tier) lossCheckLoop() {
 	tick := time.NewTicker(lossCheckTicks * t.cfg.maintenanceInterval)
 	defer tick.Stop()
 
-	for !t.isLost.Load() {
+	for round := 0; !t.isLost.Load(); round++ {
 		select {
 		case <-t.closing:
 			return
@@ -57,7 +59,11 @@ func (t *Tier) lossCheckLoop() {
 			continue
 		}
 
-		if name := t.findMissingFile(segments); name != "" {
+		expected := segments
+		if round%(1+len(segments)/segmentsPerLossCheck) != 0 {
+			expected = nil
+		}
+		if name := t.findMissingFile(expected); name != "" {
 			t.reportLost(fmt.Errorf("the disk was wiped or removed: %s is missing: %w", name, paging.ErrIO))
 		}
 
@@ -76,6 +82,9 @@ func (t *Tier) findMissingFile(segments []*segment) string {
 	}
 	if index, err := t.vol.List(indexName); err == nil && len(index) == 0 {
 		return indexName
+	}
+	if len(segments) == 0 {
+		return ""
 	}
 
 	entries, err := t.vol.List(segmentDir)
