@@ -34,7 +34,7 @@ PIP_INSTALL := bin/pip install -q --disable-pip-version-check
 LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
 .PHONY: build static demo demo-engine demo-migration demo-failover gpu-check dist clean help \
-	bench bench-record bench-peers bench-vllm bench-plots \
+	bench bench-scale bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
 	test-engines test-vllm-releases test-budgets test-console test-s3 test-deploy test-monitoring test-platforms \
 	test-kubernetes test-all test-llmd-picker soak torture fuzz engines \
@@ -66,6 +66,17 @@ bench: build ## Run the single-node benchmarks ("kvtier-bench --help" lists the 
 	bin/kvtier-bench commit
 	bin/kvtier-bench nvme
 	bin/kvtier-bench index
+
+# Each phase runs in its own process. SCALE=8 runs them at an eighth of the size.
+SCALE        ?= 1
+SCALE_PHASES ?= Node
+
+bench-scale: ## Measure the metadata of a full-size node and of a 64-node directory (needs 16 GiB)
+	$(GO) run ./internal/check/failpoint/overlay -hollow bin/hollow
+	$(GO) build -ldflags '-s -w' -overlay bin/hollow/overlay.json -o bin/hollow/ ./cmd/kvtier
+	$(GO_TEST) -c -tags scale -o bin/hollow/ ./bench/scale
+	for phase in $(SCALE_PHASES); do KVTIER_HOLLOW_BIN=$(CURDIR)/bin/hollow/kvtier bin/hollow/scale.test \
+		-test.v -test.timeout 1h -test.run "^Test$$phase\$$" -divisor $(SCALE) || exit 1; done
 
 # These targets write JSON to RESULTS. To publish a run, set it to docs/benchmarks and run bench-plots.
 RESULTS    ?= bin/results

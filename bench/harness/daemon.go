@@ -36,6 +36,8 @@ type NodeConfig struct {
 	Disks int
 	// HBM is the size of the emulated device tier in bytes. Zero disables it.
 	HBM int64
+	// LoadingIsOK makes StartDaemon return without waiting for the disks.
+	LoadingIsOK bool
 	// Args holds extra arguments for "kvtier serve".
 	Args []string
 	// Env holds extra environment variables. The user's KVTIER_ settings are not inherited.
@@ -110,7 +112,7 @@ func StartDaemon(ctx context.Context, cfg NodeConfig) (*Daemon, error) {
 
 	// The ready line does not wait for the disk indexes. Until they are loaded, stored blocks could
 	// miss.
-	if d.ReadyField("disks") == "loading" {
+	if d.ReadyField("disks") == "loading" && !cfg.LoadingIsOK {
 		if err := awaitDisksLoaded(ctx, d.Socket()); err != nil {
 			return nil, errors.Join(err, d.Kill())
 		}

@@ -1,11 +1,12 @@
 // Command overlay writes copies of the sources with failpoints injected, and an overlay.json for
 // the go command's -overlay flag. Run it from the repository root:
 //
-//	go run ./internal/check/failpoint/overlay OUTPUT_DIR
+//	go run ./internal/check/failpoint/overlay [-hollow] OUTPUT_DIR
 package main
 
 import (
 	"encoding/json"
+	"flag"
 	"fmt"
 	"log"
 	"os"
@@ -13,21 +14,26 @@ import (
 	"strings"
 )
 
-const failpointImport = `"github.com/kvtier/kvtier/internal/check/failpoint"`
-
 func main() {
 	log.SetFlags(0)
-	if len(os.Args) != 2 {
-		log.Fatal("usage: overlay OUTPUT_DIR")
+	hollow := flag.Bool("hollow", false, "inject no failpoints, but remove the handling of page bytes")
+	flag.Parse()
+	if flag.NArg() != 1 {
+		log.Fatal("usage: overlay [-hollow] OUTPUT_DIR")
 	}
-	if err := writeOverlay(os.Args[1]); err != nil {
+
+	selected := patches
+	if *hollow {
+		selected = hollowPatches
+	}
+	if err := writeOverlay(flag.Arg(0), selected); err != nil {
 		log.Fatal(err)
 	}
 }
 
 // writeOverlay writes the patched sources and overlay.json to dir.
-func writeOverlay(dir string) error {
-	sources, err := applyPatches(".")
+func writeOverlay(dir string, patches []patch) error {
+	sources, err := applyPatches(".", patches)
 	if err != nil {
 		return err
 	}
@@ -52,21 +58,28 @@ func writeOverlay(dir string) error {
 }
 
 // applyPatches returns the patched source of each affected file, keyed by its path under root.
-func applyPatches(root string) (map[string]string, error) {
+func applyPatches(root string, patches []patch) (map[string]string, error) {
 	sources := map[string]string{}
 	for _, p := range patches {
 		source, ok := sources[p.file]
 		if !ok {
-			// On the first patch of a file, read it and add the import that the patches need.
 			original, err := os.ReadFile(filepath.Join(root, p.file))
 			if err != nil {
 				return nil, err
 			}
-			source = strings.Replace(string(original), "\nimport (", "\nimport ("+failpointImport, 1)
+			source = string(original)
+		}
+
+		// Add the import that the patch needs.
+		for _, name := range []string{"failpoint", "hollow"} {
+			path := `"github.com/kvtier/kvtier/internal/check/` + name + `";`
+			if strings.Contains(p.replacement, name+".") && !strings.Contains(source, path) {
+				source = strings.Replace(source, "\nimport (", "\nimport ("+path, 1)
+			}
 		}
 
 		if n := strings.Count(source, p.anchor); n != 1 {
-			return nil, fmt.Errorf("%s contains %q %d times, want once; update patches.go", p.file, p.anchor, n)
+			return nil, fmt.Errorf("%s contains %q %d times, want once; update the patch", p.file, p.anchor, n)
 		}
 		sources[p.file] = strings.Replace(source, p.anchor, strings.ReplaceAll(p.replacement, "$0", p.anchor), 1)
 	}

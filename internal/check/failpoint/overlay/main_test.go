@@ -3,12 +3,13 @@ package main
 import (
 	"go/parser"
 	"go/token"
+	"slices"
 	"testing"
 )
 
 // A refactoring that removes an anchor should fail "make test", not only the slower e2e suite.
 func TestPatchesApply(t *testing.T) {
-	sources, err := applyPatches("../../../..")
+	sources, err := applyPatches("../../../..", slices.Concat(patches, hollowPatches))
 	if err != nil {
 		t.Fatal(err)
 	}
