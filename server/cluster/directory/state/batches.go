@@ -233,9 +233,10 @@ func (s *State) clearBuckets(n *Node, selected *[BucketCount]bool) {
 
 		// Collect first: removing a claim shifts its neighbors.
 		owned = owned[:0]
-		for _, c := range s.claims.shards[i].slots {
+		for j := range s.claims.shards[i].slots {
+			c := &s.claims.shards[i].slots[j]
 			if number, _ := splitTag(c.tag); number == n.number && selected[bucketOf(&c.key)] {
-				owned = append(owned, c)
+				owned = append(owned, *c)
 			}
 		}
 

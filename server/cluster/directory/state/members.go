@@ -51,6 +51,10 @@ type anchorHint struct {
 	prefix [2]byte
 }
 
+func hintOf(anchor *ids.BlockKey) anchorHint {
+	return anchorHint{shard: uint8(shardOf(anchor)), prefix: [2]byte(anchor[:])}
+}
+
 // entryOf returns a block's shard and its entry, without the anchor.
 func (x *memberIndex) entryOf(tenant paging.TenantTag, f runs.Fingerprint) (*memberShard, member) {
 	var b [len(f) + len(tenant)]byte
@@ -60,9 +64,46 @@ func (x *memberIndex) entryOf(tenant paging.TenantTag, f runs.Fingerprint) (*mem
 	return &x.shards[h>>(64-memberShardBits)], member{hash: [3]byte{max(byte(h), 1), byte(h >> 8), byte(h >> 16)}}
 }
 
+// build fills an empty index from claims that list about count blocks after their anchors. It first
+// collects each shard's entries in that shard's own memory, so that the random accesses stay in the CPU cache.
+func (x *memberIndex) build(claims []claimShard, count int) {
+	for i := range x.shards {
+		x.shards[i].slots = make([]member, 0, count/len(x.shards)*10/7)
+	}
+	for _, shard := range claims {
+		for i := range shard.slots {
+			if c := &shard.slots[i]; c.tag != 0 {
+				x.collect(c)
+			}
+		}
+	}
+
+	var entries []member
+	for i := range x.shards {
+		s := &x.shards[i]
+		entries = append(entries[:0], s.slots...)
+		s.slots = s.slots[:cap(s.slots)]
+		clear(s.slots)
+		for _, m := range entries {
+			s.add(m)
+		}
+	}
+}
+
+// collect appends a claim's entries to their shards, for build.
+func (x *memberIndex) collect(c *claim) {
+	tenant, hint := c.key.Tenant(), hintOf(&c.key)
+	for i := range c.run {
+		if c.run[i] != (runs.Fingerprint{}) {
+			s, m := x.entryOf(tenant, c.run[i])
+			s.slots = append(s.slots, member{m.hash, hint})
+		}
+	}
+}
+
 // update replaces the entries of one claim under an anchor.
 func (x *memberIndex) update(anchor *ids.BlockKey, before, after *runs.Members) {
-	hint := anchorHint{shard: uint8(shardOf(anchor)), prefix: [2]byte(anchor[:])}
+	hint := hintOf(anchor)
 	for i := range after {
 		if before[i] == after[i] {
 			continue

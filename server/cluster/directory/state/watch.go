@@ -20,8 +20,9 @@ func (s *State) WatchClaims(w ClaimWatcher) (isFirst bool) {
 
 // ReplayClaims calls w with a tenant's claims in one shard, as if they had just been made.
 func (s *State) ReplayClaims(shard int, tenant paging.TenantTag, w ClaimWatcher) {
-	for _, c := range s.claims.shards[shard].slots {
-		if c.tag != 0 && c.key.Tenant() == tenant {
+	slots := s.claims.shards[shard].slots
+	for i := range slots {
+		if c := &slots[i]; c.tag != 0 && c.key.Tenant() == tenant {
 			w(s, c.key)
 		}
 	}

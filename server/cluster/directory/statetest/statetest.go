@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -50,4 +51,13 @@ func SpreadKey(i int) (k ids.BlockKey) {
 	binary.LittleEndian.PutUint64(k[:], x^x>>27)
 	binary.LittleEndian.PutUint64(k[8:], x*0x94d049bb133111eb^x>>31)
 	return k
+}
+
+// RunKeys returns the keys of the i-th of a sequence of full runs, all of one tenant.
+func RunKeys(i int) (keys [paging.RunBlocks]ids.BlockKey) {
+	for j := range keys {
+		keys[j] = SpreadKey(i*len(keys) + j)
+		copy(keys[j][10:], "test") // the tenant's tag
+	}
+	return keys
 }
