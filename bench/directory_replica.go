@@ -255,10 +255,19 @@ func (r *replica) Members() []topology.Member {
 func (r *replica) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, runs.Claim)) {
 	for i := range r.claimCount.Load() {
 		k := claimKey(r.cfg.Node, i)
-		if b, _ := dirstate.ClaimDigest(k, runs.Claim{Parts: paging.PartsOf(0)}); buckets[b] {
+		if b, _ := dirstate.ClaimDigest(k, runs.Claim{}); buckets[b] {
 			f(k, runs.Claim{Parts: paging.PartsOf(0)})
 		}
 	}
+}
+
+// Digests implements directory.Inventory.
+func (r *replica) Digests() (digests [dirstate.BucketCount]uint64) {
+	for i := range r.claimCount.Load() {
+		bucket, digest := dirstate.ClaimDigest(claimKey(r.cfg.Node, i), runs.Claim{Parts: paging.PartsOf(0)})
+		digests[bucket] ^= digest
+	}
+	return digests
 }
 
 // handle executes one request of the parent process.
@@ -271,7 +280,7 @@ func (r *replica) handle(ctx context.Context, req *replicaRequest) (resp replica
 			r.addresses[replicaID(node)] = address
 		}
 	case "open":
-		err = r.open()
+		err = r.open(ctx)
 	case "ready":
 		err = r.waitFor(ctx, "initial directory reconciliation",
 			func() bool { return r.claimer.Metrics().DigestComparisons > 0 })
@@ -311,7 +320,7 @@ func (r *replica) handle(ctx context.Context, req *replicaRequest) (resp replica
 }
 
 // open starts the Raft replica and its claimer. Node 1 bootstraps the cluster.
-func (r *replica) open() (err error) {
+func (r *replica) open(ctx context.Context) (err error) {
 	cfg := directory.Config{
 		ID:        replicaID(r.cfg.Node),
 		Dir:       r.cfg.Dir,
@@ -320,7 +329,7 @@ func (r *replica) open() (err error) {
 		MaxClaims: r.cfg.MaxClaims,
 	}
 
-	if r.dir, err = directory.Open(cfg); err != nil {
+	if r.dir, err = directory.Open(ctx, cfg); err != nil {
 		return err
 	}
 	r.isOpen.Store(true)

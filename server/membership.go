@@ -35,7 +35,9 @@ type membership struct {
 	sessions     *sessions.Service
 	sessionStore *sessions.Store
 	plans        *plans.Runner
-	cluster      *cluster.Node // used only by start and close; other code goes through ref
+	cluster      *cluster.Node // used only at startup and by close; other code goes through ref
+	connected    chan struct{} // closed once cluster can call its peers
+	failed       chan error    // receives the error of a start in the background, which is fatal
 
 	peers     deferredPeers // how the tiers reach the cluster
 	queries   peerQueries   // answers the admin and router queries of other nodes
@@ -47,6 +49,7 @@ type membership struct {
 // even if open fails.
 func (m *membership) open(j *joiner, tiers *tierSet) (err error) {
 	m.ref, m.joiner = &m.peers.cluster, j
+	m.connected, m.failed = make(chan struct{}), make(chan error, 1)
 	if m.sessionStore, err = sessions.OpenStore(j.dir.Path(datadir.SessionsDir), nil, j.log); err != nil {
 		return err
 	}
@@ -68,8 +71,14 @@ func (m *membership) open(j *joiner, tiers *tierSet) (err error) {
 
 // start writes the cluster record (the file that stores the cluster's ID and peer addresses) and
 // starts this node as a member of that cluster. port is the peer port if it is already open, and
-// rpcAddr is the address of the gRPC TCP listener, if any.
-func (m *membership) start(port *peer.Mux, tiers *tierSet, accounts *auth.Accounts, rpcAddr net.Addr) (err error) {
+// rpcAddr is the address of the gRPC TCP listener, if any. ctx limits the loading of the directory.
+func (m *membership) start(
+	ctx context.Context,
+	port *peer.Mux,
+	tiers *tierSet,
+	accounts *auth.Accounts,
+	rpcAddr net.Addr,
+) (err error) {
 	j := m.joiner
 	firstStart := !j.dir.Has(datadir.ClusterFile)
 	if err := j.dir.WriteCluster(j.record.Cluster, j.record.Peers); err != nil {
@@ -93,6 +102,11 @@ func (m *membership) start(port *peer.Mux, tiers *tierSet, accounts *auth.Accoun
 	if err != nil {
 		return fmt.Errorf("cluster: %w", err)
 	}
+	m.ref.SetWaiting("it is loading its directory replica")
+	close(m.connected)
+	if err := m.cluster.LoadDirectory(ctx); err != nil {
+		return fmt.Errorf("cluster: %w", err)
+	}
 	if err := m.cluster.Start(tiers.hier, tiers.changes); err != nil {
 		return fmt.Errorf("cluster: %w", err)
 	}
@@ -110,6 +124,9 @@ func (m *membership) initCluster(
 	ctx context.Context,
 	req *kvtierv1.InitClusterRequest,
 ) (*kvtierv1.InitClusterResponse, error) {
+	if m.formation == nil { // a restarted member that is loading its directory
+		return &kvtierv1.InitClusterResponse{Cluster: m.cluster.ID()}, nil
+	}
 	return m.formation.initCluster(ctx, req)
 }
 

@@ -151,11 +151,16 @@ func (q *peerQueries) ListLocalMisses(
 }
 
 func (q *peerQueries) GetLocalPurges(
-	context.Context,
-	*kvtierv1.GetLocalPurgesRequest,
+	ctx context.Context,
+	req *kvtierv1.GetLocalPurgesRequest,
 ) (*kvtierv1.GetLocalPurgesResponse, error) {
 	if !q.ready.Load() {
 		return nil, errStarting
+	}
+	if req.GetConfirmQuorum() {
+		if err := q.admin.Purges.ApplyCommitted(ctx); err != nil {
+			return nil, err
+		}
 	}
 	return q.admin.LocalPurges(), nil
 }

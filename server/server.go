@@ -43,6 +43,9 @@ const (
 	// first request. Larger ones keep loading while the node serves.
 	diskLoadWait = 2 * time.Second
 
+	// directoryLoadWait is the same for the directory replica; see rejoinCluster.
+	directoryLoadWait = 2 * time.Second
+
 	// shutdownGrace is the extra time allowed for closing files after the shutdown timeout.
 	shutdownGrace = 2 * time.Second
 )
@@ -83,6 +86,7 @@ type Server struct {
 	// call extentsChanged from goroutines that start before it is set.
 	attachments atomic.Pointer[attach.Manager]
 	purges      *purge.Manager
+	purgesLost  bool // the saved list was damaged
 	accounts    *auth.Accounts
 	rpc         *rpc.Server
 	router      *routerapi.API
@@ -261,7 +265,7 @@ func (s *Server) findCluster(ctx context.Context) error {
 		if err := j.checkRestart(ctx); err != nil {
 			return err
 		}
-		return s.startClusterMember(ctx, nil)
+		return s.rejoinCluster(ctx)
 	case s.cfg.Bootstrap:
 		j.record = &datadir.ClusterRecord{Cluster: uuid.NewString()}
 		return s.startClusterMember(ctx, nil)
@@ -271,7 +275,7 @@ func (s *Server) findCluster(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.member.formation = f
+	s.member.formation, s.member.failed = f, f.failed
 	s.member.peerAddress = cluster.Advertised(j.addresses.Peer, f.port.Addr())
 	if err := f.tryJoinAtStartup(ctx); err != nil {
 		return err
@@ -281,10 +285,46 @@ func (s *Server) findCluster(ctx context.Context) error {
 	return nil
 }
 
+// rejoinCluster starts a restarted member, and returns once it may serve its cache. A large directory
+// keeps loading after that, provided that the node knows every purge without it.
+func (s *Server) rejoinCluster(ctx context.Context) error {
+	m, started := &s.member, make(chan struct{})
+	s.workers.Go(func() {
+		if err := s.startClusterMember(s.ctx, nil); err == nil {
+			close(started)
+		} else if s.ctx.Err() == nil {
+			m.failed <- err
+		}
+	})
+
+	var isSlow <-chan time.Time
+	connected, knowsPurges := m.connected, make(chan struct{})
+	for {
+		select {
+		case <-connected:
+			connected, m.peerAddress = nil, m.cluster.PeerAddress()
+			if !s.purgesLost {
+				isSlow = time.After(directoryLoadWait)
+			}
+		case <-isSlow:
+			s.log.Info("the directory is still loading; asking peers for missed purges, to serve the cache meanwhile")
+			s.workers.Go(func() { s.purges.FollowPeers(s.ctx, m.cluster, knowsPurges) })
+		case <-knowsPurges:
+			return nil
+		case <-started:
+			return nil
+		case err := <-m.failed:
+			return err
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
 // startClusterMember starts the node as a member of the cluster in the joiner's record, along with
 // the background workers that a member needs. port is the peer port if it is already open.
 func (s *Server) startClusterMember(ctx context.Context, port *peer.Mux) error {
-	if err := s.member.start(port, &s.tiers, s.accounts, s.Addr()); err != nil {
+	if err := s.member.start(ctx, port, &s.tiers, s.accounts, s.Addr()); err != nil {
 		return datadir.WithRemediation(s.cfg.Dir, err)
 	}
 
@@ -309,6 +349,7 @@ func (s *Server) openPurges() error {
 		// Each purge raises the generation of its namespaces. Without the list, pages stored since
 		// a purge have an unknown generation and are dropped. A cluster member gets the list back
 		// from the Raft directory.
+		s.purgesLost = true
 		s.log.Warn("the list of purges is lost; on a standalone node, repeat any purge that a disk has missed",
 			"error", err)
 	} else if err != nil {
@@ -613,18 +654,11 @@ func (s *Server) Serve(ctx context.Context) error {
 	s.log.Info("node is serving", "node", s.identity.Node.Short(), "incarnation", s.identity.Incarnation,
 		"socket", s.cfg.Socket)
 
-	// A node that is still waiting for its cluster can fail when it joins, which is fatal too.
-	// Otherwise the channel is nil and never fires.
-	var joinFailed <-chan error
-	if s.member.formation != nil {
-		joinFailed = s.member.formation.failed
-	}
-
 	var err error
 	select {
 	case <-ctx.Done():
 	case err = <-failed:
-	case err = <-joinFailed:
+	case err = <-s.member.failed: // nil on a standalone node
 	case <-s.closed:
 	}
 	return errors.Join(err, s.Close()) //nolint:contextcheck // shutdown has its own timeout

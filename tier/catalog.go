@@ -486,6 +486,9 @@ func (c *catalog) recordHit(h hit) {
 	}
 	c.ram.recordHit(h)
 	c.disk.recordHit(h)
+	if h.now > b.lastUsed {
+		c.changes.recordHit(c.index.namespaceOf(b), &b.hash)
+	}
 
 	staleOnDisk := h.refreshesMeta()
 	b.lastUsed, b.usedAt = h.now, h.at

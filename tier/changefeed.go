@@ -18,6 +18,7 @@ const maxChanges = 1 << 17
 // changeLog records blocks that were added, changed, linked or removed. Guarded by the indexLock.
 type changeLog struct {
 	enabled    bool
+	tracksHits bool
 	signal     chan struct{} // holds a token while items is not empty
 	items      []changedBlock
 	recycled   []changedBlock // the previous items slice, kept for reuse
@@ -66,6 +67,20 @@ func (c *changeLog) record(n *namespace, hash *paging.BlockHash) {
 	case c.signal <- struct{}{}:
 	default:
 	}
+}
+
+// recordHit adds a block whose last use has changed. Hits are left out before they could cause an overflow.
+func (c *changeLog) recordHit(n *namespace, hash *paging.BlockHash) {
+	if c.tracksHits && len(c.items) < maxChanges/2 {
+		c.record(n, hash)
+	}
+}
+
+// TrackHits makes Changes also report hits from now on, at most once per block and second.
+func (h *Hierarchy) TrackHits() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.catalog.changes.tracksHits = true
 }
 
 // Changes waits for blocks to be added, changed or removed, and appends their current state to out.

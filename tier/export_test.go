@@ -247,3 +247,10 @@ func (h *Hierarchy) LockCost() int {
 	defer h.mu.Unlock()
 	return h.mu.totalCost
 }
+
+// RestoreOrder does what write-back does before it evicts from a disk.
+func (h *Hierarchy) RestoreOrder() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.recovery.restoreOrderLocked()
+}

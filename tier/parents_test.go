@@ -188,6 +188,31 @@ func TestParentsSurviveARestart(t *testing.T) {
 	})
 }
 
+func TestParentsSurviveAnEvictionWhileADiskLoads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ns, prompt := singlePartNamespace(4*kib), promptHashes(1, 64)
+		first, second := tiertest.NewMap(paging.TierNVMe, 2*mib), tiertest.NewMap(paging.TierNVMe, 2*mib)
+		cache := openCache(t, ns, mib, tier.Config{}, first, second)
+		for i := range prompt {
+			cache.putDurable(prompt[:i+1])
+		}
+		if err := cache.Close(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+
+		cfg := tier.Config{Disks: slices.Repeat([]tier.Disk{{BudgetBytes: 2 * mib}}, 2)}
+		cache = openCache(t, ns, mib, cfg, first.Reopen())
+		cache.RestoreOrder()
+		if err := cache.AttachDisk(t.Context(), 1, second.Reopen(), nil); err != nil {
+			t.Fatal(err)
+		}
+		parents, err := cache.Parents(cache.nsID, prompt)
+		if err != nil || !slices.Equal(parents[1:], prompt[:len(prompt)-1]) {
+			t.Errorf("some blocks have lost their parents: %v", err)
+		}
+	})
+}
+
 // A drain sends blocks in any order, and in several calls.
 func TestParentsSurviveATransfer(t *testing.T) {
 	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {

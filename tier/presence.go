@@ -37,6 +37,20 @@ func (h *Hierarchy) WatchPresence(tenant string, w PresenceWatcher) {
 	})
 }
 
+// BlocksByParts returns how many blocks a tenant has, by the number of parts in their layout.
+func (h *Hierarchy) BlocksByParts(tenant string) map[int]int64 {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	blocks := map[int]int64{}
+	for _, n := range h.namespaces.byID {
+		if n.tenant.name == tenant {
+			blocks[n.numParts] += int64(n.blocks)
+		}
+	}
+	return blocks
+}
+
 // ChargeIndex adds bytes to the tenant's use of Config.MaxIndexBytes.
 func (h *Hierarchy) ChargeIndex(tenant string, bytes int64) {
 	h.mu.Lock()

@@ -134,8 +134,8 @@ func (c Config) withDefaults() Config {
 // between nodes except gossip), the gossip layer, the local directory replica and the page
 // transport.
 //
-// Startup has two steps, because the tiers need the Node for remote fetches and the Node needs the
-// tiers to serve pages: New opens the network and the replica, and Start attaches the tiers.
+// Startup has three steps. New opens the network, LoadDirectory opens the replica, and Start attaches
+// the tiers, which need the Node for remote fetches.
 //
 // A Node is safe for concurrent use.
 type Node struct {
@@ -170,7 +170,7 @@ type Node struct {
 	placement atomic.Pointer[PlacementFunc] // see SetPlacement
 }
 
-// New opens the peer port, gossip and the local directory replica. The node serves no pages until
+// New opens the peer port and gossip, which is enough to call peers. The node serves no pages until
 // Start. New returns a *DuplicateNodeIDError if another process has the same ID.
 func New(cfg Config) (_ *Node, err error) {
 	cfg = cfg.withDefaults()
@@ -231,8 +231,14 @@ func New(cfg Config) (_ *Node, err error) {
 
 	n.rpcClients = peer.NewClients(n.mux, n.pages.Monitor)
 	n.rpcServer = peer.Serve(n.mux, peerService{PeerServiceServer: cfg.PeerService, node: n})
+	return n, nil
+}
 
-	d, err := directory.Open(directory.Config{
+// LoadDirectory opens the local replica, which takes minutes in a large cluster. It returns the errors of
+// directory.Open. The caller must close the Node in any case.
+func (n *Node) LoadDirectory(ctx context.Context) error {
+	cfg := &n.cfg
+	d, err := directory.Open(ctx, directory.Config{
 		ID:              cfg.ID,
 		Dir:             cfg.Dir,
 		Peers:           (*directoryPeers)(n),
@@ -244,10 +250,10 @@ func New(cfg Config) (_ *Node, err error) {
 		Logger:          cfg.Logger,
 	})
 	if err != nil {
-		return nil, err
+		return err
 	}
 	n.directory.Store(d)
-	return n, nil
+	return nil
 }
 
 // PeerAddress returns the advertised address of the peer port.
@@ -273,16 +279,12 @@ func Advertised(advertise string, at net.Addr) string {
 func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 	n.tier.Store(h)
 	n.claims.hier, n.claims.directory = h, n.Directory()
-	stopPublishing, err := n.claims.start(n.registration(), n.findPredecessors, feed)
-	if err != nil {
+	if err := n.claims.start(n.registration(), n.findPredecessors); err != nil {
 		return err
 	}
 
 	n.claimer.Store(n.claims.claimer)
-	n.loops.Go(func() {
-		defer stopPublishing()
-		n.claims.maintain(n.ctx)
-	})
+	n.loops.Go(func() { n.claims.run(n.ctx, feed, n.CaughtUp) })
 	n.loops.Go(func() { n.links.run(n.ctx, n.probeTargets, n.members) })
 	n.loops.Go(func() { n.pool.run(n.ctx, h) })
 	n.loops.Go(n.verifyLoop)
@@ -316,7 +318,7 @@ func (n *Node) Self() ids.NodeID { return n.cfg.ID }
 // GracePeriod returns how long a down node's claims are kept.
 func (n *Node) GracePeriod() time.Duration { return n.cfg.GracePeriod }
 
-// Directory returns the local directory replica. It is nil only while New is running.
+// Directory returns the local directory replica. It is nil until LoadDirectory has returned.
 func (n *Node) Directory() *directory.Directory { return n.directory.Load() }
 
 // PageTransport returns the page transport.

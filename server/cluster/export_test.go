@@ -1,9 +1,12 @@
 package cluster
 
 import (
+	"slices"
+
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
 // Tests that use clustertest must be external, because it imports this package.
@@ -21,4 +24,17 @@ func (n *Node) PullSourceCount() int {
 	n.pullSources.mu.RLock()
 	defer n.pullSources.mu.RUnlock()
 	return len(n.pullSources.holders)
+}
+
+// Scans returns how often the tiers were scanned for claims.
+func (n *Node) Scans() uint32 {
+	n.claims.mu.Lock()
+	defer n.claims.mu.Unlock()
+	return n.claims.scans
+}
+
+// LoseChanges makes the node forget blocks, as if the change feed had overflowed instead of reporting them.
+func (n *Node) LoseChanges(keys ...ids.BlockKey) {
+	n.claims.eachKey(slices.Values(keys), func(k ids.BlockKey) { n.claims.putScannedLocked(runs.Block{Key: k}) })
+	n.claims.lost.Store(true)
 }

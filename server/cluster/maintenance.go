@@ -25,7 +25,7 @@ const (
 	announceRetryDelay    = 10 * time.Second
 	namespaceScanInterval = time.Minute
 	namespaceTTL          = 24 * time.Hour // since the last announcement by any node
-	shardsPerDrop         = 16             // claim shards per DropClaims command, to keep each Apply short
+	shardsPerDrop         = 2              // claim shards per DropClaims command, to keep each Apply short
 	maxPendingNamespaces  = 1024
 	maxRemovalsPerScan    = 1024
 

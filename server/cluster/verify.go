@@ -60,6 +60,9 @@ func (n *Node) VerifyClaims(ctx context.Context, repair bool) (ClaimReport, erro
 	if _, ok := n.Directory().Leader(); !ok {
 		return ClaimReport{}, fmt.Errorf("verify claims: the directory has no leader: %w", paging.ErrUnavailable)
 	}
+	if p.hier.Recovering() {
+		return ClaimReport{}, fmt.Errorf("verify claims: the disks are still loading: %w", paging.ErrUnavailable)
+	}
 	if p.verifying.Swap(true) {
 		return ClaimReport{}, fmt.Errorf("verify claims: another verification is running: %w", paging.ErrUnavailable)
 	}
@@ -109,10 +112,11 @@ func (p *claimPublisher) flush(ctx context.Context) error {
 // findSuspects compares the stored runs with the directory. Both change meanwhile, so the
 // discrepancies that it returns must be confirmed.
 func (p *claimPublisher) findSuspects() (blocks int, suspects map[ids.BlockKey]Discrepancy) {
-	p.rescan(false /* quiet */)
+	p.rescan()
 	p.hier.ScanBlocks(func(tier.BlockState) { blocks++ })
 
-	anchors := p.anchors()
+	var anchors []ids.BlockKey
+	p.eachKey(p.stored.Anchors(), func(k ids.BlockKey) { anchors = append(anchors, k) })
 	for shard := range dirstate.Shards {
 		p.directory.Read(func(s *dirstate.State) {
 			s.ClaimsOf(p.self, shard, func(k ids.BlockKey) { anchors = append(anchors, k) })

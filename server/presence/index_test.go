@@ -164,6 +164,28 @@ func TestTableBeyondTheBudgetIsUnusableUntilItsBlocksFit(t *testing.T) {
 	})
 }
 
+func TestTableIsSizedOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const blocks = 1000
+		tc := startCluster(t, 2, func(*cluster.Config) {})
+		for i := range blocks {
+			tc.Nodes[0].Write(clustertest.Chain(i, 0, 1), 0, clustertest.Page)
+		}
+		time.Sleep(time.Second)
+
+		// The blocks are local on one node, and remote runs on the other.
+		for _, node := range tc.Nodes {
+			var ref cluster.Ref
+			ref.Set(node.Cluster)
+			x := open(t, node.Tiers, &ref, budgetDivisor*initialDivisor*paging.UnitBytes, "t")
+			expect(t, "at first", x, "t", blocks)
+			if tables := x.tenantNamed("t").id; tables != 1 {
+				t.Errorf("node %d filled %d tables", node.Index, tables)
+			}
+		}
+	})
+}
+
 func TestFullFilterIsRebuiltOnlyIfThatMakesRoom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tc := startCluster(t, 2, func(*cluster.Config) {})

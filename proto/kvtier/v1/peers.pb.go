@@ -2735,7 +2735,9 @@ func (x *EvacuateTarget) GetBytes() uint64 {
 
 // GetLocalPurgesRequest is the request of PeerService.GetLocalPurges.
 type GetLocalPurgesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Fail unless a quorum confirms that the response has every purge committed before the call.
+	ConfirmQuorum bool `protobuf:"varint,1,opt,name=confirm_quorum,json=confirmQuorum,proto3" json:"confirm_quorum,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2768,6 +2770,13 @@ func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use GetLocalPurgesRequest.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesRequest) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *GetLocalPurgesRequest) GetConfirmQuorum() bool {
+	if x != nil {
+		return x.ConfirmQuorum
+	}
+	return false
 }
 
 // GetLocalPurgesResponse is the response of PeerService.GetLocalPurges.
@@ -3280,8 +3289,9 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\rsession_bytes\x18\x04 \x01(\x04R\fsessionBytes\":\n" +
 	"\x0eEvacuateTarget\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\x17\n" +
-	"\x15GetLocalPurgesRequest\"|\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\">\n" +
+	"\x15GetLocalPurgesRequest\x12%\n" +
+	"\x0econfirm_quorum\x18\x01 \x01(\bR\rconfirmQuorum\"|\n" +
 	"\x16GetLocalPurgesResponse\x12.\n" +
 	"\x06purges\x18\x01 \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\x122\n" +
 	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status\"\xa7\x01\n" +

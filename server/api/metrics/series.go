@@ -159,6 +159,8 @@ var clusterSeries = []series[Snapshot]{
 		func(m *Snapshot) float64 { return float64(m.Cluster.Claims.FullRejections) }),
 	scalar("claims_unclaimed_blocks", "Local blocks not published because the directory is full.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.UnclaimedBlocks) }),
+	scalar("claims_changes_total", "Changes of local claims published to the directory.",
+		func(m *Snapshot) float64 { return float64(m.Cluster.Claims.Changes) }),
 	scalar("claims_repaired_buckets_total", "Claim buckets repaired by reconciliation.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Claims.RepairedBuckets) }),
 

@@ -18,12 +18,15 @@ type Rank struct {
 	Position uint32 // index in the chain; later blocks are colder, as they need the earlier ones
 }
 
-func (r Rank) colderThan(other Rank) bool {
+func (r Rank) colderThan(other Rank) bool { return r.Compare(other) < 0 }
+
+// Compare returns a negative number if r is colder than other, and a positive one if it is hotter.
+func (r Rank) Compare(other Rank) int {
 	return cmp.Or(
 		cmp.Compare(r.LastUsed, other.LastUsed),
 		cmp.Compare(r.Batch, other.Batch),
 		cmp.Compare(other.Position, r.Position),
-	) < 0
+	)
 }
 
 // UsedAt returns r with the time of use of other, if that is later.

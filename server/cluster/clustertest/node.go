@@ -46,6 +46,7 @@ type Node struct {
 	Raft        *RaftStorage
 	Disk        *tiertest.Map
 	LoadFault   func(context.Context, tier.Page) error // injected into disk reads from the next start on
+	AbsentDisk  bool                                   // adds a disk that loads until the test detaches it
 
 	// The current process.
 	RAM        *ram.Arena
@@ -125,6 +126,9 @@ func (n *Node) open() (err error) {
 	if n.Cluster, err = cluster.New(cfg); err != nil {
 		return err
 	}
+	if err := n.Cluster.LoadDirectory(ctx); err != nil {
+		return err
+	}
 
 	var disks []tier.Durable
 	if n.Disk.Usage().BudgetBytes > 0 {
@@ -133,6 +137,9 @@ func (n *Node) open() (err error) {
 	tiers := tier.Config{Arena: n.RAM, Peers: n.Cluster, TrackChanges: true, MaxNamespaces: maxNamespaces}
 	if cfg.Store != nil {
 		tiers.Store = cfg.Store
+	}
+	if n.AbsentDisk {
+		tiers.Disks = slices.Repeat([]tier.Disk{{BudgetBytes: n.Disk.Usage().BudgetBytes}}, 2)
 	}
 	if n.Tiers, err = tier.OpenWithDisks(ctx, tiers, disks...); err != nil {
 		return err

@@ -39,6 +39,16 @@ func (inventory *fakeInventory) ForEachStored(buckets *dirstate.Buckets, f func(
 	}
 }
 
+func (inventory *fakeInventory) Digests() (digests [dirstate.BucketCount]uint64) {
+	inventory.mu.Lock()
+	defer inventory.mu.Unlock()
+	for k, parts := range inventory.held {
+		bucket, digest := dirstate.ClaimDigest(k, runs.Claim{Parts: parts})
+		digests[bucket] ^= digest
+	}
+	return digests
+}
+
 // set records the parts held of a block, without notifying the claimer. Empty parts delete it.
 func (inventory *fakeInventory) set(k ids.BlockKey, parts paging.PartSet) {
 	inventory.mu.Lock()

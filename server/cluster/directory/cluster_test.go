@@ -277,7 +277,7 @@ func (tc *testCluster) start(t *testing.T, id ids.NodeID, bootstrap bool) {
 			return "", nil
 		}
 	}
-	d, err := Open(cfg)
+	d, err := Open(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
 	}

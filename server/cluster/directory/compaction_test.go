@@ -2,6 +2,7 @@ package directory
 
 import (
 	"errors"
+	"math"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -16,11 +17,74 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/runs"
 )
 
+// The policy at the sizes and rates of real clusters.
+func TestSnapshotsAreProportionalToTheLog(t *testing.T) {
+	t.Parallel()
+	for name, row := range map[string]struct {
+		stateBytes, perSecond, entryBytes, seconds int64
+		exempt                                     int64 // snapshots that are due to their age
+	}{
+		"64 full nodes": {stateBytes: 2460e6, perSecond: 1200, entryBytes: 1170, seconds: 1000},
+		"64 new nodes":  {stateBytes: 1e6, perSecond: 3400, entryBytes: 410, seconds: 300},
+		"idle":          {stateBytes: 2460e6, perSecond: 1, entryBytes: 20, seconds: 10 * 3600, exempt: 2},
+	} {
+		var c compaction
+		c.snapshotLoaded(0, row.stateBytes, 1)
+		var index, snapshots int64
+		for second := range row.seconds {
+			for range row.perSecond {
+				index++
+				c.commandApplied(uint64(index), int(row.entryBytes), 1+second*1000)
+			}
+			isDue, discardable := c.plan(snapshotBytes)
+			if !isDue {
+				continue
+			}
+
+			c.snapshotStarted()(row.stateBytes)
+			snapshots++
+			kept := index - int64(discardable)
+			restartSeconds := 120 + row.stateBytes/10e6
+			if kept < min(index, restartSeconds*row.perSecond) || kept > max(601*row.perSecond, 2*trailingLogs) {
+				t.Fatalf("%s: the log keeps %d s", name, kept/row.perSecond)
+			}
+		}
+		if snapshots < 2 || (snapshots-row.exempt)*row.stateBytes > 5*index*row.entryBytes {
+			t.Errorf("%s: %d snapshots for %d bytes of log", name, snapshots, index*row.entryBytes)
+		}
+	}
+}
+
+// A snapshot keeps the entries that a restarting follower has missed, however many they are.
+func TestRestartedFollowerNeedsNoSnapshot(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc := newCluster(t, 2)
+		leader, follower := tc.leader(t, 5*time.Second), statetest.NodeID(2)
+		tc.kill(t, follower)
+		for n := range uint64(trailingLogs + 500) {
+			tc.propose(t, leader, statetest.Join(follower, n+1, "n"), 5*time.Second)
+		}
+		time.Sleep(2 * time.Minute)
+		must(t, tc.node(leader).current.Load().raft.Snapshot().Error())
+
+		tc.start(t, follower, joinExisting)
+		tc.awaitSameState(t, time.Minute)
+		if snapshots, _ := tc.disk(follower).snapshots.List(); len(snapshots) > 0 {
+			t.Error("the follower was sent a snapshot")
+		}
+	})
+}
+
 // A follower that has fallen behind the retained log catches up from one snapshot, even if that is slow to load.
 func TestFollowerFarBehindCatchesUp(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		tc := newCluster(t, 3)
+		tc := newCluster(t, 0)
+		tc.snapshotBytes = 16 << 10
+		for range 3 {
+			tc.add(t)
+		}
 		tc.awaitVoters(t, 3)
 		leader := tc.leader(t, 5*time.Second)
 		var offline = statetest.NodeID(1)
@@ -33,7 +97,7 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 		tc.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 
 		// Write more entries than the leader retains, and compact its log.
-		const writers, entries = 64, trailingLogs + 1000
+		const writers, entries = 64, 1024
 		writeAndCompact := func(round int) {
 			var done sync.WaitGroup
 			for i := range writers {
@@ -46,6 +110,7 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 			}
 
 			done.Wait()
+			time.Sleep(2 * watchdogInterval)
 			if err := tc.node(leader).current.Load().raft.Snapshot().Error(); err != nil {
 				t.Fatal(err)
 			}
@@ -82,7 +147,7 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 		tc.awaitSameState(t, 10*time.Second)
 
 		testutil.EventuallyWithin(t, time.Minute, "compaction to resume", func() bool {
-			return tc.node(leader).current.Load().raft.ReloadableConfig().TrailingLogs == trailingLogs
+			return tc.node(leader).current.Load().raft.ReloadableConfig().TrailingLogs < math.MaxUint64
 		})
 	})
 }
@@ -104,7 +169,7 @@ func TestOpenWaitsForALargeSnapshot(t *testing.T) {
 		// A disk that hangs in the middle of a snapshot still fails the start.
 		tc.kill(t, id)
 		tc.disk(id).delayNextSnapshot(5 * time.Second)
-		_, err := Open(Config{
+		_, err := Open(t.Context(), Config{
 			ID: id, Peers: tc.nodes[id], OpenTimeout: time.Second,
 			OpenStores: func(string) (*Stores, error) { return tc.disk(id).open() },
 		})
@@ -172,7 +237,7 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 			tc.propose(t, id, statetest.Join(statetest.NodeID(2), n+1, "m"), 5*time.Second)
 		}
 		testutil.EventuallyWithin(t, 3*snapshotCheckInterval, "the trailing log to grow back", func() bool {
-			return tc.node(id).current.Load().raft.ReloadableConfig().TrailingLogs == trailingLogs
+			return tc.node(id).current.Load().raft.ReloadableConfig().TrailingLogs >= trailingLogs
 		})
 
 		// The compaction loses no claim.

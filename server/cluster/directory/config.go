@@ -51,12 +51,13 @@ type Config struct {
 	Clock func() time.Time
 
 	// ElectionTimeout is Raft's heartbeat and election timeout. Failover takes about twice as long.
+	// It is raised while elections keep failing.
 	ElectionTimeout time.Duration
 	// StallTimeout is how long a log write or a commit may take before the replica stops
 	// exchanging Raft messages. The default is eight election timeouts, and at least 2 s.
 	StallTimeout time.Duration
-	// OpenTimeout is how long Open may go without reading from the last snapshot, which takes minutes
-	// to load in a large cluster. The default is 1 minute.
+	// OpenTimeout is how long Open waits for the disk to respond. The default is 1 minute. Open as a whole
+	// takes minutes in a large cluster.
 	OpenTimeout time.Duration
 	// ReplaceAfter is how long a voter must be unreachable before it is replaced. The default is
 	// 10 s.
@@ -101,9 +102,6 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Clock == nil {
 		c.Clock = time.Now
 	}
-	if c.OpenStores == nil {
-		c.OpenStores = openStores
-	}
 	if c.Quarantine == nil {
 		c.Quarantine = datadir.Quarantine
 	}
@@ -118,13 +116,7 @@ const (
 	rpcsInFlight          = 1
 	rpcTimeout            = 5 * time.Second
 	connPoolSize          = 2
-	trailingLogs          = 4096
-	snapshotEntries       = 16384
 	snapshotCheckInterval = 5 * time.Second
-	// Entry sizes vary widely, so applying this many bytes also triggers a snapshot. Up to half
-	// this size of older entries is kept for lagging followers, so the log stays near twice
-	// this size.
-	snapshotBytes = 256 << 20
 	// An idle leader announces its commit index after one or two of these intervals, so a claim is
 	// visible everywhere within about 25 ms.
 	commitTimeout = 10 * time.Millisecond

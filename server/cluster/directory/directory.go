@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	walfs "github.com/hashicorp/raft-wal/fs"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
@@ -39,18 +40,18 @@ type Directory struct {
 	// its share of those that this node commits as leader.
 	nodeGate, leaderGate fairslots.Pool
 
+	progress    openProgress
 	current     atomic.Pointer[replica]
 	readable    atomic.Pointer[fsm]    // see readableFSM
 	stallReason atomic.Pointer[string] // why the replica is isolated, if it is
 	failed      atomic.Pointer[error]  // a permanent failure, if any
 
 	// Integrity checks and repair.
-	checkpoints  chan checkpoint        // from the state machine to digestLoop
-	snapshotRead chan struct{}          // holds a token at each read from a snapshot
-	digestNanos  atomic.Int64           // how long the last digest took to compute
-	dispute      atomic.Pointer[string] // see Status.StateMismatch
-	damage       atomic.Pointer[damage] // set from detection until the new replica has caught up
-	rebuilds     atomic.Int64
+	checkpoints chan checkpoint        // from the state machine to digestLoop
+	digestNanos atomic.Int64           // how long the last digest took to compute
+	dispute     atomic.Pointer[string] // see Status.StateMismatch
+	damage      atomic.Pointer[damage] // set from detection until the new replica has caught up
+	rebuilds    atomic.Int64
 
 	freshness   freshness
 	hadLeaderAt atomic.Pointer[time.Time] // when a leader was last known
@@ -64,8 +65,8 @@ type Directory struct {
 // Open starts the replica. Damaged storage is not an error; see Rebuilding.
 //
 // If the disk hangs for OpenTimeout, it returns paging.ErrIO and releases
-// its resources in the background once the disk responds.
-func Open(cfg Config) (*Directory, error) {
+// its resources in the background once the disk responds. It gives up likewise if ctx ends first.
+func Open(ctx context.Context, cfg Config) (*Directory, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
@@ -76,22 +77,25 @@ func Open(cfg Config) (*Directory, error) {
 		log:             cfg.Logger,
 		raftCallPermits: make(chan struct{}, maxProposals),
 		feed:            newSessionFeed(),
-		snapshotRead:    make(chan struct{}, 1),
 	}
-	d.freshness.started = time.Now()
+	if cfg.OpenStores == nil {
+		files := progressFiles{walfs.New(), &d.progress}
+		d.cfg.OpenStores = func(dir string) (*Stores, error) { return openStoresOn(files, dir) }
+	}
 	d.nodeGate = fairslots.Pool{Slots: maxTenantProposals, ContendedSlots: contendedLimitOnNode}
 	d.leaderGate = fairslots.Pool{Slots: maxTenantProposals, ContendedSlots: contendedLimitOnLeader}
 	d.checkpoints = make(chan checkpoint, 1)
 	d.retiring.wake = make(chan struct{}, 1)
 	d.retiring.nodes = map[ids.NodeID]*retirement{}
-	d.ctx, d.cancel = context.WithCancel(context.Background())
-	r, err := d.openWithTimeout(cfg.Bootstrap)
+	d.ctx, d.cancel = context.WithCancel(context.WithoutCancel(ctx))
+	r, err := d.openWithTimeout(ctx, cfg.Bootstrap)
 	if err != nil {
 		d.cancel()
 		return nil, err
 	}
 
 	// Publish the replica before starting the loops, which all use it.
+	d.freshness.started = time.Now()
 	d.readable.Store(r.fsm)
 	d.setReplica(r)
 	d.loops.Go(d.watchdogLoop)

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"syscall"
+	"time"
 
 	"github.com/hashicorp/raft"
 	"github.com/hashicorp/raft-wal/types"
@@ -20,11 +21,12 @@ type testDisk struct {
 
 	mu                sync.Mutex
 	hang              chan struct{} // if set, writes block on it
-	appendFailures    int           // number of appends to fail
-	writeErr          error         // if set, all writes return it
-	readsUntilFailure int           // countdown to a failing read; 0 disables it
-	openFailures      int           // number of opens to fail
-	onRead            func()        // optional hook for entry reads
+	writeDelay        time.Duration
+	appendFailures    int    // number of appends to fail
+	writeErr          error  // if set, all writes return it
+	readsUntilFailure int    // countdown to a failing read; 0 disables it
+	openFailures      int    // number of opens to fail
+	onRead            func() // optional hook for entry reads
 }
 
 func newTestDisk() *testDisk {
@@ -45,8 +47,9 @@ func (s *testDisk) open() (*Stores, error) {
 // injectWriteFault blocks while writes hang, then returns the injected write error, if any.
 func (s *testDisk) injectWriteFault() error {
 	s.mu.Lock()
-	hang, writeErr := s.hang, s.writeErr
+	hang, writeErr, delay := s.hang, s.writeErr, s.writeDelay
 	s.mu.Unlock()
+	time.Sleep(delay)
 	if hang != nil {
 		<-hang
 	}

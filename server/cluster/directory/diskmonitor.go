@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	"github.com/hashicorp/raft-wal/types"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -156,9 +157,9 @@ func (s monitoredStable) SetUint64(key []byte, val uint64) error {
 // panic on an error, so it gets an empty snapshot instead.
 type monitoredSnapshots struct {
 	raft.SnapshotStore
-	disk *diskMonitor
-	fsm  *fsm
-	read chan<- struct{} // see notifyingReader
+	disk     *diskMonitor
+	fsm      *fsm
+	progress *openProgress
 }
 
 // Open implements raft.SnapshotStore.
@@ -166,8 +167,8 @@ func (s monitoredSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, 
 	meta, r, err := s.SnapshotStore.Open(id)
 	switch {
 	case err == nil:
-		s.fsm.snapshotIndex.Store(meta.Index)
-		return meta, notifyingReader{r, s.read}, nil
+		s.fsm.openedSnapshot.Store(meta)
+		return meta, progressReader{r, s.progress}, nil
 	case !s.fsm.started.Load():
 		s.fsm.restoreErr = err // Raft only logs it
 		return nil, nil, err
@@ -178,17 +179,54 @@ func (s monitoredSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, 
 	return &raft.SnapshotMeta{ID: id}, io.NopCloser(strings.NewReader("")), nil
 }
 
-// notifyingReader puts a token in a channel before each read, unless the channel is full.
-type notifyingReader struct {
+// openProgress tells a replica that takes long to open from one whose disk hangs.
+type openProgress struct {
+	hasRead  atomic.Bool // since the last call of isStuck
+	decoding atomic.Bool // a snapshot is open, and not waiting for the disk
+}
+
+// isStuck reports whether the replica has done nothing but wait since the previous call.
+func (p *openProgress) isStuck() bool { return !p.decoding.Load() && !p.hasRead.Swap(false) }
+
+// progressReader reports the reads from a snapshot.
+type progressReader struct {
 	io.ReadCloser
-	read chan<- struct{}
+	progress *openProgress
 }
 
 // Read implements io.Reader.
-func (r notifyingReader) Read(p []byte) (int, error) {
-	select {
-	case r.read <- struct{}{}:
-	default:
-	}
+func (r progressReader) Read(p []byte) (int, error) {
+	r.progress.hasRead.Store(true)
+	r.progress.decoding.Store(false)
+	defer r.progress.decoding.Store(true)
 	return r.ReadCloser.Read(p)
+}
+
+// Close implements io.Closer.
+func (r progressReader) Close() error {
+	r.progress.decoding.Store(false)
+	return r.ReadCloser.Close()
+}
+
+// progressFiles reports the reads from a log's full segments.
+type progressFiles struct {
+	types.VFS
+	progress *openProgress
+}
+
+// OpenReader implements types.VFS.
+func (f progressFiles) OpenReader(dir, name string) (types.ReadableFile, error) {
+	file, err := f.VFS.OpenReader(dir, name)
+	return progressFile{file, f.progress}, err
+}
+
+type progressFile struct {
+	types.ReadableFile
+	progress *openProgress
+}
+
+// ReadAt implements io.ReaderAt.
+func (f progressFile) ReadAt(p []byte, offset int64) (int, error) {
+	f.progress.hasRead.Store(true)
+	return f.ReadableFile.ReadAt(p, offset)
 }

@@ -152,7 +152,7 @@ func TestStartOnABrokenDisk(t *testing.T) {
 			"a read fails": func() { n.disk.failRead(3) },
 		} {
 			fault()
-			d, err := Open(Config{
+			d, err := Open(t.Context(), Config{
 				ID:         id,
 				Dir:        t.TempDir(),
 				Peers:      n,
@@ -183,7 +183,7 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 		files := &fakePageCache{files: map[string]*cachedFile{}}
 		open := func(dir string) *Directory {
 			t.Helper()
-			d, err := Open(Config{
+			d, err := Open(t.Context(), Config{
 				ID:         id,
 				Dir:        dir,
 				Peers:      tc.nodes[id],

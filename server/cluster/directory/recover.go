@@ -67,7 +67,7 @@ func recoverStores(stores *Stores, node ids.NodeID, requester string) (_ *Recove
 	// An entry that cannot be applied stops the state machine, whose Snapshot then fails.
 	machine := newFSM(config.DefaultMaxClaims, func(error) {}, func() {}, newSessionFeed())
 	fencing := fencingFSM{fsm: machine, requester: requester, result: result}
-	snapshots := monitoredSnapshots{SnapshotStore: stores.Snapshots, fsm: machine}
+	snapshots := monitoredSnapshots{SnapshotStore: stores.Snapshots, fsm: machine, progress: new(openProgress)}
 	conf := raft.DefaultConfig()
 	conf.LocalID = id.raftID()
 	conf.LogLevel = "off"

@@ -72,7 +72,7 @@ func openStoresOn(files types.VFS, dir string) (*Stores, error) {
 	}
 
 	// A crash can leave behind a snapshot that the manifest never listed, or no longer lists.
-	if err := snapshots.removeUnlisted(); err != nil {
+	if err := snapshots.removeUnlisted(false /* keepUnfinished */); err != nil {
 		return nil, fmt.Errorf("directory snapshots in %s: %w", dir, err)
 	}
 

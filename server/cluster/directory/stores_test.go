@@ -204,7 +204,8 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 					},
 				}, nil
 			}
-			d, err := Open(Config{ID: n.id, Dir: dir, Peers: n, Bootstrap: true, OpenStores: openTestStores})
+			d, err := Open(t.Context(),
+				Config{ID: n.id, Dir: dir, Peers: n, Bootstrap: true, OpenStores: openTestStores})
 			took := time.Since(start)
 			if scenario == slow {
 				if err != nil || took < openDelay {

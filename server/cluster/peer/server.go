@@ -19,8 +19,9 @@ import (
 
 const (
 	// maxCalls limits concurrent incoming calls. Short and long calls each have this many permits,
-	// so that block replication cannot starve directory commands.
-	maxCalls = 64
+	// so that block replication cannot starve directory commands. In a cluster of 64, the leader needs
+	// one for the claims of each node, and more for their sessions and copies.
+	maxCalls = 256
 	// shortCallTimeout is the longest deadline that still counts as a short call.
 	shortCallTimeout = 5 * time.Second
 	// maxCallTimeout caps a handler's run time, regardless of the caller's deadline.

@@ -2,6 +2,7 @@ package runs
 
 import (
 	"iter"
+	"maps"
 	"slices"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -19,7 +20,7 @@ type Block struct {
 	Parent ids.BlockKey // zero if unknown
 	Parts  paging.PartSet
 	Rank   claimset.Rank // includes its position
-	Mark   uint32        // any value; see Table.Blocks
+	Mark   uint32        // any value; see Table.Mark
 }
 
 // Table cuts a holder's blocks into runs, whatever the order in which they come and go. A block
@@ -62,8 +63,8 @@ func NewTable() *Table {
 }
 
 // Put adds or updates a block, or removes it if it has no parts. A block keeps its known parent if b
-// names none.
-func (t *Table) Put(b Block) {
+// names none. Put reports whether all that changed is a later last use of the block's run.
+func (t *Table) Put(b Block) (isReused bool) {
 	if r, i := t.find(b.Key); r != nil {
 		parent := r.parent
 		if i > 0 {
@@ -75,13 +76,14 @@ func (t *Table) Put(b Block) {
 
 		if b.Parts == r.parts && b.Parent == parent && b.Rank.Position == r.rank.Position+uint32(i) {
 			t.blocks[b.Key] = member{r.id, b.Mark}
+			isReused = b.Rank.LastUsed > r.rank.LastUsed
 			r.rank = r.rank.UsedAt(b.Rank)
-			return
+			return isReused
 		}
 		t.remove(b.Key)
 	}
 	if b.Parts.IsEmpty() {
-		return
+		return false
 	}
 
 	// Add the block as a run of its own, which ends its parent's run, and then join what fits.
@@ -90,6 +92,7 @@ func (t *Table) Put(b Block) {
 	t.blocks[b.Key] = member{r.id, b.Mark}
 	t.joinAfter(b.Parent)
 	t.joinAfter(b.Key)
+	return false
 }
 
 // remove deletes a block that is in the table.
@@ -232,16 +235,11 @@ func (t *Table) Anchor(k ids.BlockKey) (ids.BlockKey, bool) {
 // Len returns the number of blocks.
 func (t *Table) Len() int { return len(t.blocks) }
 
-// Blocks yields each block with its latest Block.Mark. The table may change meanwhile, as a map may.
-func (t *Table) Blocks() iter.Seq2[ids.BlockKey, uint32] {
-	return func(yield func(ids.BlockKey, uint32) bool) {
-		for k, m := range t.blocks {
-			if !yield(k, m.mark) {
-				return
-			}
-		}
-	}
-}
+// Blocks yields each block. The table may change meanwhile, as a map may.
+func (t *Table) Blocks() iter.Seq[ids.BlockKey] { return maps.Keys(t.blocks) }
+
+// Mark returns a block's latest Block.Mark.
+func (t *Table) Mark(k ids.BlockKey) uint32 { return t.blocks[k].mark }
 
 // Anchors yields the blocks that have a Claim. If the table changes meanwhile, it may skip or repeat
 // those that TakeChanged reports.

@@ -13,8 +13,10 @@ import (
 	"crypto/rand"
 	"fmt"
 	"log/slog"
+	mathrand "math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -33,6 +35,7 @@ const (
 	// A starting node asks a few peers for purges that it has missed, and waits this long for them.
 	startupPeers   = 3
 	startupTimeout = time.Second
+	confirmTimeout = 5 * time.Second // if the peers must consult a quorum
 )
 
 // Config holds the dependencies of a Manager.
@@ -159,30 +162,77 @@ func purgeCommand(c *kvtierv1.PurgeNamespaces) *kvtierv1.DirectoryCommand {
 // the node would serve purged pages until its replica has caught up. It gives up after
 // startupTimeout.
 func (m *Manager) CatchUp(ctx context.Context, node *cluster.Node) {
-	ctx, cancel := context.WithTimeout(ctx, startupTimeout)
+	m.askPeers(ctx, node, false /* confirmQuorum */)
+}
+
+// FollowPeers polls peers for purges until the node's own replica has caught up, or ctx ends. It closes
+// current once this node is known to have every purge that was committed before the call.
+func (m *Manager) FollowPeers(ctx context.Context, node *cluster.Node, current chan<- struct{}) {
+	for confirmed := false; m.cfg.Cluster() == nil || !node.CaughtUp(); {
+		if m.askPeers(ctx, node, !confirmed) && !confirmed {
+			confirmed = true
+			close(current)
+		}
+
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(pollInterval):
+		}
+	}
+}
+
+// askPeers applies the purges of a few random peers, and reports whether any has responded.
+func (m *Manager) askPeers(ctx context.Context, node *cluster.Node, confirmQuorum bool) bool {
+	timeout := startupTimeout
+	if confirmQuorum {
+		timeout = confirmTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	var queries sync.WaitGroup
-	defer queries.Wait()
-
 	// Apply each response as it arrives. Merging loses no purge, so their order does not matter.
-	queried := 0
-	for _, peer := range node.Members().View().Nodes {
+	var queries sync.WaitGroup
+	var responded atomic.Bool
+	peers, queried := node.Members().View().Nodes, 0
+	for _, i := range mathrand.Perm(len(peers)) {
+		peer := peers[i]
 		if !peer.Seen || peer.ID == node.Self() || queried == startupPeers {
 			continue
 		}
 
 		queried++
 		queries.Go(func() {
-			resp, err := node.Peer(peer.ID).GetLocalPurges(ctx, &kvtierv1.GetLocalPurgesRequest{})
+			req := &kvtierv1.GetLocalPurgesRequest{ConfirmQuorum: confirmQuorum}
+			resp, err := node.Peer(peer.ID).GetLocalPurges(ctx, req)
 			if err != nil {
 				return
 			}
 			if list, err := dirstate.DecodePurges(resp.GetPurges()); err == nil {
 				m.merge(list)
+				responded.Store(true)
 			}
 		})
 	}
+	queries.Wait()
+	return responded.Load()
+}
+
+// ApplyCommitted applies every purge that the cluster has committed before the call. It returns
+// paging.ErrUnavailable without a quorum, or if this node's replica is behind.
+func (m *Manager) ApplyCommitted(ctx context.Context) error {
+	node := m.cfg.Cluster()
+	if node == nil || !node.CaughtUp() {
+		return fmt.Errorf("the directory replica has not caught up yet: %w", paging.ErrUnavailable)
+	}
+	if err := node.Directory().Barrier(ctx); err != nil {
+		return err
+	}
+
+	var list paging.PurgeList
+	node.Directory().Read(func(s *dirstate.State) { list = s.Purges() })
+	m.merge(list)
+	return nil
 }
 
 // Follow keeps this node's list of purges equal to the directory's, until ctx ends.

@@ -1,0 +1,44 @@
+package directory
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+)
+
+// Saving a vote takes several election timeouts. Afterwards, failover is as fast as before.
+func TestElectionsBackOffOnSlowDisks(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		for _, round := range []struct{ writeDelay, within time.Duration }{
+			{400 * time.Millisecond, 2 * time.Minute},
+			{0, 2 * time.Second},
+		} {
+			old := tc.leader(t, 5*time.Second)
+			survivor, term := nodeAfter(old), tc.node(old).Term()
+			tc.kill(t, old)
+			tc.delayWrites(round.writeDelay)
+			tc.propose(t, survivor, statetest.Join(statetest.NodeID(50), term, "n"), round.within)
+			if elections := tc.node(survivor).Term() - term; elections > 16 {
+				t.Errorf("%d elections with writes of %v", elections, round.writeDelay)
+			}
+
+			tc.delayWrites(0)
+			tc.start(t, old, joinExisting)
+			time.Sleep(5 * time.Second)
+			tc.awaitVoters(t, 3)
+		}
+	})
+}
+
+func (tc *testCluster) delayWrites(delay time.Duration) {
+	for _, n := range tc.upNodes() {
+		n.disk.mu.Lock()
+		n.disk.writeDelay = delay
+		n.disk.mu.Unlock()
+	}
+}
