@@ -69,12 +69,12 @@ bench: build ## Run the single-node benchmarks ("kvtier-bench --help" lists the 
 
 # Each phase runs in its own process. SCALE=8 runs them at an eighth of the size.
 SCALE        ?= 1
-SCALE_PHASES ?= Node
+SCALE_PHASES ?= Node Directory CatchUp
 
 bench-scale: ## Measure the metadata of a full-size node and of a 64-node directory (needs 16 GiB)
 	$(GO) run ./internal/check/failpoint/overlay -hollow bin/hollow
 	$(GO) build -ldflags '-s -w' -overlay bin/hollow/overlay.json -o bin/hollow/ ./cmd/kvtier
-	$(GO_TEST) -c -tags scale -o bin/hollow/ ./bench/scale
+	$(GO_TEST) -c -tags scale -overlay bin/hollow/overlay.json -o bin/hollow/ ./bench/scale
 	for phase in $(SCALE_PHASES); do KVTIER_HOLLOW_BIN=$(CURDIR)/bin/hollow/kvtier bin/hollow/scale.test \
 		-test.v -test.timeout 1h -test.run "^Test$$phase\$$" -divisor $(SCALE) || exit 1; done
 

@@ -59,8 +59,9 @@ func (c *NodeConfig) SetFlags(pairs ...string) {
 // readyPrefix starts the line that the daemon prints once it accepts requests.
 const readyPrefix = "ready "
 
-// startTimeout is generous because faulting in memory can take seconds per GiB.
-const startTimeout = 2 * time.Minute
+// startTimeout is generous because faulting in memory can take seconds per GiB, and loading a large
+// directory minutes.
+const startTimeout = 5 * time.Minute
 
 // Daemon is a "kvtier serve" child process. It is safe for concurrent use.
 type Daemon struct {

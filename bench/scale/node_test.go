@@ -28,13 +28,28 @@ import (
 
 const callTimeout = 10 * time.Minute
 
-// hollowNode is a one-node cluster whose daemon moves no page bytes; see package hollow.
+// hollowNode is a cluster member whose daemon moves no page bytes; see package hollow.
 type hollowNode struct {
 	*harness.Node
 	t         *testing.T
 	engine    *client.Client
 	admin     *admin.Client
 	namespace paging.NamespaceID
+}
+
+func startHollowNode(t *testing.T, cfg harness.NodeConfig) *hollowNode {
+	cfg.Program, cfg.Dir, cfg.LoadingIsOK = os.Getenv("KVTIER_HOLLOW_BIN"), t.TempDir(), true
+	node, err := harness.StartNode(t.Context(), cfg)
+	must(t, err)
+	t.Cleanup(func() {
+		if err := node.Close(context.Background()); err != nil || t.Failed() {
+			t.Error(err, node.Daemon.LogTail())
+		}
+	})
+	n := &hollowNode{Node: node, t: t}
+	n.connect()
+	n.awaitTiers()
+	return n
 }
 
 // connect replaces the node's clients.
@@ -155,23 +170,28 @@ func (n *hollowNode) measure(name string, step func() int) {
 		holds.Longest.Seconds()*1e3, holds.LongestIn, units.FormatBytes(memory))
 }
 
-// restart stops and starts the daemon, and reports when it serves its disks again.
-func (n *hollowNode) restart() {
-	blocks := n.metric("kvtier_tier_index_blocks")
+// restartUntilHit restarts the daemon, waits until it has the blocks, and returns when it was started.
+func (n *hollowNode) restartUntilHit(hashes []paging.BlockHash, downtime time.Duration) (start time.Time) {
 	must(n.t, n.engine.Close())
 	stop := func(d *harness.Daemon) error { return harness.StopDaemon(n.t.Context(), d) }
-	var start time.Time
 	must(n.t, n.Restart(n.t.Context(), stop, func() error {
+		time.Sleep(downtime)
 		start = time.Now()
 		return nil
 	}))
 
 	n.connect()
-	first := prompt(0)
 	n.await("a prompt hits", func() bool {
-		found, err := n.engine.Lookup(n.t.Context(), n.namespace, first, paging.PartSet{})
-		return err == nil && found.UsableBlocks == promptBlocks
+		found, err := n.engine.Lookup(n.t.Context(), n.namespace, hashes, paging.PartSet{})
+		return err == nil && found.UsableBlocks == len(hashes)
 	})
+	return start
+}
+
+// restart stops and starts the daemon, and reports when it serves its disks again.
+func (n *hollowNode) restart() {
+	blocks := n.metric("kvtier_tier_index_blocks")
+	start := n.restartUntilHit(prompt(0), 0)
 	firstHit := time.Since(start)
 
 	n.awaitTiers()
@@ -198,24 +218,12 @@ func (n *hollowNode) idle() int {
 func TestNode(t *testing.T) {
 	const promptBytes = promptBlocks * ranks * pageBytes
 	cfg := harness.NodeConfig{
-		Program:     os.Getenv("KVTIER_HOLLOW_BIN"),
-		Dir:         t.TempDir(),
-		RAM:         max(ramBytes/int64(*divisor), 8*promptBytes),
-		NVMe:        max(diskBytes/int64(*divisor), 5*promptBytes),
-		Disks:       disks,
-		LoadingIsOK: true,
-		Args:        append(harness.MemberArgs(0, ""), "--http-listen", "off"),
+		RAM:   max(ramBytes/int64(*divisor), 8*promptBytes),
+		NVMe:  max(diskBytes/int64(*divisor), 5*promptBytes),
+		Disks: disks,
+		Args:  append(harness.MemberArgs(0, ""), "--http-listen", "off"),
 	}
-	node, err := harness.StartNode(t.Context(), cfg)
-	must(t, err)
-	t.Cleanup(func() {
-		if err := node.Close(context.Background()); err != nil || t.Failed() {
-			t.Error(err, node.Daemon.LogTail())
-		}
-	})
-	n := &hollowNode{Node: node, t: t}
-	n.connect()
-	n.awaitTiers()
+	n := startHollowNode(t, cfg)
 
 	// Stop just short of full disks, so that every prompt is still there.
 	prompts := int(disks * cfg.NVMe / promptBytes * 98 / 100)
@@ -228,6 +236,9 @@ func TestNode(t *testing.T) {
 
 	n.restart()
 	n.measure("after the restart", n.idle)
+	if changes := n.metric("kvtier_claims_changes_total"); changes > n.metric("kvtier_directory_claims")/100 {
+		t.Errorf("the restart changed %d claims", changes)
+	}
 
 	// Full disks would skip most blocks of prompts that are never reused, unless they have a priority.
 	n.measure("saves that evict", func() int { return n.save(prompts, prompts*105/100+4, &client.Retention{Priority: 1}) })
