@@ -6,11 +6,14 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"maps"
 	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
@@ -31,6 +34,10 @@ const (
 	maxChildTakers = 1 << 14
 	confirmTimeout = 2 * time.Second
 	spillTimeout   = 20 * time.Second
+
+	// One spill runs for each bandwidthPerSpill of the limit, so that a single peer does not set the pace.
+	bandwidthPerSpill = 1 << 30
+	maxSpills         = 8
 
 	// A peer that has refused a tenant's spill gets no other for 1/refusalDivisor of the tenant's horizon.
 	// Its answer is unlikely to change sooner.
@@ -56,15 +63,15 @@ type pool struct {
 	bandwidth atomic.Int64 // see Config.SpillBandwidth
 	limiter   *RateLimiter
 
-	// Owned by run.
+	// Round-robin positions, owned by run.
+	nextHolder int
+	nextTaker  int
+
+	mu          sync.Mutex
 	pausedUntil map[pauseKey]time.Time
 	childTakers map[paging.BlockHash]ids.NodeID // by block, the peer that was offered its child
-	nextHolder  int                             // round-robin positions
-	nextTaker   int
-	denials     loglimit.Limiter // by tenant
-
-	mu      sync.Mutex
-	metrics PoolMetrics
+	denials     loglimit.Limiter                // by tenant
+	metrics     PoolMetrics
 }
 
 // pauseKey names the offers that a peer does not get for now: one tenant's spills or, if tenant is
@@ -119,8 +126,8 @@ func (p *pool) run(ctx context.Context, h *tier.Hierarchy) {
 	}
 }
 
-// refill offers one batch of cold duplicates or, if there are none, of victims. It reports whether more
-// may follow at once.
+// refill offers one batch of cold duplicates or, if there are none, some of victims. It reports whether
+// more may follow at once.
 func (p *pool) refill(ctx context.Context, h *tier.Hierarchy) (more bool) {
 	peers := p.availablePeers()
 	if len(peers) == 0 {
@@ -142,10 +149,19 @@ func (p *pool) refill(ctx context.Context, h *tier.Hierarchy) (more bool) {
 
 	// Victims stay in the policy, where they can still earn a hit, while no peer would take them.
 	hasTaker := func(tenant string) bool { return len(p.takers(peers, tenant)) > 0 }
-	offers, more = h.TakeVictims(p.limiter.ChunkBytes(maxSpillBytes), hasTaker)
-	for _, o := range offers {
-		p.spill(ctx, h, o, peers)
+	batches := int(min(max((p.bandwidth.Load()+bandwidthPerSpill-1)/bandwidthPerSpill, 1), maxSpills))
+	var spills errgroup.Group
+	spills.SetLimit(batches)
+	for range batches {
+		offers, more = h.TakeVictims(p.limiter.ChunkBytes(maxSpillBytes), hasTaker)
+		for _, o := range offers {
+			p.startSpills(ctx, h, o, peers, &spills)
+		}
+		if !more {
+			break
+		}
 	}
+	_ = spills.Wait() // spills return no errors
 	return more
 }
 
@@ -153,11 +169,9 @@ func (p *pool) refill(ctx context.Context, h *tier.Hierarchy) (more bool) {
 // neither makes offers nor gets any.
 func (p *pool) availablePeers() (peers []ids.NodeID) {
 	n, now := p.node, time.Now()
-	for key, until := range p.pausedUntil {
-		if !now.Before(until) {
-			delete(p.pausedUntil, key)
-		}
-	}
+	p.mu.Lock()
+	maps.DeleteFunc(p.pausedUntil, func(_ pauseKey, until time.Time) bool { return !now.Before(until) })
+	p.mu.Unlock()
 	if !n.isInPool() {
 		return nil
 	}
@@ -178,7 +192,15 @@ func (n *Node) isInPool() bool {
 	return known && rec.State == kvtierv1.NodeState_NODE_STATE_UP && !rec.Cordoned()
 }
 
+func (p *pool) pause(key pauseKey, duration time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.pausedUntil[key] = time.Now().Add(duration)
+}
+
 func (p *pool) isPaused(node ids.NodeID, tenant string) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
 	_, paused := p.pausedUntil[pauseKey{node, tenant}]
 	return paused
 }
@@ -213,8 +235,14 @@ func (p *pool) groupByHolder(o tier.Offer, peers []ids.NodeID) map[ids.NodeID][]
 	return groups
 }
 
-// spill finds a peer for each victim of an offer, and ends the offer.
-func (p *pool) spill(ctx context.Context, h *tier.Hierarchy, o tier.Offer, peers []ids.NodeID) {
+// startSpills finds a peer for each victim of an offer. The offer has ended once spills has finished.
+func (p *pool) startSpills(
+	ctx context.Context,
+	h *tier.Hierarchy,
+	o tier.Offer,
+	peers []ids.NodeID,
+	spills *errgroup.Group,
+) {
 	// A victim that a peer has already needs no transfer.
 	groups := p.groupByHolder(o, peers)
 	lastCopies := groups[ids.NodeID{}]
@@ -226,21 +254,42 @@ func (p *pool) spill(ctx context.Context, h *tier.Hierarchy, o tier.Offer, peers
 
 	takers := p.takers(peers, o.Namespace.Tenant)
 	for first, blocks := range p.groupByTaker(lastCopies, takers) {
-		for i := 0; i < min(len(takers), maxSpillPeers) && len(blocks) > 0; i++ {
-			to := takers[(first+i)%len(takers)]
-			p.rememberTaker(blocks, to)
-			blocks = p.offer(ctx, h, to, o, blocks, true /* spill */)
+		candidates := slices.Concat(takers[first:], takers[:first])[:min(len(takers), maxSpillPeers)]
+		if len(candidates) > 0 {
+			p.rememberTaker(blocks, candidates[0]) // before the next batch, which may have their parents
 		}
-
-		o.Blocks = blocks
-		p.count(&p.metrics.RefusedBytes, o.Bytes())
-		h.EndOffer(blocks, false /* kept */)
+		spills.Go(func() error {
+			p.spill(ctx, h, o, blocks, candidates)
+			return nil
+		})
 	}
+}
+
+// spill asks one peer after another to take some blocks of o, and ends their offer.
+func (p *pool) spill(
+	ctx context.Context,
+	h *tier.Hierarchy,
+	o tier.Offer,
+	blocks []tier.OfferedBlock,
+	candidates []ids.NodeID,
+) {
+	for i := 0; i < len(candidates) && len(blocks) > 0; i++ {
+		if i > 0 {
+			p.rememberTaker(blocks, candidates[i])
+		}
+		blocks = p.offer(ctx, h, candidates[i], o, blocks, true /* spill */)
+	}
+
+	o.Blocks = blocks
+	p.count(&p.metrics.RefusedBytes, o.Bytes())
+	h.EndOffer(blocks, false /* kept */)
 }
 
 // groupByTaker groups blocks by the index of the taker to ask first. Chains leave from their end, and a
 // block follows its child, so that one policy sees the whole chain. Other chains go to the takers in turn.
 func (p *pool) groupByTaker(blocks []tier.OfferedBlock, takers []ids.NodeID) map[int][]tier.OfferedBlock {
+	p.mu.Lock()
+	defer p.mu.Unlock()
 	groups := map[int][]tier.OfferedBlock{}
 	for piece := range chainPieces(blocks) {
 		last := piece[len(piece)-1].Hash
@@ -257,6 +306,8 @@ func (p *pool) groupByTaker(blocks []tier.OfferedBlock, takers []ids.NodeID) map
 
 // rememberTaker notes where the parents of blocks should go.
 func (p *pool) rememberTaker(blocks []tier.OfferedBlock, taker ids.NodeID) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
 	if len(p.childTakers) >= maxChildTakers {
 		clear(p.childTakers)
 	}
@@ -312,7 +363,7 @@ func (p *pool) offer(
 		if ctx.Err() == nil {
 			key.tenant = o.Namespace.Tenant
 		}
-		p.pausedUntil[key] = time.Now().Add(maxPause)
+		p.pause(key, maxPause)
 		return blocks
 	}
 
@@ -333,7 +384,7 @@ func (p *pool) offer(
 	p.count(&p.metrics.DuplicateBytes, max(0, o.Bytes()-sentBytes))
 	if spill && len(resp.GetKept()) == 0 {
 		pause := min(max(o.Horizon/refusalDivisor, minPause), maxPause)
-		p.pausedUntil[pauseKey{to, o.Namespace.Tenant}] = time.Now().Add(pause)
+		p.pause(pauseKey{to, o.Namespace.Tenant}, pause)
 	}
 	return refused
 }
@@ -342,7 +393,13 @@ func (p *pool) offer(
 func (p *pool) logFailure(to ids.NodeID, tenant string, err error) {
 	if !errors.Is(err, paging.ErrDenied) {
 		p.node.log.Debug("could not offer blocks to a peer", "peer", to.Short(), "error", err)
-	} else if _, allowed := p.denials.Allow(tenant, time.Now()); allowed {
+		return
+	}
+
+	p.mu.Lock()
+	_, allowed := p.denials.Allow(tenant, time.Now())
+	p.mu.Unlock()
+	if allowed {
 		p.node.log.Warn("a peer refuses a tenant's spills", "peer", to.Short(), "error", err)
 	}
 }

@@ -238,6 +238,33 @@ func TestWritesAndHitsDoNotWaitForASpill(t *testing.T) {
 	})
 }
 
+func TestSpillsOverlapAtHighBandwidth(t *testing.T) {
+	for _, gibPerSecond := range []int64{1, 2} {
+		withCluster(t, 3, withDisks, func(t *testing.T, tc *testCluster) {
+			// Victims in two namespaces need two offers.
+			source, other := tc.Nodes[0], *tc.Namespace
+			other.Salt = []byte("other")
+			if _, err := source.Tiers.RegisterNamespace(&other); err != nil {
+				t.Fatal(err)
+			}
+			source.Cluster.SetSpillBandwidth(0)
+			for id := range 160 {
+				tc.NamespaceID = []paging.NamespaceID{other.ID(), tc.Namespace.ID()}[id%2]
+				source.Write(chain(id, 0, 4), 0, clustertest.Page)
+				time.Sleep(50 * time.Millisecond)
+			}
+
+			_, release := source.holdDiskReads()
+			defer release()
+			source.Cluster.SetSpillBandwidth(gibPerSecond << 30)
+			source.writeUntil(func() bool { return source.Tiers.Metrics().PinnedSets > 0 })
+			if got := source.Tiers.Metrics().PinnedSets; got != gibPerSecond {
+				t.Errorf("%d spills run at %d GiB/s", got, gibPerSecond)
+			}
+		})
+	}
+}
+
 // Whichever node applies a purge first, no page of a running spill is visible after it.
 func TestPurgeDuringASpill(t *testing.T) {
 	for first := range 2 {
