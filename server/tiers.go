@@ -47,8 +47,8 @@ type Drivers struct {
 	// NVMe is used if Config.NVMeBytes is set.
 	NVMe disks.OpenFunc
 	// RDMA is used by a cluster member if Config.RDMA is set. It is opened before RAM, whose memory the
-	// driver must register.
-	RDMA func(cfg config.Config, log *slog.Logger) (rdma.Network, error)
+	// driver must register. loadBuffers is registered memory for tier.Config.LoadBuffers.
+	RDMA func(cfg config.Config, log *slog.Logger) (_ rdma.Network, loadBuffers []byte, _ error)
 	// Bucket opens Config.ObjectStore. It defaults to bucket.Open.
 	Bucket func(url string) (bucket.Bucket, error)
 }
@@ -80,11 +80,12 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		return err
 	}
 
+	var loadBuffers []byte
 	if t.cfg.RDMA && peers != nil {
 		if t.opts.Drivers.RDMA == nil {
 			return fmt.Errorf("rdma: no driver is available; turn it off: %w", paging.ErrInvalid)
 		}
-		if t.rdma, err = t.opts.Drivers.RDMA(t.cfg, t.opts.Logger); err != nil {
+		if t.rdma, loadBuffers, err = t.opts.Drivers.RDMA(t.cfg, t.opts.Logger); err != nil {
 			return err
 		}
 	}
@@ -132,6 +133,8 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		MaxPageBytes:       t.ram.MaxPageBytes(),
 		MaxIndexBytes:      int64(t.cfg.IndexBytes),
 		ExtraBytesPerBlock: runTableBytes,
+		BytesPerPeer:       t.cfg.BytesPerPeer(),
+		LoadBuffers:        loadBuffers,
 		PrefillRate:        float64(t.cfg.PrefillRate),
 		FlushDelay:         t.cfg.FlushAfter,
 		Logger:             t.opts.Logger,

@@ -43,6 +43,13 @@ type Config struct {
 	// ExtraBytesPerBlock is what each block also counts against MaxIndexBytes, for the caller's record of it.
 	ExtraBytesPerBlock int64
 
+	// BytesPerPeer limits the buffers that one peer's reads from one disk or device hold (default:
+	// DefaultBytesPerPeer).
+	BytesPerPeer int64
+	// LoadBuffers is optional memory, aligned for direct I/O, that PeerReader.Load prefers to the heap. It
+	// must stay mapped until the drivers have finished all reads.
+	LoadBuffers []byte
+
 	// FlushDelay is the age at which an unused dirty block is written to disk while RAM is less than
 	// half full (default: 10 s).
 	FlushDelay time.Duration
@@ -61,16 +68,19 @@ type Config struct {
 
 // Config defaults.
 const (
-	DefaultPolicy      = policy.Default
-	DefaultFlushDelay  = 10 * time.Second
-	DefaultReadDepth   = 32
-	DefaultPrefillRate = 10_000
+	DefaultPolicy       = policy.Default
+	DefaultFlushDelay   = 10 * time.Second
+	DefaultReadDepth    = 32
+	DefaultPrefillRate  = 10_000
+	DefaultBytesPerPeer = 4 << 20
 )
 
 // Config limits.
 const (
 	MaxDevices = 32
 	MaxDisks   = 256
+	// PeerShares is the number of peers that can hold BytesPerPeer at once.
+	PeerShares = 4
 )
 
 // withDefaults validates c and fills in its zero fields.
@@ -78,7 +88,7 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Arena == nil {
 		return c, fmt.Errorf("tier: Config.Arena is nil: %w", paging.ErrInvalid)
 	}
-	if c.FlushDelay < 0 || c.IncompleteTimeout < 0 || c.MaxIndexBytes < 0 || c.MaxNamespaces < 0 {
+	if c.FlushDelay < 0 || c.IncompleteTimeout < 0 || c.MaxIndexBytes < 0 || c.MaxNamespaces < 0 || c.BytesPerPeer < 0 {
 		return c, fmt.Errorf("tier: Config has a negative duration or count: %w", paging.ErrInvalid)
 	}
 	if len(c.Devices) > MaxDevices || len(c.Disks) > MaxDisks {
@@ -89,6 +99,7 @@ func (c Config) withDefaults() (Config, error) {
 	c.RAMPolicy = cmp.Or(c.RAMPolicy, DefaultPolicy)
 	c.DiskPolicy = cmp.Or(c.DiskPolicy, DefaultPolicy)
 	c.MaxNamespaces = cmp.Or(c.MaxNamespaces, paging.MaxNamespaces)
+	c.BytesPerPeer = cmp.Or(c.BytesPerPeer, DefaultBytesPerPeer)
 	c.FlushDelay = cmp.Or(c.FlushDelay, DefaultFlushDelay)
 	c.IncompleteTimeout = cmp.Or(c.IncompleteTimeout, time.Minute)
 	c.PrefillRate = cmp.Or(c.PrefillRate, DefaultPrefillRate)

@@ -122,6 +122,11 @@ type laneLimits struct {
 
 	// flowPages does the same for small pages, whose cost is CPU time rather than bandwidth.
 	flowPages int
+
+	// A lane starts no read for a peer while that peer holds bytesPerPeer in its buffers, or all peers
+	// together PeerShares times as much. So neither a hung disk nor a peer that stops receiving takes the
+	// memory of the others.
+	bytesPerPeer int64
 }
 
 // lane is the queue in front of one resource that moves pages: a disk, one direction of a device's
@@ -185,13 +190,6 @@ func (q *flowQueue) goesBefore(other *flowQueue, ignorePriorities bool) bool {
 	return cmp.Or(cmp.Compare(q.flow.class(), other.flow.class()), byPosition) > 0
 }
 
-// A lane starts no read for a peer while that peer, or all peers together, hold this much in its
-// buffers. So neither a hung disk nor a peer that stops receiving takes the memory of the others.
-const (
-	maxBytesPerPeer = 4 << 20
-	maxPeerBytes    = 4 * maxBytesPerPeer
-)
-
 // addPeerBytes records that a queue's peer holds n more bytes of buffers. n may be negative.
 func (q *flowQueue) addPeerBytes(n int64) {
 	l, peer := q.lane, q.flow.peer
@@ -210,7 +208,7 @@ func (q *flowQueue) addPeerBytes(n int64) {
 // waitsForBuffers reports whether the queue reads for a peer that may take no more buffers now.
 func (q *flowQueue) waitsForBuffers() bool {
 	l, peer := q.lane, q.flow.peer
-	return peer != "" && (l.peerBytes >= maxPeerBytes || l.peerBytesByPeer[peer] >= maxBytesPerPeer)
+	return peer != "" && (l.peerBytes >= PeerShares*l.bytesPerPeer || l.peerBytesByPeer[peer] >= l.bytesPerPeer)
 }
 
 // hasBacklog reports whether transfers are waiting for the resource itself.

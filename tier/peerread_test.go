@@ -1,6 +1,7 @@
 package tier_test
 
 import (
+	"bytes"
 	"context"
 	"sync/atomic"
 	"testing"
@@ -161,6 +162,51 @@ func TestStalledPeerHoldsOnlyItsBufferShare(t *testing.T) {
 			t.Errorf("a local fetch got %d of %d blocks", got, blocks)
 		}
 	})
+}
+
+// A buffer returns to LoadBuffers however its read ends, but not while the disk may still write to it.
+func TestLoadBuffersAreReusedOnlyAtRest(t *testing.T) {
+	for _, end := range []string{"sent", "closed while reading", "timed out"} {
+		synctest.Test(t, func(t *testing.T) {
+			const pageBytes = 64 * kib
+			region, disk := make([]byte, 4*pageBytes), newFakeDisk(64*mib)
+			cache := openCache(t, singlePartNamespace(pageBytes), 32*mib, tier.Config{LoadBuffers: region}, disk)
+			hashes := promptHashes(1, 8)
+			cache.putOnDiskOnly(hashes)
+			wantInRegion := func(want int) {
+				t.Helper()
+				clear(region)
+				disk.SetLoad(nil)
+				load, got := cache.startPeerLoad("b", hashes[2:]), 0
+				for _, hash := range hashes[2:] {
+					got += bytes.Count(region, cache.expectedPage(hash, 0))
+				}
+				if sent := load.sendAll(); got != want || sent != 6 {
+					t.Errorf("%s: %d of %d pages were in the region, want %d of 6", end, got, sent, want)
+				}
+			}
+
+			ioEnded := make(chan struct{})
+			disk.SetLoad(func(context.Context, tier.Page) error {
+				switch end {
+				case "closed while reading":
+					<-ioEnded
+				case "timed out":
+					return paging.WithPendingIO(paging.ErrIO, ioEnded)
+				}
+				return nil
+			})
+			first := cache.startPeerLoad("a", hashes[:2])
+			if end != "sent" {
+				first.Close()
+			}
+			wantInRegion(2)
+
+			close(ioEnded)
+			first.sendAll()
+			wantInRegion(4)
+		})
+	}
 }
 
 // However many reads peers have queued, a local fetch finds room in the disk's queue.

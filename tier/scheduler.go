@@ -6,11 +6,9 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/tier/speed"
 )
 
@@ -40,7 +38,7 @@ type scheduler struct {
 	arriving   map[uint64]*transfer // the unfinished transfers into each copy, as a list; see arrivalKey
 	unused     []transfer           // allocated in bulk
 	background *flow                // for transfers that no caller waits for
-	buffers    bufferPools
+	buffers    *bufferPools
 }
 
 // copyKey identifies the copy of a block in a level.
@@ -86,33 +84,10 @@ const (
 // bufferRead is the destination of a transfer that bypasses the cache.
 type bufferRead struct {
 	// data is allocated when the transfer starts, so that the queue of a hung disk holds no memory.
-	// After a failure it is left to the garbage collector, because the driver may still write to it.
+	// A successful call of done passes it on. Otherwise the scheduler frees it when the driver has finished.
 	data *[]byte
 	// done is called with the lock held when the transfer ends, unless its flow has withdrawn.
 	done func(sum uint64, err error)
-}
-
-// bufferPools recycles the buffers of bufferReads. It maps a capacity to a *sync.Pool.
-type bufferPools struct{ byCapacity sync.Map }
-
-// get returns a buffer of n bytes that is aligned for direct I/O. Its contents are undefined.
-func (p *bufferPools) get(n int) *[]byte {
-	capacity := (n + paging.UnitBytes - 1) / paging.UnitBytes * paging.UnitBytes
-	if b, ok := p.poolFor(capacity).Get().(*[]byte); ok {
-		*b = (*b)[:n]
-		return b
-	}
-	return new(shm.AlignedBytes(n))
-}
-
-func (p *bufferPools) put(b *[]byte) { p.poolFor(cap(*b)).Put(b) }
-
-func (p *bufferPools) poolFor(capacity int) *sync.Pool {
-	pool, ok := p.byCapacity.Load(capacity)
-	if !ok {
-		pool, _ = p.byCapacity.LoadOrStore(capacity, new(sync.Pool))
-	}
-	return pool.(*sync.Pool)
 }
 
 // transferBatch holds the transfers that one driver call carries out.
@@ -140,6 +115,7 @@ func newScheduler(cfg *Config, lc *lifecycle, c *catalog) *scheduler {
 		peers:      cfg.Peers,
 		arriving:   make(map[uint64]*transfer),
 		background: &flow{ctx: lc.requestCtx, priority: demandPriority},
+		buffers:    newBufferPools(cfg.LoadBuffers),
 	}
 
 	// A disk merges the adjacent pages of a batch into one read. At the default depth, a flow has
@@ -148,12 +124,13 @@ func newScheduler(cfg *Config, lc *lifecycle, c *catalog) *scheduler {
 		limits := laneLimits{depth: d.ReadDepth, batchPages: 64, batchBytes: 2 << 20, weightBytes: 512 << 10}
 		limits.flowBytes = int64(d.ReadDepth) * (128 << 10)
 		limits.flowPages = d.ReadDepth * 4
+		limits.bytesPerPeer = cfg.BytesPerPeer
 		s.disks = append(s.disks, &lane{laneLimits: limits, stage: StageDisk})
 	}
 
 	// One device batch is prepared while the other runs. Each takes a few milliseconds at most.
 	for range cfg.Devices {
-		limits := laneLimits{depth: 2, batchPages: 256, batchBytes: 64 << 20}
+		limits := laneLimits{depth: 2, batchPages: 256, batchBytes: 64 << 20, bytesPerPeer: cfg.BytesPerPeer}
 		s.toDevice = append(s.toDevice, &lane{laneLimits: limits, stage: StageDevice})
 		s.fromDevice = append(s.fromDevice, &lane{laneLimits: limits, stage: StageDevice})
 	}
@@ -466,6 +443,9 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 		recordBatch(meter, batch, start, end, errs)
 
 		for i, t := range batch.transfers {
+			if t.buffer != nil && (errs[i] != nil || len(t.waiters) == 0) {
+				s.lifecycle.afterIOLocked(errs[i], func() { s.buffers.put(t.buffer.data) })
+			}
 			if t.abandonedIn == nil {
 				s.finishLocked(t, batch.queue.flow, pages[i].Checksum, errs[i])
 			} else {

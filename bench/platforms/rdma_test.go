@@ -184,6 +184,21 @@ func TestGuestRDMACluster(t *testing.T) {
 		reader.roundTrip(t, client.TierRAM)
 	})
 
+	// The pages exceed the source's buffers for one peer several times over.
+	t.Run("pages on disk", func(t *testing.T) {
+		reader := startMember(t, nil, "--rdma")
+		source := startMember(t, reader, "--rdma")
+		source.fill(t)
+		testutil.EventuallyWithin(t, timeout, "a fetch with all pages from disk by RDMA", func() bool {
+			_, err := source.client.Demote(t.Context(), source.namespace, source.hashes(), client.TierRAM)
+			check(t, err)
+			before := source.counter(t, "loaded_bytes")
+			hits, byRDMA := reader.fetchAll(t, nil)
+			loaded := (source.counter(t, "loaded_bytes") - before) / pageBytes
+			return hits == rdmaBlocks && byRDMA == rdmaBlocks && loaded == rdmaBlocks
+		})
+	})
+
 	// In both cases below, pages move in both directions. A node's first fetch may precede its links.
 	exchangeOverTCP := func(t *testing.T, a, b *node) {
 		a.fill(t)
@@ -212,7 +227,7 @@ func TestGuestRDMACluster(t *testing.T) {
 		setLimit(1 << 20)
 		defer setLimit(unix.RLIM_INFINITY)
 
-		doctor(t, doctorArgs...)["RDMA"].want(t, "warn", "with 2 devices needs 192 MiB")
+		doctor(t, doctorArgs...)["RDMA"].want(t, "warn", "with 2 devices needs 204 MiB")
 		limited := startMember(t, unlimited, "--rdma")
 		exchangeOverTCP(t, unlimited, limited)
 		limited.awaitStatus(t, "raise the locked memory limit")

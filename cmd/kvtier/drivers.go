@@ -3,8 +3,11 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"os"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
 	"github.com/kvtier/kvtier/gpu"
@@ -95,14 +98,22 @@ func spareMemory(device gpu.Device) (int64, error) {
 	return free - hostMarginBytes, err
 }
 
-// openRDMA opens the RDMA devices that serve the node's addresses.
-func (d *drivers) openRDMA(c config.Config, log *slog.Logger) (rdma.Network, error) {
+// openRDMA opens the RDMA devices that serve the node's addresses, and registers buffers for the pages
+// that peers read from disks and GPUs. Both last until the process exits.
+func (d *drivers) openRDMA(c config.Config, log *slog.Logger) (rdma.Network, []byte, error) {
 	addresses, err := c.PageAddresses()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
+	size := int(c.LoadBufferBytes())
+	buffers, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
+	if err != nil {
+		return nil, nil, fmt.Errorf("rdma: map %d bytes of buffers: %w", size, err)
+	}
+
 	d.rdma = rdma.Open(os.DirFS("/"), addresses, log)
-	return d.rdma, nil
+	d.rdma.Register(buffers, rdma.UnknownNUMANode)
+	return d.rdma, buffers, nil
 }
 
 // register registers an extent of the RAM tier with the GPUs and RDMA devices opened so far.

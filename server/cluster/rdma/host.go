@@ -43,7 +43,7 @@ type device struct {
 	limits  ibvDeviceAttr
 }
 
-// extent is memory of the RAM tier. It is immutable.
+// extent is memory of the RAM tier, or the buffers of loads. It is immutable.
 type extent struct {
 	start, size uintptr
 	numaNode    int
@@ -130,7 +130,7 @@ func (h *Host) openDevice(name string) (*device, error) {
 	return d, nil
 }
 
-// Register registers an extent of the RAM tier with every device. Its pages use TCP on a device that
+// Register registers an extent of memory with every device. Its pages use TCP on a device that
 // refuses it. release must be called before the extent is unmapped, and revokes all access to it.
 func (h *Host) Register(memory []byte, numaNode int) (release func()) {
 	e := &extent{start: addressOf(memory), size: uintptr(len(memory)), numaNode: numaNode}

@@ -1,4 +1,4 @@
-// Package rdma reads pages from the RAM tier of another node with one-sided RDMA reads. It loads
+// Package rdma reads pages from the memory of another node with one-sided RDMA reads. It loads
 // libibverbs at run time, so the binary needs no cgo and starts without the library.
 //
 // The package registers extents and runs queue pairs. Package transport decides what may be read and

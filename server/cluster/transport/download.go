@@ -306,17 +306,22 @@ func (d *download) handlePageFrame(frame *header) error {
 		return err
 	}
 
-	// A slow request may take long to end, even if it is cancelled, so report its progress meanwhile.
 	d.unreported.Bytes += int64(frame.length)
-	if now := time.Now(); now.Sub(batch.sentAt) >= speed.OverdueAfter && now.Sub(d.reportedAt) >= speed.OverdueAfter {
-		d.recordSpeed(batch, 0)
-	}
+	d.recordSpeedIfOverdue(batch)
 
 	if int(page.received) == len(page.slot) {
 		d.unreported.Pages++
 		d.verifyPage(batch, int(frame.index))
 	}
 	return nil
+}
+
+// recordSpeedIfOverdue reports the progress of a slow request, which may take long to end even if it is
+// cancelled.
+func (d *download) recordSpeedIfOverdue(b *pageBatch) {
+	if now := time.Now(); now.Sub(b.sentAt) >= speed.OverdueAfter && now.Sub(d.reportedAt) >= speed.OverdueAfter {
+		d.recordSpeed(b, 0)
+	}
 }
 
 // readIntoSlot reads and hashes n bytes of a page. Data for a cancelled batch is discarded.

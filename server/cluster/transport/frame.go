@@ -20,8 +20,8 @@ import (
 // frameKind is a frame's type.
 type frameKind uint8
 
-// Bulk frames. The fetching node sends requests, cancellations, releases and offers; the source sends
-// the rest.
+// Bulk frames. The fetching node sends requests, cancellations, releases, offers and receipts; the source
+// sends the rest.
 const (
 	frameRequest frameKind = 1 // payload: PageRequest; flags: requestAllowsRDMA or 0
 	frameCancel  frameKind = 2 // cancels a request
@@ -36,7 +36,10 @@ const (
 	// frameAnswer answers frameOffer. The payload is the source's endpoint, nothing if it has no RDMA, or
 	// an error message if flags is answerFailed.
 	frameAnswer frameKind = 9
-	frameGrant  frameKind = 10 // payload: pages to read by RDMA
+	// frameGrant lists pages to read by RDMA. If index is not 0, the source wants a frameReceipt with the same
+	// index, which counts the loaded pages that it has granted or sent for the request.
+	frameGrant   frameKind = 10
+	frameReceipt frameKind = 11 // answers frameGrant: the pages granted so far are no longer being read
 )
 
 // Flags.
@@ -139,7 +142,7 @@ func (r role) maxPayload(k frameKind) (bytes uint32, ok bool) {
 			return maxRequestBytes, true
 		case frameOffer:
 			return rdma.EndpointBytes, true
-		case frameCancel, frameRelease:
+		case frameCancel, frameRelease, frameReceipt:
 			return 0, true
 		}
 	case bulkFetcher:

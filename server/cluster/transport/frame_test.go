@@ -44,7 +44,7 @@ func TestHeader(t *testing.T) {
 // each kind's payload limit.
 func TestFrameBounds(t *testing.T) {
 	accepts := map[role][]frameKind{
-		bulkSource:    {frameRequest, frameCancel, frameRelease, frameOffer},
+		bulkSource:    {frameRequest, frameCancel, frameRelease, frameOffer, frameReceipt},
 		bulkFetcher:   {framePage, frameMissing, frameEnd, frameHeartbeat, frameAnswer, frameGrant},
 		controlServer: {framePing, frameCorruptionReport},
 		controlDialer: {framePong},

@@ -312,7 +312,8 @@ type fakeSource struct {
 	pins              atomic.Int64 // number of Pages that are open now
 	opened            atomic.Int64 // number of Pages ever opened
 	corruptionReports chan paging.PageID
-	afterUnpin        func() // optional; set before the first request
+	afterUnpin        func()              // optional; set before the first request
+	onFree            func(buffer []byte) // likewise; called when a load buffer may be reused
 
 	mu         sync.Mutex
 	pages      map[pageKey]*storedPage
@@ -375,7 +376,7 @@ func (s *fakeSource) Open(ctx context.Context, _ ids.NodeID, r *PageRequest) (Pa
 
 	s.pins.Add(1)
 	s.opened.Add(1)
-	return &fakePages{ctx: ctx, source: s, request: r}, nil
+	return &fakePages{ctx: ctx, source: s, request: r, buffers: make(chan struct{}, maxFakeBuffers)}, nil
 }
 
 func (s *fakeSource) ReportCorruption(_ ids.NodeID, p paging.PageID) {
@@ -385,11 +386,15 @@ func (s *fakeSource) ReportCorruption(_ ids.NodeID, p paging.PageID) {
 	}
 }
 
+// maxFakeBuffers is the number of loaded pages at which a request waits for Release.
+const maxFakeBuffers = 4
+
 // fakePages serves one request from a fakeSource.
 type fakePages struct {
 	source  *fakeSource
 	request *PageRequest
 	ctx     context.Context
+	buffers chan struct{} // one element for each of loaded
 
 	mu     sync.Mutex
 	closed bool
@@ -424,6 +429,13 @@ func (p *fakePages) Load(indexes []int, done func(i int, data []byte, sum uint64
 			if beforeLoad != nil {
 				err = beforeLoad(p.ctx, page)
 			}
+			if err == nil {
+				select {
+				case p.buffers <- struct{}{}:
+				case <-p.ctx.Done():
+					return
+				}
+			}
 
 			p.mu.Lock()
 			switch {
@@ -444,8 +456,16 @@ func (p *fakePages) Load(indexes []int, done func(i int, data []byte, sum uint64
 func (p *fakePages) Release(n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.releaseLocked(n)
+}
+
+func (p *fakePages) releaseLocked(n int) {
 	for _, data := range p.loaded[:n] {
 		clear(data)
+		if p.source.onFree != nil {
+			p.source.onFree(data)
+		}
+		<-p.buffers
 	}
 	p.loaded = p.loaded[n:]
 }
@@ -454,6 +474,7 @@ func (p *fakePages) Close() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.closed = true
+	p.releaseLocked(len(p.loaded))
 	p.source.pins.Add(-1)
 	if p.source.afterUnpin != nil {
 		p.source.afterUnpin()

@@ -45,9 +45,13 @@ type fakeFabric struct {
 	farReads int // reads into a page on another NUMA node than the device
 }
 
+// heapPageBytes is the size of the pages that a source has in memory that is not registered.
+const heapPageBytes = 6000
+
 type fakePort struct {
 	*fakeFabric
 	numaNode int
+	isSource bool
 }
 
 type fakePair struct {
@@ -69,9 +73,16 @@ func (f *fakeFabric) setFault(fault fabricFault) {
 
 func (f *fakeFabric) PortAt(local net.Addr) rdma.Port {
 	if address, ok := local.(*net.TCPAddr); ok {
-		return fakePort{f, int(address.IP.To4()[2] % 2)}
+		return fakePort{fakeFabric: f, numaNode: int(address.IP.To4()[2] % 2)}
 	}
-	return fakePort{f, 0} // the source's end
+	return fakePort{fakeFabric: f}
+}
+
+// sourceFabric is the source's view of a fakeFabric.
+type sourceFabric struct{ *fakeFabric }
+
+func (f sourceFabric) PortAt(net.Addr) rdma.Port {
+	return fakePort{fakeFabric: f.fakeFabric, isSource: true}
 }
 
 func (f *fakeFabric) NUMANode(page []byte) int { return len(page) % 2 }
@@ -82,7 +93,8 @@ func (p fakePort) Locate(page []byte) (rdma.Region, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.regions = append(p.regions, page)
-	return rdma.Region{Key: uint32(len(p.regions) - 1)}, p.fault != notRegistered
+	isOnHeap := p.isSource && len(page) == heapPageBytes
+	return rdma.Region{Key: uint32(len(p.regions) - 1)}, p.fault != notRegistered && !isOnHeap
 }
 
 func (p fakePort) NewQueuePair(role rdma.Role) (rdma.QueuePair, error) {
@@ -172,11 +184,11 @@ type rdmaPair struct {
 	network       *faultyNetwork
 	source, local *node
 	pages         []WantedPage
-	bytesInRAM    int64
+	rdmaBytes     int64
 }
 
 // newRDMAPair gives RDMA to the nodes with the given IDs: 1 is the source, and 2 fetches. The source has
-// pages in RAM that need more reads than a queue pair holds, and one page on disk.
+// pages in RAM that need more reads than a queue pair holds, and more pages on disk than buffers.
 func newRDMAPair(t *testing.T, configure func(*peer.MuxConfig, *Config), withRDMA ...byte) *rdmaPair {
 	p := &rdmaPair{fabric: &fakeFabric{}, network: newFaultyNetwork()}
 	t.Cleanup(func() {
@@ -189,7 +201,7 @@ func newRDMAPair(t *testing.T, configure func(*peer.MuxConfig, *Config), withRDM
 	configureNode := func(mux *peer.MuxConfig, cfg *Config) {
 		configure(mux, cfg)
 		if slices.Contains(withRDMA, mux.ID[0]) {
-			cfg.RDMA = p.fabric
+			cfg.RDMA = map[byte]rdma.Network{1: sourceFabric{p.fabric}, 2: p.fabric}[mux.ID[0]]
 		}
 	}
 	p.source, p.local = c.add(1, configureNode), c.add(2, configureNode)
@@ -201,11 +213,21 @@ func newRDMAPair(t *testing.T, configure func(*peer.MuxConfig, *Config), withRDM
 		}
 		p.source.src.put(hashOf(i/2+1), part, size, inRAM)
 		p.pages = append(p.pages, wantedPage(i/2+1, part, size, p.source))
-		p.bytesInRAM += int64(size)
+		p.rdmaBytes += int64(size)
 	}
-	p.source.src.put(hashOf(block0), part0, 4096, onDisk)
-	p.pages = append(p.pages, wantedPage(block0, part0, 4096, p.source))
+	p.pages = append(p.pages, p.putOnDisk(2*maxFakeBuffers)...)
+	p.rdmaBytes += 2 * maxFakeBuffers * 4096
 	return p
+}
+
+// putOnDisk stores blocks of two pages, of which only the first is loaded into registered memory.
+func (p *rdmaPair) putOnDisk(blocks int) (pages []WantedPage) {
+	for i := range blocks {
+		p.source.src.put(hashOf(100+i), part0, 4096, onDisk)
+		p.source.src.put(hashOf(100+i), 3, heapPageBytes, onDisk)
+		pages = append(pages, wantedPage(100+i, part0, 4096, p.source), wantedPage(100+i, 3, heapPageBytes, p.source))
+	}
+	return pages
 }
 
 // fetch reads and checks all pages within the default timeout of a fetch, and returns the bytes that came
@@ -231,7 +253,7 @@ func TestRDMANeedsBothEnds(t *testing.T) {
 	for _, nodes := range [][]byte{{1, 2}, {1}, {2}} {
 		synctest.Test(t, func(t *testing.T) {
 			p := newRDMAPair(t, defaultTimeouts, nodes...)
-			want := p.bytesInRAM * int64(len(nodes)-1)
+			want := p.rdmaBytes * int64(len(nodes)-1)
 			for range 2 {
 				if got := p.fetch(t); got != want || p.rdmaErr() != nil {
 					t.Errorf("RDMA on nodes %v: read %d bytes with error %v, want %d", nodes, got, p.rdmaErr(), want)
@@ -260,15 +282,15 @@ func TestRDMAFallsBackToTCP(t *testing.T) {
 
 			p.fabric.setFault(noFault)
 			time.Sleep(minRDMABackoff)
-			if got := p.fetch(t); got != p.bytesInRAM || p.rdmaErr() != nil {
+			if got := p.fetch(t); got != p.rdmaBytes || p.rdmaErr() != nil {
 				t.Errorf("after fault %d: read %d bytes with error %v", fault, got, p.rdmaErr())
 			}
 		})
 	}
 }
 
-// However a request ends, no read is left that could fetch the next content of the source's slots, or
-// land in a slot that the fetch has given back.
+// However a request ends, no read is left that could fetch the next content of the source's slots or
+// buffers, or land in a slot that the fetch has given back.
 func TestNoLateRead(t *testing.T) {
 	otherTenant := bytes.Repeat([]byte("another tenant's"), 256)
 	for name, test := range map[string]struct {
@@ -281,44 +303,52 @@ func TestNoLateRead(t *testing.T) {
 		"cancelled, reader paused": {readerHangs, func(_ *rdmaPair, cancel func()) { cancel() }},
 		"source stops":             {readerHangs, func(p *rdmaPair, _ func()) { _ = p.source.Close() }},
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				p := newRDMAPair(t, defaultTimeouts, 1, 2)
-				p.fabric.setFault(test.fault)
-				p.fabric.readerCloseTime = time.Millisecond // exposes a slot that is given back meanwhile
-				slot := p.source.src.put(hashOf(block0), part0, len(otherTenant), inRAM).bytes
-				p.source.src.afterUnpin = func() {
-					own := bytes.Clone(slot)
-					copy(slot, otherTenant)
-					if bytes.Equal(p.fabric.landReads(), otherTenant) {
-						t.Error("a late read returned another tenant's bytes")
+		for place, diskBlocks := range map[string]int{"in RAM": 0, "on disk": 1, "out of buffers": maxFakeBuffers} {
+			t.Run(name+", "+place, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					p := newRDMAPair(t, defaultTimeouts, 1, 2)
+					p.fabric.setFault(test.fault)
+					p.fabric.readerCloseTime = time.Millisecond // exposes a slot that is given back meanwhile
+					slot := p.source.src.put(hashOf(block0), part0, len(otherTenant), inRAM).bytes
+					reuse := func(slot []byte) {
+						own := bytes.Clone(slot)
+						copy(slot, otherTenant)
+						if bytes.Contains(p.fabric.landReads(), otherTenant) {
+							t.Error("a late read returned another tenant's bytes")
+						}
+						copy(slot, own)
 					}
-					copy(slot, own)
-				}
+					p.source.src.afterUnpin = func() { reuse(slot) }
+					p.source.src.onFree = reuse
 
-				sink := newSink(t, wantedPage(block0, part0, len(slot), p.source))
-				sink.onDone = func(int, Result) {
-					if p.fabric.landReads() != nil {
-						t.Error("a read landed in a slot that was given back")
+					pages := []WantedPage{wantedPage(block0, part0, len(slot), p.source)}
+					if diskBlocks > 0 {
+						pages = p.putOnDisk(diskBlocks)
 					}
-				}
+					sink := newSink(t, pages...)
+					sink.onDone = func(int, Result) {
+						if p.fabric.landReads() != nil {
+							t.Error("a read landed in a slot that was given back")
+						}
+					}
 
-				ctx, cancel := context.WithCancel(t.Context())
-				defer cancel()
-				var fetch sync.WaitGroup
-				fetch.Go(func() { _ = p.local.Fetch(ctx, sink.req) })
-				synctest.Wait()
-				if p.fabric.landReads() == nil || p.source.src.pins.Load() != 1 {
-					t.Fatal("want an outstanding read of a pinned page")
-				}
+					ctx, cancel := context.WithCancel(t.Context())
+					defer cancel()
+					var fetch sync.WaitGroup
+					fetch.Go(func() { _ = p.local.Fetch(ctx, sink.req) })
+					synctest.Wait()
+					if p.fabric.landReads() == nil || p.source.src.pins.Load() != 1 {
+						t.Fatal("want an outstanding read of a pinned page")
+					}
 
-				// The source does not wait for a paused reader.
-				test.end(p, cancel)
-				time.Sleep(20 * time.Second)
-				p.source.src.checkNoPins(t)
-				fetch.Wait()
+					// The source does not wait for a paused reader.
+					test.end(p, cancel)
+					time.Sleep(20 * time.Second)
+					p.source.src.checkNoPins(t)
+					fetch.Wait()
+				})
 			})
-		})
+		}
 	}
 }
 
@@ -342,8 +372,8 @@ func TestRDMAUsesNearestDevice(t *testing.T) {
 			t.Fatal(err)
 		}
 		synctest.Wait()
-		if got := p.fetch(t); got != p.bytesInRAM || p.fabric.farReads != 0 {
-			t.Errorf("read %d of %d bytes, with %d reads across NUMA nodes", got, p.bytesInRAM, p.fabric.farReads)
+		if got := p.fetch(t); got != p.rdmaBytes || p.fabric.farReads != 0 {
+			t.Errorf("read %d of %d bytes, with %d reads across NUMA nodes", got, p.rdmaBytes, p.fabric.farReads)
 		}
 	})
 }

@@ -235,6 +235,18 @@ func (d *download) handleGrantFrame(h *header) (err error) {
 		p.received, p.sum = uint32(len(p.slot)), g.sum
 	}
 
+	if err := d.readUnlessCancelled(b, grants); err != nil {
+		return err
+	}
+	d.recordSpeedIfOverdue(b)
+	if wantsReceipt := h.index != 0; wantsReceipt {
+		return d.out.send(header{kind: frameReceipt, request: h.request, index: h.index}, nil)
+	}
+	return nil
+}
+
+// readUnlessCancelled holds a batch while it reads its grants. It destroys the queue pair after an error.
+func (d *download) readUnlessCancelled(b *pageBatch, grants []grant) error {
 	if !d.holdBatch(b) {
 		return nil
 	}

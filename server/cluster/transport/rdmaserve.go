@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -82,7 +83,39 @@ func (s *rdmaServer) close() {
 	s.pair, s.closed = nil, true
 }
 
-// grant allows the peer to read one page until it releases the request.
+// lentBuffers tracks when the buffers of a request's loaded pages may be reused. Each field counts pages in
+// the order in which they were loaded. The upload's writer owns all but confirmed.
+type lentBuffers struct {
+	sent      uint32        // added to a batch, or granted
+	granted   uint32        // the value of sent after the latest grant
+	confirmed atomic.Uint32 // by the peer's latest receipt
+	released  uint32
+
+	waitingSince time.Time // for the next receipt; zero if none is due
+}
+
+// release frees the buffers that the peer cannot be reading, and returns how long it has waited for a
+// receipt. No unwritten batch may refer to them.
+func (l *lentBuffers) release(pages Pages) (waited time.Duration) {
+	unused := l.sent
+	if confirmed := l.confirmed.Load(); confirmed < l.granted {
+		unused = confirmed
+	}
+	if unused > l.released {
+		pages.Release(int(unused - l.released))
+		l.released, l.waitingSince = unused, time.Time{}
+	}
+
+	if l.released == l.sent {
+		return 0
+	}
+	if l.waitingSince.IsZero() {
+		l.waitingSince = time.Now()
+	}
+	return time.Since(l.waitingSince)
+}
+
+// grant allows the peer to read one page until it sends a receipt or releases the request.
 type grant struct {
 	index  uint32
 	region rdma.Region

@@ -22,7 +22,7 @@ import (
 //
 //  1. Queued: it waits for room in Transport.serving, the budget of pinned bytes.
 //  2. Active: it is admitted and its pages are pinned. Pages in RAM are granted or sent in place,
-//     and the others are sent once the Source has loaded them. An end frame completes the request.
+//     and the others once the Source has loaded them. An end frame completes the request.
 //  3. Awaiting acknowledgement: if pages were spliced or granted, the kernel or the peer may still
 //     read them, so they stay pinned until the peer releases them.
 type upload struct {
@@ -58,6 +58,7 @@ type servedRequest struct {
 	pages      Pages // nil if Source.Open failed
 
 	released atomic.Bool // by the peer
+	buffers  lentBuffers
 
 	// Guarded by upload.mu.
 	loaded []loadedPage       // read from disk and not yet written
@@ -73,7 +74,6 @@ type servedRequest struct {
 	grantedBytes int64         // size of the pages in it
 	granted      bool          // the peer may read this request's pages
 	pendingLoads int           // outstanding loads
-	loadsInBatch int           // loaded pages whose last fragment is in the current batch
 	current      outgoingPage
 	sending      bool            // current is set
 	spliced      bool            // the kernel references this request's pages
@@ -137,8 +137,8 @@ func (u *upload) readRequests() error {
 		if err != nil {
 			return err
 		}
-		if h.kind == frameCancel || h.kind == frameRelease {
-			u.handleCancelOrRelease(&h)
+		if h.kind == frameCancel || h.kind == frameRelease || h.kind == frameReceipt {
+			u.updateRequest(&h)
 			continue
 		}
 
@@ -193,14 +193,17 @@ func (u *upload) enqueue(s *servedRequest) error {
 	return nil
 }
 
-// handleCancelOrRelease cancels a request that has not ended, or releases one that has. A cancellation may
-// cross the end frame. It then has no effect, because the peer may still be reading the pages.
-func (u *upload) handleCancelOrRelease(h *header) {
+// updateRequest records a receipt, cancels a request that has not ended, or releases one that has. A
+// cancellation may cross the end frame. It then has no effect, because the peer may still be reading the pages.
+func (u *upload) updateRequest(h *header) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
 	switch s := u.mu.open[h.request]; {
 	case s == nil:
+	case h.kind == frameReceipt:
+		s.buffers.confirmed.Store(h.index)
+		wake(u.wake)
 	case h.kind == frameCancel:
 		s.cancel()
 		wake(u.wake)
@@ -251,6 +254,12 @@ func (u *upload) writeLoop() {
 	defer heartbeat.Stop()
 
 	for u.ctx.Err() == nil {
+		if err := u.releaseBuffers(); err != nil {
+			u.t.metrics.recordClose(err)
+			closeQuietly(u.conn)
+			return
+		}
+
 		// The answer to an offer must precede the grants of the requests that were just admitted.
 		waiting := u.admitRequests()
 		u.rdma.addAnswer(&u.batch)
@@ -275,6 +284,16 @@ func (u *upload) writeLoop() {
 		}
 		heartbeat.Reset(u.t.cfg.heartbeatInterval())
 	}
+}
+
+// releaseBuffers frees the load buffers that have been written or read. It fails if a receipt is overdue.
+func (u *upload) releaseBuffers() error {
+	for _, s := range u.active {
+		if s.buffers.release(s.pages) > ackTimeoutFactor*u.t.cfg.IOTimeout {
+			return context.DeadlineExceeded
+		}
+	}
+	return nil
 }
 
 // waitForWork blocks until there may be something to send. While requests are open, it adds a
@@ -359,7 +378,9 @@ func (u *upload) pinPages(s *servedRequest) {
 		case len(c.Bytes) != int(length):
 			s.missing = appendMissing(s.missing, missingPage{uint32(i), ReasonMismatch})
 		default:
-			u.queuePageInRAM(s, i, &c)
+			if !u.tryGrant(s, uint32(i), c.Bytes, c.Checksum) {
+				s.unsentInRAM = append(s.unsentInRAM, uint16(i))
+			}
 			bytesInRAM += int64(length)
 		}
 	}
@@ -375,16 +396,17 @@ func (u *upload) pinPages(s *servedRequest) {
 	}
 }
 
-// queuePageInRAM grants a page if the peer can read it by RDMA, and otherwise queues it to be sent.
-func (u *upload) queuePageInRAM(s *servedRequest, i int, c *Content) {
-	if s.allowsRDMA {
-		if region, ok := u.rdma.locate(c.Bytes); ok {
-			s.grants = appendGrant(s.grants, grant{index: uint32(i), region: region, sum: c.Checksum})
-			s.grantedBytes += int64(len(c.Bytes))
-			return
-		}
+// tryGrant queues a grant if the peer can read the page by RDMA.
+func (u *upload) tryGrant(s *servedRequest, index uint32, page []byte, sum uint64) bool {
+	if !s.allowsRDMA {
+		return false
 	}
-	s.unsentInRAM = append(s.unsentInRAM, uint16(i))
+	region, ok := u.rdma.locate(page)
+	if ok {
+		s.grants = appendGrant(s.grants, grant{index: index, region: region, sum: sum})
+		s.grantedBytes += int64(len(page))
+	}
+	return ok
 }
 
 // fillBatch adds frames from the active requests, round-robin, until the batch is full or no
@@ -434,10 +456,10 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 		u.batch.addFrame(header{kind: frameMissing, request: s.id}, s.missing)
 		s.missing = nil
 	case len(s.grants) > 0:
-		u.batch.addFrame(header{kind: frameGrant, request: s.id}, s.grants)
+		u.batch.addFrame(header{kind: frameGrant, request: s.id, index: s.buffers.granted}, s.grants)
 		u.t.metrics.pagesSent.Add(int64(len(s.grants) / grantBytes))
 		u.t.metrics.bytesSent.Add(s.grantedBytes)
-		s.grants, s.granted = nil, true
+		s.grants, s.grantedBytes, s.granted = nil, 0, true
 	case s.sending:
 		u.batch.addPageFragment(s)
 	case s.pendingLoads > 0: // wait for the Source
@@ -468,26 +490,36 @@ func (u *upload) addEndFrame(s *servedRequest) {
 	u.batch.addFrame(end, nil)
 }
 
-// selectNextPage selects the next page to send. Loaded pages go first, to free their buffers.
-func (u *upload) selectNextPage(s *servedRequest) {
+// nextLoaded takes the oldest result of a request's loads, if there is one.
+func (u *upload) nextLoaded(s *servedRequest) (p loadedPage, ok bool) {
 	u.mu.Lock()
-	var p loadedPage
-	loaded := len(s.loaded) > 0
-	if loaded {
-		p = s.loaded[0]
-		s.loaded[0] = loadedPage{}
-		s.loaded = s.loaded[1:]
+	defer u.mu.Unlock()
+	if len(s.loaded) == 0 {
+		return p, false
 	}
-	u.mu.Unlock()
+	p = s.loaded[0]
+	s.loaded[0] = loadedPage{}
+	s.loaded = s.loaded[1:]
+	s.pendingLoads--
+	return p, true
+}
+
+// selectNextPage grants the loaded pages that it can, and selects the next page to send. Loaded pages go
+// first, to free their buffers.
+func (u *upload) selectNextPage(s *servedRequest) {
+	p, loaded := u.nextLoaded(s)
+	for loaded && p.err == nil && u.tryGrant(s, p.index, p.bytes, p.sum) {
+		s.buffers.sent++
+		s.buffers.granted = s.buffers.sent
+		p, loaded = u.nextLoaded(s)
+	}
 
 	switch {
 	case loaded && p.err != nil:
 		// A failed load turns into a missing page, and the rest of the request continues.
-		s.pendingLoads--
 		s.missing = appendMissing(s.missing, missingPage{p.index, reasonOf(p.err)})
 		u.t.metrics.pagesMissing.Add(1)
 	case loaded:
-		s.pendingLoads--
 		s.current = p.outgoingPage
 		s.sending = true
 	case len(s.unsentInRAM) > 0:
@@ -517,13 +549,10 @@ func (u *upload) flush() error {
 	return nil
 }
 
-// releaseBatch releases the batch's buffers and finished requests, whether or not it was written.
+// releaseBatch releases the batch's finished requests, whether or not it was written.
 func (u *upload) releaseBatch() {
-	for _, s := range u.batch.withLoads {
-		s.pages.Release(s.loadsInBatch)
-		s.loadsInBatch = 0
-	}
 	for _, s := range u.batch.done {
+		s.buffers.release(s.pages)
 		u.releaseRequest(s)
 	}
 	u.batch.reset()
@@ -593,7 +622,6 @@ type writeBatch struct {
 	anySpliced bool
 	pages      int // pages whose last fragment is in this batch
 	pageBytes  int64
-	withLoads  []*servedRequest // requests that have loaded pages to release once written
 	done       []*servedRequest // requests that end with this batch
 }
 
@@ -654,10 +682,7 @@ func (b *writeBatch) addPageFragment(s *servedRequest) {
 	if int(page.offset) == len(page.bytes) {
 		b.pages++
 		if page.loaded {
-			if s.loadsInBatch == 0 {
-				b.withLoads = append(b.withLoads, s)
-			}
-			s.loadsInBatch++
+			s.buffers.sent++
 		}
 		s.current = outgoingPage{}
 		s.sending = false
@@ -681,14 +706,12 @@ func (b *writeBatch) writeTo(w io.Writer, cork *peer.CorkedConn) error {
 // reset empties the batch and drops its references to page data.
 func (b *writeBatch) reset() {
 	clear(b.vec[:])
-	clear(b.withLoads)
 	clear(b.done)
 	clear(b.spliced[:])
 	b.out = nil
 	b.frames = 0
 	b.pages = 0
 	b.pageBytes = 0
-	b.withLoads = b.withLoads[:0]
 	b.done = b.done[:0]
 	b.anySpliced = false
 }

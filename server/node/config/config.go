@@ -285,8 +285,8 @@ const (
 	DefaultPeerTimeout = 1200 * time.Millisecond
 	// MaxPeerLinks limits the addresses that a node offers for page transfers.
 	MaxPeerLinks = 16
-	// MaxPeerConnections limits the bulk connections to one peer.
-	MaxPeerConnections = 16
+	// MaxPeerConnections limits the bulk connections to one peer. The peer port has room for those of 63.
+	MaxPeerConnections = 32
 	// DefaultMaxSessions is the default limit on the sessions of one tenant.
 	DefaultMaxSessions = 100_000
 )

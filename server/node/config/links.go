@@ -3,15 +3,66 @@ package config
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"net/netip"
 	"runtime"
 	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // DefaultPeerConnections returns the most connections that a node opens to one peer if PeerConnections
 // is 0. Each has a single reader, which cannot saturate a fast link alone but can keep a core busy.
 func DefaultPeerConnections() int { return min(max(runtime.GOMAXPROCS(0)/2, 2), MaxPeerConnections) }
+
+// BytesPerPeer returns tier.Config.BytesPerPeer. The largest value keeps a drive of 7 GB/s busy while a page
+// takes 4 ms to reach the peer.
+func (c *Config) BytesPerPeer() int64 {
+	return min(max(int64(c.RAMBytes)/8192, tier.DefaultBytesPerPeer), 32<<20)
+}
+
+// LoadBufferBytes returns the size of tier.Config.LoadBuffers. It covers the peers' shares of each disk and of
+// one GPU, the batches that exceed them, and a page of the largest size.
+func (c *Config) LoadBufferBytes() int64 {
+	sources := int64(len(c.DiskPaths()))
+	if c.HBMBytes > 0 {
+		sources++
+	}
+	return sources*(tier.PeerShares+1)*c.BytesPerPeer() + min(int64(c.RAMBytes)/16, 128<<20)
+}
+
+// InterfaceSpeed returns the bytes per second of a network interface, or 0 if it is down or does not
+// report them. root is the root of the file system.
+func InterfaceSpeed(root fs.FS, name string) int64 {
+	text, _ := fs.ReadFile(root, "sys/class/net/"+name+"/speed")
+	megabits, _ := strconv.ParseInt(strings.TrimSpace(string(text)), 10, 64)
+	return max(megabits, 0) * 1e6 / 8
+}
+
+// LinkSpeed returns the total InterfaceSpeed of the interfaces that have PageAddresses, or 0 if it is unknown.
+func (c *Config) LinkSpeed(root fs.FS) (bytesPerSecond int64) {
+	addresses, _ := c.PageAddresses()
+	local, _ := localAddresses()
+	counted := map[string]bool{}
+	for _, a := range local {
+		if slices.Contains(addresses, a.ip) && !counted[a.name] {
+			counted[a.name] = true
+			bytesPerSecond += InterfaceSpeed(root, a.name)
+		}
+	}
+	return bytesPerSecond
+}
+
+// deriveSpillBandwidth raises the default on fast links. It leaves most of them to fetches and to the engines.
+func (c *Config) deriveSpillBandwidth(root fs.FS) {
+	if c.Origins["spill-bandwidth"] == "" {
+		c.SpillBandwidth = max(c.SpillBandwidth, units.Size(c.LinkSpeed(root)/8>>20<<20)) // in whole MiB
+	}
+}
 
 // interfaceAddress is an IP address of a network interface of this machine.
 type interfaceAddress struct {
@@ -26,6 +77,15 @@ func (c *Config) LinkAddresses() ([]netip.Addr, error) {
 		return nil, nil
 	}
 
+	local, err := localAddresses()
+	if err != nil {
+		return nil, err
+	}
+	return selectLinks(c.PeerLinks, local)
+}
+
+// localAddresses returns the addresses of this machine, apart from link-local ones.
+func localAddresses() ([]interfaceAddress, error) {
 	interfaces, err := net.Interfaces()
 	if err != nil {
 		return nil, fmt.Errorf("peer-links: %w", err)
@@ -43,7 +103,7 @@ func (c *Config) LinkAddresses() ([]netip.Addr, error) {
 			}
 		}
 	}
-	return selectLinks(c.PeerLinks, local)
+	return local, nil
 }
 
 // PageAddresses returns the local IP addresses that carry pages: those of LinkAddresses, or else that of

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"testing/fstest"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -32,6 +33,22 @@ func TestSelectLinks(t *testing.T) {
 	for _, item := range []string{"net3", "10.2.0.0/16", "10.1.1.8", "10.1.1.7:7441"} {
 		if _, err := selectLinks([]string{"net1", item}, local); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", item, err)
+		}
+	}
+}
+
+func TestSpillBandwidthFollowsTheLinks(t *testing.T) {
+	for _, test := range []struct{ megabits, origin, want string }{
+		{"200000\n", "", "2980MiB"},
+		{"200000\n", originFile, "1GiB"},
+		{"10000\n", "", "1GiB"},
+		{"-1\n", "", "1GiB"},
+	} {
+		c := ProcessDefaults()
+		c.PeerLinks, c.Origins["spill-bandwidth"] = []string{"lo"}, test.origin
+		c.deriveSpillBandwidth(fstest.MapFS{"sys/class/net/lo/speed": {Data: []byte(test.megabits)}})
+		if got := c.SpillBandwidth.String(); got != test.want {
+			t.Errorf("%+v: got %s", test, got)
 		}
 	}
 }

@@ -68,6 +68,8 @@ func (l Loader) Load() (*Config, error) {
 		return nil, errors.Join(errs...)
 	}
 
+	c.deriveSpillBandwidth(os.DirFS("/"))
+
 	// With Dir set, WithDefaults would restore the default size.
 	if c.isRAMOnly() {
 		if c.WantsCluster() {

@@ -147,7 +147,7 @@ func TestConfigErrors(t *testing.T) {
 			want: []string{"unknown setting KVTIER_SOKET: did you mean KVTIER_SOCKET?"}},
 		{name: "no similar setting", yaml: "completely-else: 1\n",
 			want: []string{"unknown setting completely-else: see kvtier serve --help"}},
-		{name: "too many connections", yaml: "peer-connections: 17\n", want: []string{"17: want 0 to 16"}},
+		{name: "too many connections", yaml: "peer-connections: 33\n", want: []string{"33: want 0 to 32"}},
 		{name: "duplicate key", yaml: "ram: 1GiB\nram: 2GiB\n", want: []string{"ram"}},
 		{name: "invalid size", args: []string{"--ram", "lots"}, want: []string{`ram: size "lots"`}},
 		{name: "invalid duration", env: []string{"KVTIER_LEASE_TTL=5"},

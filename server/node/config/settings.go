@@ -118,7 +118,7 @@ func (c *Config) Settings() (all []Setting) {
 	f.Var(stringList(&c.PeerLinks), "peer-links",
 		"interfaces, IP addresses or subnets over which other nodes fetch pages (default: the peer address)")
 	f.BoolVar(&c.RDMA, "rdma", c.RDMA,
-		"move pages in RAM between nodes by RDMA, which is neither encrypted nor authenticated")
+		"move pages between nodes by RDMA, which is neither encrypted nor authenticated")
 	f.StringVar(&c.GossipListen, "gossip-listen", c.GossipListen, "`ip:port` for membership gossip")
 	f.StringVar(&c.GossipAdvertise, "gossip-advertise", c.GossipAdvertise,
 		"advertised gossip `ip:port` (default: --gossip-listen, or its port on the --peer-advertise host)")
@@ -133,10 +133,11 @@ func (c *Config) Settings() (all []Setting) {
 	f.DurationVar(&c.PeerTimeout, "peer-timeout", c.PeerTimeout,
 		"how long another node may be silent before it counts as unreachable and its pages as misses")
 	f.IntVar(&c.PeerConnections, "peer-connections", c.PeerConnections,
-		"connections for fetching pages from another node under load; 0 is one per two cores, from 2 to 16")
+		"connections for fetching pages from another node under load; 0 is one per two cores, from 2 to 32")
 	f.IntVar(&c.MaxSessions, "max-sessions", c.MaxSessions, "maximum number of sessions per tenant")
 	f.Var(&c.SpillBandwidth, "spill-bandwidth",
-		"bytes per second that a full node may hand to peers instead of evicting; 0 neither sends nor accepts any")
+		"bytes per second that a full node may hand to peers instead of evicting; 0 neither sends nor accepts any; "+
+			"unless set, it grows to 1/8 of the speed of the links for pages")
 	f.Var(&c.MigrationBandwidth, "migration-bandwidth",
 		"total outgoing bytes per second for migrations and drains; 0 is unlimited")
 

@@ -40,7 +40,7 @@ type check struct {
 	name string
 	// atStartup marks the checks that "kvtier serve" also runs.
 	atStartup bool
-	run       func(ctx context.Context, h *Host, c *config.Config) finding
+	run       checkFunc
 }
 
 // ok returns a passing finding.
@@ -78,12 +78,16 @@ func allChecks(c *config.Config) []check {
 		{name: "data directory", run: checkDataDir},
 		{name: "advertised addresses", run: checkAdvertised},
 		{name: "RDMA", run: checkRDMA},
+		{name: "peer links", run: inCluster(checkPeerLinks)},
+		{name: "peer connections", run: inCluster(checkPeerConnections)},
+		{name: "spill bandwidth", run: inCluster(checkSpillBandwidth)},
 		{name: "disk paths", run: checkDiskPaths, atStartup: true},
 		// Skipped at startup with nvme-dir, so that a hung disk cannot keep the node from starting.
 		{name: diskSpaceCheck, run: onEachDisk(checkDiskSpace), atStartup: len(c.NVMeDirs) == 0},
 		{name: "direct I/O", run: onEachDisk(checkDirectIO)},
 		{name: "disk speed", run: onEachDisk(checkDiskSpeed)},
 		{name: "object store", run: checkObjectStore},
+		{name: "upload bandwidth", run: checkUploadBandwidth},
 		{name: "CUDA driver", run: checkCUDADriver},
 		{name: "CUDA devices", run: checkCUDADevices},
 		{name: "GPU sharing", run: checkGPUSharing},
@@ -198,13 +202,32 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 	}
 
 	// The index grows with the number of blocks, so a node with large pages may never need all of it.
-	indexBytes := maxIndexBytes(c)
-	found := fmt.Sprintf("%s, the node needs %s, including up to %s for the index",
-		availableText, units.FormatBytes(neededBytes+indexBytes), units.FormatBytes(indexBytes))
-	if available < neededBytes+indexBytes {
-		return warn("lower index-memory or ram, or raise the limit", "%s", found)
+	neededBytes += maxIndexBytes(c)
+	parts := units.FormatBytes(maxIndexBytes(c)) + " for the index"
+	fix := "lower index-memory or ram, or raise the limit"
+	if c.WantsCluster() {
+		neededBytes += directoryBytes(c) + c.LoadBufferBytes()
+		parts += " and " + units.FormatBytes(directoryBytes(c)) + " for the directory during a snapshot install"
+		fix = "lower index-memory, max-claims or ram, or raise the limit"
+	}
+
+	found := fmt.Sprintf("%s, the node needs %s, including up to %s",
+		availableText, units.FormatBytes(neededBytes), parts)
+	if available < neededBytes {
+		return warn(fix, "%s", found)
 	}
 	return ok("%s", found)
+}
+
+// directoryBytes estimates the directory's peak memory in a cluster of the supported size whose nodes are
+// like this one. The Helm chart requests the same.
+func directoryBytes(c *config.Config) int64 {
+	const (
+		nodes         = 64
+		runBytes      = 8 << 20 // of a small model
+		bytesPerClaim = 2 << 10 // the old state, the new one, and garbage
+	)
+	return min(int64(c.MaxClaims), nodes*int64(c.RAMBytes+c.TotalDiskBytes())/runBytes) * bytesPerClaim
 }
 
 // maxIndexBytes returns the most memory that the block index can use: its configured limit, or its
@@ -363,8 +386,11 @@ func checkLockedMemory(_ context.Context, h *Host, c *config.Config) finding {
 	return ok("%s", text)
 }
 
-// recommendedOpenFiles is the descriptor limit below which only a few clients can connect.
-const recommendedOpenFiles = 4096
+// The descriptors that a busy node needs beyond those of its tiers.
+const (
+	clientFiles = 4096
+	peerFiles   = 4 * 4096 // connections in both directions, and a pipe for each incoming one
+)
 
 func checkOpenFiles(_ context.Context, h *Host, c *config.Config) finding {
 	limit, err := h.rlimit(unix.RLIMIT_NOFILE)
@@ -376,13 +402,18 @@ func checkOpenFiles(_ context.Context, h *Host, c *config.Config) finding {
 	// about 256 MiB, and a disk has at most about 4,096 of them.
 	perDisk := min(max(uint64(c.NVMeBytes>>28), 32), 4096+128)
 	neededFiles := uint64(256) + perDisk*uint64(len(c.DiskPaths())) + 2*uint64(c.RAMBytes>>30)
+	busyFiles := neededFiles + clientFiles
+	if c.WantsCluster() {
+		busyFiles += peerFiles
+	}
+
+	fix := fmt.Sprintf("LimitNOFILE=%d (for a pod, in the container runtime's unit), or ulimit -n %[1]d",
+		max(65536, 1<<bits.Len64(busyFiles)))
 	switch {
 	case limit < neededFiles:
-		return fail(fmt.Sprintf("LimitNOFILE=%d, or ulimit -n %[1]d", max(65536, 1<<bits.Len64(neededFiles))),
-			"the limit is %d files, but a node of this size needs %d", limit, neededFiles)
-	case limit < recommendedOpenFiles:
-		return warn("LimitNOFILE=65536, or ulimit -n 65536", "the limit is %d files, enough for only a few clients",
-			limit)
+		return fail(fix, "the limit is %d files, but a node of this size needs %d", limit, neededFiles)
+	case limit < busyFiles:
+		return warn(fix, "the limit is %d files, but with many connections the node needs %d", limit, busyFiles)
 	}
 	return ok("%d", limit)
 }
@@ -440,9 +471,7 @@ func checkDiskPaths(_ context.Context, _ *Host, c *config.Config) finding {
 }
 
 // onEachDisk turns a check of one disk into a check that reports the disks with the worst verdict.
-func onEachDisk(
-	check func(context.Context, *Host, *config.Config, dirInfo) finding,
-) func(context.Context, *Host, *config.Config) finding {
+func onEachDisk(check func(context.Context, *Host, *config.Config, dirInfo) finding) checkFunc {
 	severity := func(f finding) int { return slices.Index([]string{verdictOK, verdictWarn, verdictFail}, f.Verdict) }
 	return func(ctx context.Context, host *Host, cfg *config.Config) finding {
 		worst := ok("not needed: there is no NVMe tier")

@@ -89,6 +89,13 @@ func goodConfig() *config.Config {
 	return &c
 }
 
+// makeLarge configures a cluster member with 1 TiB of RAM and 30 TB of disks.
+func makeLarge(c *config.Config) {
+	c.Bootstrap, c.RAMBytes, c.IndexBytes = true, 1<<40, 0
+	c.NVMeDirs, c.NVMeBytes = []string{"/1", "/2", "/3", "/4"}, 7.5e12
+	*c = c.WithDefaults()
+}
+
 func TestGoodHostPasses(t *testing.T) {
 	for _, f := range runChecks(t.Context(), goodHost(t), goodConfig(), false) {
 		if f.Verdict != verdictOK || f.Fix != "" {
@@ -476,6 +483,73 @@ func TestChecksDetectProblems(t *testing.T) {
 			mutate: func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 1024, nil } },
 			check:  "open files", verdict: verdictWarn,
 			found: "1024 files", fix: "LimitNOFILE",
+		},
+		{
+			name: "segment files of a large server",
+			mutate: func(h *Host, c *config.Config) {
+				makeLarge(c)
+				h.rlimit = func(int) (uint64, error) { return 16384, nil }
+			},
+			check: "open files", verdict: verdictFail,
+			found: "needs 19200", fix: "LimitNOFILE=65536",
+		},
+		{
+			name: "connections of a large server",
+			mutate: func(h *Host, c *config.Config) {
+				makeLarge(c)
+				h.rlimit = func(int) (uint64, error) { return 32768, nil }
+			},
+			check: "open files", verdict: verdictWarn,
+			found: "many connections", fix: "container runtime",
+		},
+		{
+			name: "no room for the directory",
+			mutate: func(h *Host, c *config.Config) {
+				makeLarge(c)
+				setFile(h, "proc/meminfo", "MemAvailable: 2147483648 kB\n")
+				setFile(h, "sys/fs/cgroup/app/memory.max", "1150000000000\n")
+			},
+			check: "memory", verdict: verdictWarn,
+			found: "32 GiB for the directory", fix: "max-claims",
+		},
+		{
+			name: "unused network cards",
+			mutate: func(h *Host, c *config.Config) {
+				makeLarge(c)
+				for name, speed := range map[string]string{"a": "1000", "b": "-1", "c": "200000", "d": "200000"} {
+					setFile(h, "sys/class/net/"+name+"/speed", speed)
+					setFile(h, "sys/class/net/"+name+"/device", "")
+				}
+			},
+			check: "peer links", verdict: verdictWarn,
+			found: "are c, d", fix: "peer-links",
+		},
+		{
+			name: "TLS on a fast link",
+			mutate: func(h *Host, c *config.Config) {
+				makeLarge(c)
+				c.TLS.Cert, c.PeerListen = "node.crt", "127.0.0.1:7441"
+				setFile(h, "sys/class/net/lo/speed", "400000\n")
+			},
+			check: "peer connections", verdict: verdictWarn,
+			found: "links of 50 GB/s", fix: "rdma",
+		},
+		{
+			name: "spills of a large server",
+			mutate: func(_ *Host, c *config.Config) {
+				makeLarge(c)
+			},
+			check: "spill bandwidth", verdict: verdictWarn,
+			found: "is 1GiB/s", fix: "spill-bandwidth to 2GiB",
+		},
+		{
+			name: "uploads of a large server",
+			mutate: func(_ *Host, c *config.Config) {
+				makeLarge(c)
+				c.ObjectStore = "file://" + t.TempDir()
+			},
+			check: "upload bandwidth", verdict: verdictWarn,
+			found: "6m49s", fix: "object-store-bandwidth to 512MiB",
 		},
 		{
 			name: "read-only socket directory",

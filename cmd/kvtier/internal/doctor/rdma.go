@@ -28,7 +28,9 @@ func checkRDMA(_ context.Context, h *Host, c *config.Config) finding {
 	case !c.RDMA && len(all) == 0:
 		return ok("off")
 	case !c.RDMA:
-		return ok("off; available on %s", describePorts(all))
+		f := ok("off; available on %s", describePorts(all))
+		f.Fix = "if only trusted hosts can reach that network, set rdma to take page transfers off the CPUs"
+		return f
 	case len(all) == 0:
 		return warn("load the card's driver, and give its RoCE or IPoIB interface an IP address",
 			"no device has a GID for an IP address")
@@ -58,10 +60,10 @@ func checkRDMA(_ context.Context, h *Host, c *config.Config) finding {
 	}
 
 	// The kernel counts the memory once for each device.
-	needed := int64(c.RAMBytes) * int64(len(devices))
+	needed := (int64(c.RAMBytes) + c.LoadBufferBytes()) * int64(len(devices))
 	if limit, err := h.rlimit(unix.RLIMIT_MEMLOCK); err == nil && limit < uint64(needed) && !h.mayLockMemory() {
 		return warn("set LimitMEMLOCK=infinity or ulimit -l unlimited, or grant CAP_IPC_LOCK",
-			"%s can be locked, but registering ram with %s needs %s",
+			"%s can be locked, but registering ram and buffers with %s needs %s",
 			units.FormatBytes(int64(limit)), units.Count(len(devices), "device"), units.FormatBytes(needed))
 	}
 	return ok("%s", describePorts(ports))
