@@ -16,6 +16,7 @@ const chart = "helm/kvtier"
 func TestChartTemplates(t *testing.T) {
 	mustRun(t, "helm", "lint", "--strict", chart, "-f", "testdata/values.yaml")
 
+	const large = "ram=1Ti,disks.size=7.5T,disks.paths={/a,/b,/c,/d}"
 	for _, test := range []struct{ values, want string }{
 		{"podMonitor.enabled=true", "kind: PodMonitor"},
 		{"tls.issuerRef.name=ca", "kvtier://kvtier/node/kvtier"},
@@ -24,7 +25,13 @@ func TestChartTemplates(t *testing.T) {
 		{"gpus.enabled=true,gpus.hbm=2Gi", "hbm: 2Gi"},
 		{"resources.limits.memory=1.5Ti", `"memory":"3Ti"`},
 		{"resources.limits.memory=30000000000", `"memory":"60000000000"`},
-		{"volumePermissions.enabled=false", `"memory":"40Gi"`},
+		{"volumePermissions.enabled=false", `"memory":"103168Mi"`},
+		{"ram=16Gi", `"requests":{"cpu":"2","memory":"20032Mi"}`},
+		{large, `{"limits":{"memory":"1157120Mi"},"requests":{"cpu":"16","memory":"1116160Mi"}}`},
+		{large + ",config.max-claims=33554432,config.index-memory=16GiB", `"limits":{"memory":"1169408Mi"}`},
+		{"resources.requests.memory=100Gi", `"limits":{"memory":"102400Mi"}`},
+		{"resources.limits.memory=18Gi,resources.limits.cpu=1", `"memory":"18Gi"},"requests":{}`},
+		{"spillBandwidth=0", `spill-bandwidth: "0"`},
 		{"podMemoryLimit=30Gi", `"memory":"30Gi"`},
 		{"hostNetwork=true", "dnsPolicy: ClusterFirstWithHostNet"},
 		{"secondaryNetworks={a,b}", `k8s.v1.cni.cncf.io/networks: "a,b"`},

@@ -12,12 +12,12 @@ init:
   # The number of nodes to wait for. It must not exceed the number of servers that the pods run on.
   expect: 3
 
-# Size of the RAM tier. Keep the memory limit above it; "kvtier doctor" shows the overhead.
+# Size of the RAM tier.
 ram: 16Gi
-resources:
-  requests: {cpu: "2", memory: 20Gi}
-  limits: {memory: 20Gi}
-# Memory limit of the whole pod; by default, twice the limit above. After the node restarts, its old
+# The node's requests and limits. Its CPU request and its memory are derived from ram and disks unless
+# you set them; see docs/guides/kubernetes.md.
+resources: {}
+# Memory limit of the whole pod; by default, twice the node's. After the node restarts, its old
 # RAM tier counts against the pod until the last engine has unmapped it. This reserves no memory.
 podMemoryLimit: ""
 
@@ -48,8 +48,9 @@ disks:
   # An empty host directory on each cache disk. Without any, the cache is kept under statePath.
   paths: []
 
-# Bytes per second that a full node may hand to peers instead of evicting them; "0" for none.
-spillBandwidth: 1Gi
+# Bytes per second that a full node may hand to peers instead of evicting them; "0" for none. If
+# empty, 1/8 of the speed of its links, and at least 1Gi.
+spillBandwidth: ""
 
 # A tier that outlives the nodes; see docs/guides/object-store.md.
 objectStore:
@@ -95,7 +96,7 @@ tls:
   # render the chart, such as Argo CD, would generate a new key each time, so they must set this.
   gossipKeySecret: ""
 
-# The most connections to each peer for fetching pages, up to 16; 0 is one per two cores. TLS on one
+# The most connections to each peer for fetching pages, up to 32; 0 is one per two cores. TLS on one
 # connection can keep a core busy.
 peerConnections: 0
 # Interfaces or subnets over which pages travel, such as [net1, net2] or [10.1.0.0/16]. They need

@@ -60,9 +60,55 @@ capabilities: {drop: [ALL]}
 {{- toJson $context }}
 {{- end }}
 
-{{/* podMemoryLimit, or else twice the node's memory limit. Empty if the node has no limit. */}}
+{{/* A size such as 1.5Ti or 7500GB, in MiB. */}}
+{{- define "kvtier.mebibytes" -}}
+{{- $text := toString . | nospace | lower | trimSuffix "b" }}
+{{- $unit := regexFind "[a-z]+$" $text }}
+{{- $bytes := trimSuffix $unit $text | float64 }}
+{{- range until (get (dict "k" 1 "m" 2 "g" 3 "t" 4 "p" 5) (trimSuffix "i" $unit) | int) }}
+{{- $bytes = mulf $bytes (ternary 1024 1000 (hasSuffix "i" $unit)) }}
+{{- end }}
+{{- divf $bytes 1048576 | ceil | int64 }}
+{{- end }}
+
+{{/*
+The node's resources, with defaults for those that are not set. Sizes are in MiB, and follow the node's own
+defaults. A claim takes up to 2 KiB while a snapshot is installed. The request covers the claims of 64 nodes
+like this one, and the limit all of max-claims.
+*/}}
+{{- define "kvtier.resources" -}}
+{{- $settings := mergeOverwrite (include "kvtier.settings" . | fromYaml) .Values.config }}
+{{- $size := dict }}
+{{- range list "ram" "nvme" "index-memory" "request-memory" }}
+{{- $_ := set $size . (get $settings . | include "kvtier.mebibytes" | int64) }}
+{{- end }}
+{{- $diskCount := max 1 (len .Values.disks.paths) }}
+{{- $disks := mul $size.nvme $diskCount }}
+{{- $index := get $size "index-memory" | default (max 512 (div $size.ram 32) (div $disks 4096)) }}
+{{- $presence := div $index 4 }}
+{{- $calls := get $size "request-memory" | default (max 128 (div $size.ram 32)) }}
+{{- $directory := div (get $settings "max-claims" | default 16777216) 512 }}
+{{- $base := add $size.ram $index 1024 (mul 256 $diskCount) }}
+{{- $request := add $base (min $directory (div (add $size.ram $disks) 64)) }}
+{{- $limit := add $base $directory $presence $calls }}
+
+{{- /* If only a limit is set, Kubernetes requests as much. */}}
+{{- $given := .Values.resources | default dict | deepCopy }}
+{{- $derived := dict "requests" dict }}
+{{- if not (dig "limits" "cpu" "" $given) }}
+{{- $_ := set $derived.requests "cpu" (div $size.ram 65536 | max 2 | min 16 | toString) }}
+{{- end }}
+{{- if not (dig "limits" "memory" "" $given) }}
+{{- $limit = max $limit (dig "requests" "memory" 0 $given | include "kvtier.mebibytes") }}
+{{- $_ := set $derived.requests "memory" (printf "%dMi" $request) }}
+{{- $_ := set $derived "limits" (dict "memory" (printf "%dMi" $limit)) }}
+{{- end }}
+{{- merge $given $derived | toJson }}
+{{- end }}
+
+{{/* podMemoryLimit, or else twice the node's memory limit. */}}
 {{- define "kvtier.podMemoryLimit" -}}
-{{- with dig "limits" "memory" "" (.Values.resources | default dict) }}
+{{- with (include "kvtier.resources" . | fromJson).limits.memory }}
 {{- $unit := regexFind "[A-Za-z]+$" (toString .) }}
 {{- $number := trimSuffix $unit (toString .) }}
 {{- $.Values.podMemoryLimit | default (printf "%d%s" (mulf $number 2 | ceil | int64) $unit) }}
@@ -90,7 +136,9 @@ hbm: {{ .Values.gpus.hbm | quote }}
 {{- else if ne (toString .Values.gpus.hbm) "0" }}
 {{- fail "gpus.hbm needs gpus.enabled" }}
 {{- end }}
-spill-bandwidth: {{ .Values.spillBandwidth | quote }}
+{{- with toString .Values.spillBandwidth }}
+spill-bandwidth: {{ quote . }}
+{{- end }}
 {{- if .Values.objectStore.url }}
 object-store: {{ .Values.objectStore.url | quote }}
 object-store-size: {{ .Values.objectStore.size | quote }}

@@ -121,7 +121,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 5
-          resources: {{ merge (dict "limits" (deepCopy .Values.devices)) (.Values.resources | default dict) | toJson }}
+          resources: {{ merge (dict "limits" (deepCopy .Values.devices)) (include "kvtier.resources" . | fromJson) | toJson }}
           securityContext: {{ include "kvtier.nodeSecurity" . }}
           volumeMounts:
             {{- include "kvtier.writableMounts" . | nindent 12 }}
