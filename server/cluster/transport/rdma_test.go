@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"io"
 	"net"
 	"slices"
 	"sync"
@@ -178,6 +179,16 @@ func (f *fakeFabric) landReads() (landed []byte) {
 	return landed
 }
 
+// mayWrite reports whether a read into a slot is still possible.
+func (f *fakeFabric) mayWrite(slot []byte) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	isIntoSlot := func(read fakeRead) bool { return len(slot) > 0 && &read.dst[0] == &slot[0] }
+	return slices.ContainsFunc(f.pairs, func(q *fakePair) bool {
+		return slices.ContainsFunc(q.reads, isIntoSlot) && !q.closed && !q.remote.closed
+	})
+}
+
 // rdmaPair is a source and a fetching node on a fakeFabric.
 type rdmaPair struct {
 	fabric        *fakeFabric
@@ -326,9 +337,9 @@ func TestNoLateRead(t *testing.T) {
 						pages = p.putOnDisk(diskBlocks)
 					}
 					sink := newSink(t, pages...)
-					sink.onDone = func(int, Result) {
-						if p.fabric.landReads() != nil {
-							t.Error("a read landed in a slot that was given back")
+					sink.onDone = func(i int, _ Result) {
+						if p.fabric.mayWrite(sink.slots[i]) {
+							t.Error("a read can land in a slot that was given back")
 						}
 					}
 
@@ -337,7 +348,7 @@ func TestNoLateRead(t *testing.T) {
 					var fetch sync.WaitGroup
 					fetch.Go(func() { _ = p.local.Fetch(ctx, sink.req) })
 					synctest.Wait()
-					if p.fabric.landReads() == nil || p.source.src.pins.Load() != 1 {
+					if p.fabric.landReads() == nil || p.source.src.pins.Load() == 0 {
 						t.Fatal("want an outstanding read of a pinned page")
 					}
 
@@ -350,6 +361,31 @@ func TestNoLateRead(t *testing.T) {
 			})
 		}
 	}
+}
+
+// The kernel of a paused reader goes on accepting heartbeats, so no write times out.
+func TestSourceStopsWaitingForAReceipt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newRDMAPair(t, defaultTimeouts, 1, 2)
+		var pages []pageSpec
+		for i := range 2 * maxFakeBuffers {
+			pages = append(pages, pageSpec{block: 100 + i, bytes: 4096})
+		}
+		request := requestOf(pages...)
+		frames := appendFrame(nil, header{kind: frameOffer}, []byte{0})
+		frames = appendFrame(frames, header{kind: frameRequest, flags: requestAllowsRDMA}, request.encode(maxServeTime))
+
+		conn := dialRawBulk(t, p.local, p.source)
+		go func() { _, _ = io.Copy(io.Discard, conn) }()
+		if _, err := conn.Write(frames); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(20 * time.Second)
+		p.source.src.checkNoPins(t)
+		if m := p.source.Metrics(); m.PagesSent != maxFakeBuffers || m.Timeouts != 1 {
+			t.Errorf("got %+v, want a timeout after %d pages", m, maxFakeBuffers)
+		}
+	})
 }
 
 // A source cannot make the reader write a slot after its page was delivered.
