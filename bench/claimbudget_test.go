@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/claimset"
 	"github.com/kvtier/kvtier/server/cluster/runs"
@@ -40,6 +41,7 @@ func BenchmarkClaimBudget(b *testing.B) {
 }
 
 func TestDefaultClaimBudgetListsFullServers(t *testing.T) {
+	testutil.SkipIfShort(t)
 	const servers, scale = 4, 64
 	stored, listed, _ := simulateClaims(sim.Agent(), servers, scale)
 	if stored != servers*(blocksPerServer/scale) || listed < stored*9/10 {

@@ -84,6 +84,7 @@ func (n testNode) tenantUsage(tenant int) (ram, hbm int64) {
 
 // Every one of 50 tenants can store blocks, even if the first takes all it can and never unmaps it.
 func TestFiftyTenantsCanStore(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	for _, quota := range []units.Size{0, 8 << 20} {
 		t.Run(fmt.Sprint("quota ", quota), func(t *testing.T) {
@@ -180,6 +181,7 @@ func TestEqualTenantsGetEqualShares(t *testing.T) {
 // A hostile tenant lowers another tenant's hit count by less than 1%. The victim's working set is
 // twice its quota, so any memory taken from it would cost hits.
 func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	const quotaBlocks, requests = 128, 1200
 	countHits := func(attack bool) (hits int) {

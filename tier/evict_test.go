@@ -3,6 +3,7 @@ package tier_test
 import (
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
@@ -27,6 +28,7 @@ func twoPageSizesNamespace() *paging.Namespace {
 // A full disk evicts about as much as is written. A partial block left by a crash must not cause a
 // whole segment to be reclaimed.
 func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
+	testutil.SkipIfShort(t)
 	const budget, chainBlocks = 16 << 20, 12
 	for name, parts := range map[string]paging.PartSet{
 		"whole blocks": {},

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
@@ -34,6 +35,7 @@ func (cache *testCache) asTenant(name string) *testCache {
 
 // One tenant cannot exhaust the limit on the number of namespaces, or on their total size.
 func TestTenantCannotTakeAllNamespaces(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	for name, c := range map[string]struct{ maxCount, parts int }{
 		"count": {maxCount: 1024, parts: 1},

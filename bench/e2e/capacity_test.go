@@ -9,13 +9,14 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/capacity"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
 // The capacity planner's predicted hit rate matches that of a real node replaying the same trace.
 func TestCapacityPredictsReplay(t *testing.T) {
-	skipIfShort(t)
+	testutil.SkipIfShort(t)
 	trace, err := bench.OpenTrace(bench.ChatWorkload, 1 /* seed */, bench.DefaultBlockTokens)
 	if err != nil {
 		t.Fatal(err)

@@ -6,11 +6,12 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // A small run of "kvtier-bench directory" finds no wrong claims and takes every measurement.
 func TestDirectoryWorkload(t *testing.T) {
-	skipIfShort(t)
+	testutil.SkipIfShort(t)
 	r, err := bench.Directory(
 		t.Context(),
 		bench.DirectoryConfig{

@@ -64,10 +64,3 @@ var buildDaemon = sync.OnceValues(func() (_ string, err error) {
 	}
 	return filepath.Join(buildDir, "kvtier"), nil
 })
-
-func skipIfShort(t *testing.T) {
-	t.Helper()
-	if testing.Short() {
-		t.Skip("skipped with -short")
-	}
-}

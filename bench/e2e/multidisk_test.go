@@ -35,7 +35,7 @@ type diskNode struct {
 
 // startDiskNode starts a daemon with the given number of 64 MiB disks.
 func startDiskNode(t *testing.T, disks int) *diskNode {
-	skipIfShort(t)
+	testutil.SkipIfShort(t)
 	n := &diskNode{t: t, cfg: harness.NodeConfig{
 		Program: daemonBinary(t), Dir: clusterTempDir(t), RAM: 32 << 20, NVMe: 64 << 20,
 		Args: []string{"--http-listen", "off"},

@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // partialFault is a network fault of one node that leaves gossip working.
@@ -81,7 +82,7 @@ func (c *faultCluster) awaitHealthy(ctx context.Context) {
 
 // startDroppingCluster is startFaultCluster for tests that need testNet.drop.
 func startDroppingCluster(t *testing.T) *faultCluster {
-	skipIfShort(t)
+	testutil.SkipIfShort(t)
 	c := startFaultCluster(t, nil)
 	if !c.net.canDrop() {
 		t.Skip("needs network namespaces and nftables")

@@ -12,6 +12,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // runbookSite is three simulated servers and an operator's workstation. See testdata/runbook.
@@ -103,7 +105,7 @@ func (s *runbookSite) runRunbook(runbook string) {
 
 // The commands in docs/runbooks work when they are run as written.
 func TestRunbooks(t *testing.T) {
-	skipIfShort(t)
+	testutil.SkipIfShort(t)
 	s := newRunbookSite(t)
 	s.runRunbook("install.md")
 	s.runRunbook("upgrade.md")

@@ -21,6 +21,7 @@ import (
 	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // survivorNode is the node that the soak test never kills, so that its leaks accumulate.
@@ -154,7 +155,7 @@ func (c *faultCluster) soakRound(random *rand.Rand, round int, tenants *tenantLo
 // correct pages, keep every acknowledged append, and not leak memory, goroutines or descriptors.
 // The invariants of tenantLoad must hold throughout, and its hit rate must recover.
 func TestSoak(t *testing.T) {
-	skipIfShort(t)
+	testutil.SkipIfShort(t)
 	duration := 30 * time.Second
 	if text := os.Getenv("KVTIER_SOAK"); text != "" {
 		var err error

@@ -9,10 +9,11 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 func TestTransferWorkloads(t *testing.T) {
-	skipIfShort(t)
+	testutil.SkipIfShort(t)
 	remoteTLS := func(ctx context.Context, cfg bench.TransferConfig) (*bench.TransferReport, error) {
 		cfg.TLS, cfg.Connections = true, 3
 		return bench.Remote(ctx, cfg)
@@ -53,7 +54,7 @@ func TestTransferWorkloads(t *testing.T) {
 }
 
 func TestDiskWorkload(t *testing.T) {
-	skipIfShort(t)
+	testutil.SkipIfShort(t)
 	r, err := bench.Disk(t.Context(), bench.TransferConfig{
 		PageBytes: 32 << 10,
 		Bytes:     16 << 20,
@@ -71,7 +72,7 @@ func TestDiskWorkload(t *testing.T) {
 
 // The two halves of "kvtier-bench remote --host" find each other, and the source serves one reader after another.
 func TestRemoteBetweenHosts(t *testing.T) {
-	skipIfShort(t)
+	testutil.SkipIfShort(t)
 	cfg := bench.TransferConfig{
 		PageBytes: 256 << 10, Bytes: 16 << 20, Rounds: 1,
 		Node: harness.NodeConfig{Program: daemonBinary(t)}, TempDir: t.TempDir(),

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/gputest"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 func TestDeviceOnStub(t *testing.T) {
@@ -30,6 +31,7 @@ func TestDeviceOnStub(t *testing.T) {
 
 // Runs the conformance suite on a driver without batched copies.
 func TestDeviceWithoutBatchCopies(t *testing.T) {
+	testutil.SkipIfShort(t)
 	target := gputest.Target{
 		Stall:      stallStream,
 		Lazy:       true,
@@ -51,6 +53,7 @@ func TestDeviceWithoutBatchCopies(t *testing.T) {
 
 // Runs the conformance suite on a device that only supports legacy IPC handles.
 func TestDeviceWithLegacyHandles(t *testing.T) {
+	testutil.SkipIfShort(t)
 	target := gputest.Target{
 		Lazy:                 true,
 		Tolerance:            1e-5,

@@ -11,10 +11,12 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/gputest"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // Runs the conformance suite on a driver that synchronizes the device wherever it is allowed to.
 func TestDeviceWithSynchronizingDriver(t *testing.T) {
+	testutil.SkipIfShort(t)
 	open := func(t *testing.T) gpu.Device {
 		d := openStub(t)
 		stubSet("wait", 1)

@@ -50,6 +50,14 @@ func Seed(t testing.TB) uint64 {
 	return seed
 }
 
+// SkipIfShort leaves a test that takes seconds of CPU time to "make test-e2e".
+func SkipIfShort(t testing.TB) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("skipped with -short")
+	}
+}
+
 // Rounds returns the number of rounds for a randomized test: short under -short, otherwise full
 // times KVTIER_TORTURE, if that is set.
 func Rounds(short, full int) int {

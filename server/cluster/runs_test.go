@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
@@ -178,6 +179,7 @@ func TestSparsePartsShareRuns(t *testing.T) {
 // Real nodes that are full of agent traffic get the default budget, scaled down from 64 servers with
 // 30 TB of Llama-70B blocks each.
 func TestDefaultBudgetListsFullNodes(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	const (
 		nodes          = 2

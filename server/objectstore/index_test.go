@@ -49,6 +49,8 @@ func TestBlocksAreFoundInTheirPacks(t *testing.T) {
 		}
 
 		for i := range keys {
+			x.eachCopy(id.namespace, 1, &keys[i], func(*pack, int) { t.Fatal("found a pack of another generation") })
+
 			var got, want []int
 			x.eachCopy(id.namespace, 0, &keys[i], func(_ *pack, offset int) { got = append(got, offset) })
 			for offset := range paging.RunBlocks {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -43,6 +44,7 @@ func TestBackups(t *testing.T) {
 // If an append stays pending for minutes, the backup deletes its hashes as unused. They must be
 // sent again before the append commits.
 func TestBackupAfterLongPartition(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
 		owner, peer := tc.Nodes[3], tc.Nodes[4]

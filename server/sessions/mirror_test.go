@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -90,6 +91,7 @@ func TestMirroredSessionSurvivesItsOwner(t *testing.T) {
 }
 
 func TestMirrorFollowsEnginesAndFailures(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
 		owner := tc.Nodes[0]

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // term returns the highest Raft term of any node. Each election raises it by one.
@@ -49,6 +51,7 @@ func (tc *testCluster) cutLink(a, b *testNode) {
 // Under a lasting fault that gossip does not see, every session must become usable again, on its
 // owner or after a takeover, without repeated elections or changes of a node's state.
 func TestPartialPartitionsHeal(t *testing.T) {
+	testutil.SkipIfShort(t)
 	const leader, follower, healthy, nobody = 0, 1, 2, -1 // node indexes
 	for _, c := range []struct {
 		name    string
@@ -174,6 +177,7 @@ func TestUnreachableLeaderStaysWithoutASuccessor(t *testing.T) {
 
 // The unreachable voter is as up to date as the others, so only their refusal keeps it from winning.
 func TestUnreachableVoterIsNotElected(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	withCluster(t, 7, nil, func(t *testing.T, tc *testCluster) {
 		unreachable := tc.Nodes[tc.Leader().Cluster.Directory().Status().VoterIDs[1][0]-1]

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
@@ -242,6 +243,7 @@ func TestTakeOver(t *testing.T) {
 // The target takes over when the source fails. If only the source has the hashes, the target waits
 // for it until the grace period ends or an engine opens the session.
 func TestTakenOverByTheTarget(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	for _, scenario := range []string{"owner returns", "owner stays down", "engine opens the session"} {
 		t.Run(scenario, func(t *testing.T) {

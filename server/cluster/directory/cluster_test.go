@@ -533,6 +533,7 @@ func TestLeaderDiskHangs(t *testing.T) {
 // A follower whose log refuses one append catches up without any node being restarted
 // (hashicorp/raft#612).
 func TestFollowerRefusesOneAppend(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		tc := newCluster(t, 3)

@@ -78,6 +78,7 @@ func TestRestartedFollowerNeedsNoSnapshot(t *testing.T) {
 
 // A follower that has fallen behind the retained log catches up from one snapshot, even if that is slow to load.
 func TestFollowerFarBehindCatchesUp(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		tc := newCluster(t, 0)

@@ -275,6 +275,7 @@ func TestLostNodeWhoseAddressIsTaken(t *testing.T) {
 // At the maximum cluster size, one failure is usually detected in 4 to 6 s, and the loss of half
 // the nodes in 6 to 10 s. Probe order is random, so the limits are looser.
 func TestLargestCluster(t *testing.T) {
+	testutil.SkipIfShort(t)
 	synctest.Test(t, func(t *testing.T) {
 		size := 64
 		if check.Enabled { // under the race detector a node costs ten times as much

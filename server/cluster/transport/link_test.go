@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 )
@@ -117,6 +118,7 @@ func TestPagesStripeOverLinks(t *testing.T) {
 
 // A fetch outlives links that break or fall silent halfway. They are reported, and used again later.
 func TestLinkLoss(t *testing.T) {
+	testutil.SkipIfShort(t)
 	for _, lost := range []int{1, 4} {
 		for _, silent := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%d links, silent %t", lost, silent), func(t *testing.T) {

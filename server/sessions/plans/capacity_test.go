@@ -9,6 +9,7 @@ import (
 
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
@@ -126,6 +127,7 @@ func TestDrainOfTheBackup(t *testing.T) {
 
 // A full target evicts its own cold blocks to accept the drained ones.
 func TestDrainToAFullNode(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()

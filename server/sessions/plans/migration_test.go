@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/testutil"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -16,6 +17,7 @@ import (
 
 // Small sessions migrate back to back, with or without a generous rate limit.
 func TestDrainOfManySmallSessions(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	for _, opts := range []*kvtierv1.PlanOptions{nil, {NodeBytesPerSecond: 1 << 30}} {
 		withCluster(t, 3, func(t *testing.T, tc *testCluster) {

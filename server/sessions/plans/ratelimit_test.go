@@ -6,6 +6,8 @@ import (
 	"time"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // trafficMeter samples the bytes that nodes have received from peers.
@@ -84,6 +86,7 @@ func (meter *trafficMeter) checkLimit(t *testing.T, what string, node int, limit
 // Two concurrent drains share the total limit to within 5%, while migrating and while evacuating.
 // When one ends, the other gets the whole limit.
 func TestTwoDrainsKeepOneLimit(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		sourceA := tc.Follower()

@@ -11,6 +11,8 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // startSlowRebalance puts twelve sessions on the node overloaded, and requests a throttled
@@ -286,6 +288,7 @@ func TestPlanOmitsUnresponsiveNode(t *testing.T) {
 // Blocks outside sessions are hot for a minute. If they counted as load, the first plan would move
 // too many sessions and a later one would move them back.
 func TestRebalanceConverges(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		overloaded := tc.Follower()

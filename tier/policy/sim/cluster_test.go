@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
@@ -122,6 +123,7 @@ func TestInvalidClusters(t *testing.T) {
 
 // A pool uses idle nodes within its rate, wastes less on duplicates, and spills little under an even load.
 func TestPoolApproachesOneCache(t *testing.T) {
+	testutil.SkipIfShort(t)
 	const nodes, capacity = 4, 4000
 	tr := Chat().Generate(1, 512)
 	tr.Requests = tr.Requests[:4000]

@@ -46,6 +46,7 @@ var fittedWorkloads = []struct {
 // A seed gives the same hit rates on every machine, and under LRU, different seeds give about those
 // of the public trace.
 func TestWorkloadHitRates(t *testing.T) {
+	testutil.SkipIfShort(t)
 	if check.Enabled {
 		t.Skip("race builds are too slow")
 	}

@@ -117,6 +117,7 @@ func TestClaimTable(t *testing.T) {
 // When blocks have many holders, their claims displace others from their home slots and run past
 // the end of the shard, which must grow. All claims must stay sorted and reachable.
 func TestPopularBlocks(t *testing.T) {
+	testutil.SkipIfShort(t)
 	const holders = 200
 	var table claimTable
 	var keys []ids.BlockKey
