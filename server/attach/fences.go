@@ -1,6 +1,7 @@
 package attach
 
 import (
+	"errors"
 	"fmt"
 	"sync"
 
@@ -103,12 +104,12 @@ func (f *fenceTable) takeIfUnusedLocked() *shm.Memory {
 	return mem
 }
 
-// freeFences unmaps fence slots. mem may be nil.
+// freeFences frees fence slots, even if the engine keeps their descriptor. mem may be nil.
 func (p *memoryPool) freeFences(mem *shm.Memory) {
 	if mem == nil {
 		return
 	}
-	if err := mem.Close(); err != nil {
-		p.log.Error("failed to unmap fence slots", "error", err)
+	if err := errors.Join(mem.Discard(), mem.Close()); err != nil {
+		p.log.Error("failed to free fence slots", "error", err)
 	}
 }
