@@ -138,7 +138,7 @@ func (n *Node) propose(c *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
 // node's configuration rules that out only among its own tenants.
 func (n *Node) CheckTag(tenant string) (err error) {
 	n.Directory().Read(func(s *dirstate.State) {
-		if s.SharesTag(tenant) {
+		if s.SharesTag(tenant, paging.TagOfTenant(tenant)) {
 			err = fmt.Errorf("tenant %q has the same 32-bit hash as another one in the cluster; rename it: %w",
 				tenant, paging.ErrDenied)
 		}

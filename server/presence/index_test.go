@@ -116,6 +116,51 @@ func TestTableHasOnlyItsTenantsClaimsAndIsUnusableDuringAPull(t *testing.T) {
 	})
 }
 
+// Neither tenant needs to register a namespace on this node for one to get a table.
+func TestTableIsWithheldWhileAnotherTenantHasItsTag(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const spy, victim = "t7493", "t10251"
+		tc := clustertest.New[*clustertest.Node](t)
+		tc.Namespace.Tenant = victim
+		tc.NamespaceID = tc.Namespace.ID()
+		tc.Start(2, func(n *clustertest.Node) *clustertest.Node { return n })
+		tc.WaitReady()
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		propose := func(c *kvtierv1.DirectoryCommand) {
+			if _, err := source.Cluster.Directory().Propose(t.Context(), c); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		var ref cluster.Ref
+		ref.Set(target.Cluster)
+		x := open(t, target.Tiers, &ref, 1<<20, spy)
+		propose(dirstate.PutNamespaceCommand(tc.Namespace))
+		source.Write(clustertest.Chain(1, 0, 10), 0, clustertest.Page)
+		expect(t, "with a shared tag", x, spy, unusable)
+
+		// The table then lists the run, as it does when a claim arrives before its namespace.
+		propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
+			RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: tc.NamespaceID[:]},
+		}})
+		expect(t, "without the other tenant", x, spy, 1)
+
+		propose(dirstate.PutNamespaceCommand(tc.Namespace))
+		source.Write(clustertest.Chain(2, 0, 10), 0, clustertest.Page)
+		expect(t, "with a shared tag again", x, spy, unusable)
+
+		// A hostile reader ignores the header.
+		own := x.tenantNamed(spy)
+		own.update(func() {
+			for i := range len(own.table.buckets) * bucketSlots {
+				if own.table.buckets[i/bucketSlots][i%bucketSlots].Load() != 0 {
+					t.Error("the table lists a run of the other tenant")
+				}
+			}
+		})
+	})
+}
+
 func TestSpillsAndMirrorsDoNotSuspendTheTable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tc := startCluster(t, 2, func(cfg *cluster.Config) {

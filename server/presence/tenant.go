@@ -31,7 +31,8 @@ type tenant struct {
 	name string
 	wake func() // requests a rebuild
 
-	retryAt time.Time // of a failed rebuild; owned by Index.run
+	retryAt  time.Time // of a failed rebuild; owned by Index.run
+	withheld bool      // another tenant has its tag; owned by Index.run
 
 	mu      sync.Mutex
 	wanted  bool            // an engine has asked for the table

@@ -88,9 +88,9 @@ func (s *State) Family(family paging.NamespaceID) [][]byte {
 // FamilyChanges counts how often this replica has added or removed a tenant's reshardable namespaces.
 func (s *State) FamilyChanges(tenant string) uint64 { return s.namespaceTotals.familyChanges[tenant] }
 
-// SharesTag reports whether another tenant with the same tag has a namespace.
-func (s *State) SharesTag(tenant string) bool {
-	names := s.namespaceTotals.byTag[paging.TagOfTenant(tenant)]
+// SharesTag reports whether another tenant with this tenant's tag has a namespace.
+func (s *State) SharesTag(tenant string, tag paging.TenantTag) bool {
+	names := s.namespaceTotals.byTag[tag]
 	return slices.ContainsFunc(names, func(name string) bool { return name != tenant })
 }
 
