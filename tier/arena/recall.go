@@ -333,12 +333,12 @@ func (a *Arena[M]) advanceRecalls(now time.Time) (unmapped []*extent[M], poll ti
 		}
 
 		age := now.Sub(e.retiredAt)
-		e.overdue = age >= recallTimeout
+		e.overdue = age >= recallTimeout && !e.forfeited // nobody waits for forfeited memory
 		if e.state == retired && e.mappers == 0 {
 			e.state = closed
 			unmapped = append(unmapped, e)
 		}
-		if e.state == closed && !e.overdue {
+		if e.state == closed && age < recallTimeout {
 			poll = time.Millisecond
 		}
 		if age >= unmapReportDelay && !e.reported {

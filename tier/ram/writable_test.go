@@ -3,6 +3,8 @@ package ram
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -75,4 +77,25 @@ func TestWritableDescriptorsFollowTheTenants(t *testing.T) {
 	if _, after := own.Writable(extents[0].ID); !before || foreign || after {
 		t.Errorf("writable for its tenant: %t, for another: %t, after the change: %t", before, foreign, after)
 	}
+}
+
+// Unmapping a forfeited extent gives no memory back, so a process that keeps it must not stop its tenant's writes.
+func TestTenantGrowsWhileAForfeitedExtentIsMapped(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := awaitFullSize(t, openArena(t, Config{
+			BudgetBytes: 2 << 20, ExtentBytes: 1 << 20, MaxPageBytes: 4096, StagingBytes: -1,
+		}))
+		ref, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode)
+		if err != nil {
+			t.Fatal(err)
+		}
+		extents, _ := a.NewMapper("x").Update()
+		a.Free(ref)
+		a.Forfeit(extents[0].ID)
+
+		time.Sleep(10 * time.Second)
+		if _, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode); err != nil {
+			t.Errorf("the other extent is not used: %v", err)
+		}
+	})
 }
