@@ -1,3 +1,3 @@
 // Package scale measures the metadata of a large node and of a large cluster. Run it with
-// "make bench-scale"; docs/benchmarks.md has the results.
+// "make bench-scale".
 package scale
