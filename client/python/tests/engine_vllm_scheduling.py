@@ -1000,7 +1000,9 @@ def test_invalid_engine_url_is_refused_without_a_node(weights: str, url: str) ->
 
 
 def test_tier_stores_name_their_parents(start_with_tier: Start, node: Node, parents: dict[bytes, bytes]) -> None:
-    start_with_tier(node).run(prompt(330))
+    engine = start_with_tier(node)
+    engine.run(prompt(200))
+    engine.run(prompt(330))  # continues at the sixth block, which must be the end of the stored chain
     assert chain_lengths(parents) == [10]
 
 

@@ -295,20 +295,26 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self, keys: list[Any], rows: list[int], salt: bytes, began_after: int | None, chain: list[Any]
     ) -> tuple[list[bool], list[Any]]:
         """Store rows of the request whose keys are chain. Returns each key's success, and the keys that are new."""
+        # vLLM keeps a job's keys in a set, but the node takes each block for the parent of the next.
+        positions = {key: position for position, key in enumerate(chain)}
+        row_by_key = dict(zip(keys, rows, strict=True))
+        ordered = sorted(keys, key=lambda key: (offload.get_offload_group_idx(key), positions.get(key, 0)))
+        rows = [row_by_key[key] for key in ordered]
 
         def fill(index: int, part: int, page: ByteArray) -> None:
             page[:] = self._rows[rows[index]]
 
-        hashes = salted_hashes(keys, salt)
-        parent = self._parent_of(keys[0], chain, salt) if keys else b""
+        hashes = salted_hashes(ordered, salt)
+        parent = self._parent_of(ordered[0], chain, salt) if keys else b""
         if self._host_rows is not None:
             outcomes = self._host_rows.store(self._namespace(), hashes, rows, _STORE_TIMEOUT, began_after, parent)
         else:
             outcomes = self._client.write(
                 self._namespace(), hashes, fill, parent=parent, timeout=_STORE_TIMEOUT, began_after=began_after
             )
-        new_keys = [key for key, outcome in zip(keys, outcomes, strict=True) if outcome is WriteOutcome.COMMITTED]
-        return [outcome.stored for outcome in outcomes], new_keys
+        new_keys = [key for key, outcome in zip(ordered, outcomes, strict=True) if outcome is WriteOutcome.COMMITTED]
+        stored = {key for key, outcome in zip(ordered, outcomes, strict=True) if outcome.stored}
+        return [key in stored for key in keys], new_keys
 
     def _parent_of(self, key: Any, chain: list[Any], salt: bytes) -> bytes:
         """Return the hash of the key before `key` in its KV cache group, or b"" if there is none."""
