@@ -154,8 +154,8 @@ func TestBurstDoesNotHideASlowDisk(t *testing.T) {
 		for round := range rounds {
 			time.Sleep(3 * time.Second)
 			burstPages.Store(2)
-			got, took := cache.timedFetch(time.Minute, tier.FetchRequest{Hashes: promptHashes(round, 64), PrefillRate: 10000})
-			if took > 0 {
+			req := tier.FetchRequest{Hashes: promptHashes(round, 64), PrefillRate: 10000}
+			if got, took := cache.timedFetch(time.Minute, req); took > 0 {
 				t.Errorf("round %d waited %v for %d blocks", round, took, got.UsableBlocks)
 			}
 		}
@@ -182,7 +182,7 @@ func TestWaitingCostsTheSameAtAnyLength(t *testing.T) {
 			before := cache.LockCost()
 			time.Sleep(5 * time.Second)
 			cost = cache.LockCost() - before
-			cache.Close(timeoutContext(t, time.Second)) //nolint:errcheck // a lease may be open
+			_ = cache.Close(timeoutContext(t, time.Second)) // a lease may be open
 		})
 		return cost
 	}

@@ -173,7 +173,8 @@ func TestSoak(t *testing.T) {
 	}()
 
 	bucket, config := t.TempDir(), filepath.Join(t.TempDir(), "kvtier.yaml")
-	if err := os.WriteFile(config, fmt.Appendf(nil, soakConfig, bucket, soakBucketBytes, os.Getuid()), 0o600); err != nil {
+	settings := fmt.Appendf(nil, soakConfig, bucket, soakBucketBytes, os.Getuid())
+	if err := os.WriteFile(config, settings, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	cluster := startFaultCluster(t, func(cfg *harness.NodeConfig) {

@@ -205,7 +205,8 @@ func (n *hollowNode) restart() {
 func (n *hollowNode) awaitTiers() {
 	n.await("the tiers are ready", func() bool {
 		tiers, err := n.admin.Tiers(n.t.Context())
-		return err == nil && !slices.ContainsFunc(tiers, func(t *kvtierv1.TierStatus) bool { return t.State != "ready" })
+		isStarting := func(t *kvtierv1.TierStatus) bool { return t.State != "ready" }
+		return err == nil && !slices.ContainsFunc(tiers, isStarting)
 	})
 }
 
@@ -241,7 +242,8 @@ func TestNode(t *testing.T) {
 	}
 
 	// Full disks would skip most blocks of prompts that are never reused, unless they have a priority.
-	n.measure("saves that evict", func() int { return n.save(prompts, prompts*105/100+4, &client.Retention{Priority: 1}) })
+	priority := &client.Retention{Priority: 1}
+	n.measure("saves that evict", func() int { return n.save(prompts, prompts*105/100+4, priority) })
 	t.Logf("%d blocks when full", n.metric("kvtier_tier_index_blocks"))
 	if evicted := n.metric("kvtier_tier_index_evicted_blocks_total"); evicted > 0 {
 		t.Errorf("the default index-memory evicted %d blocks", evicted)
