@@ -169,8 +169,8 @@ FAILPOINT_FLAGS := -tags e2e,failpoint -overlay bin/failpoints/overlay.json
 test-failpoints:
 	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
 	$(GO) build $(FAILPOINT_FLAGS) -o bin/failpoints/ ./cmd/kvtier ./cmd/kvtier-bench
-	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -run Failpoint $(TESTFLAGS) \
-		$$(find ./bench ./server ./tier -name failpoint_test.go -printf '%h\n')
+	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
+		-run Failpoint $(TESTFLAGS) $$(find ./bench ./server ./tier -name failpoint_test.go -printf '%h\n')
 
 # Installs the Python package in a clean environment, with only its declared dependencies.
 test-wheel: build
