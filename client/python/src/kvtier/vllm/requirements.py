@@ -133,7 +133,7 @@ _CONNECTOR: Requirements = {
     "vllm.v1.request:Request": (
         *("num_tokens", "num_prompt_tokens", "num_computed_tokens", "num_in_flight_tokens"),
         *("num_output_tokens", "num_preemptions", "max_tokens", "all_token_ids", "block_hashes"),
-        *("session_id", "kv_hints"),
+        *("session_id", "kv_hints", "has_failed_kv_load>=0.36"),
     ),
     "vllm.lora.request:LoRARequest": ("adapter_id", "name"),
     "vllm.v1.core.kv_cache_manager:KVCacheManager": ("get_blocks", "block_pool", "reset_prefix_cache"),

@@ -267,8 +267,12 @@ class Scheduler:
         if self.link.layout is None:
             return 0 if self._disabled else None
         tracked = self._requests[request.request_id]
-        if tracked.load_failed and self._must_yield(tracked):
-            return None
+        if tracked.load_failed:
+            # vLLM 0.36 ignores the answer for a request with this flag, even if it is to wait.
+            must_yield = self._must_yield(tracked)
+            request.has_failed_kv_load = not must_yield
+            if must_yield:
+                return None
         self._weights.identify(request)
         self._update_salt(tracked)
         first = tracked.num_cached_blocks = computed // self._block_tokens
