@@ -299,7 +299,8 @@ def speculation(method: str, directory: Path, weights: str, **config: Any) -> di
         hf.DeepseekV3Config(architectures=["DeepseekV3ForCausalLM"], num_nextn_predict_layers=1).save_pretrained(
             directory
         )
-        return {"model": str(directory), "speculative_config": options, **CBOR}
+        # The CPU platform turns chunked prefill off for MLA, so one step must fit any prompt.
+        return {"model": str(directory), "speculative_config": options, "max_num_batched_tokens": 1024, **CBOR}
     hf.LlamaConfig(architectures=["LlamaForCausalLM"], num_hidden_layers=1, **config).save_pretrained(directory)
     return {"model": weights, "speculative_config": options | {"model": str(directory)}, **CBOR}
 

@@ -116,7 +116,9 @@ CHANGES = {
 @pytest.mark.parametrize("change", CHANGES)
 def test_change_under_load_gives_no_other_engine_a_page(start_any: Start, node: Node, change: str) -> None:
     engine = mixing(start_any(node, engine={"max_num_seqs": 1}))
-    running, queued = engine.add(prompt(100), new=100), engine.add(prompt(100, seed=1))
+    running = engine.add(prompt(100), new=100)
+    engine.step_until(lambda: running.num_output_tokens)  # or the next could overtake it during its lookup
+    queued = engine.add(prompt(100, seed=1))
     engine.step_until(lambda: running.num_output_tokens > 2)
     CHANGES[change](engine)
     engine.drain()
