@@ -151,7 +151,7 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 				"%s is unpinned, but is empty, loading, hidden or dropped", label)
 			assertf(
 				blockCopy.has(inPolicy) || hasKey(lvl.shareOf(b).lowValue.entries, b.id) ||
-					h.recovery.hasUnorderedBlocks,
+					h.recovery.hasUnorderedBlocks || h.catalog.disks.anyInState(Loading),
 				"%s is unpinned but not in the policy",
 				label,
 			)

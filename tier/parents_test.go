@@ -213,6 +213,51 @@ func TestParentsSurviveAnEvictionWhileADiskLoads(t *testing.T) {
 	})
 }
 
+// pausingDisk calls between after each page that it recovers.
+type pausingDisk struct {
+	tier.Durable
+	between func()
+}
+
+func (d pausingDisk) Recover(
+	ctx context.Context,
+	keep func(tier.Record) (uint32, bool),
+	progress func(done, total int64),
+) error {
+	return d.Durable.Recover(ctx, func(rec tier.Record) (uint32, bool) {
+		defer d.between()
+		return keep(rec)
+	}, progress)
+}
+
+func TestEvictionsWalkTheIndexOnceWhileADiskLoads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ns, prompt := singlePartNamespace(4*kib), promptHashes(1, 64)
+		first, second := tiertest.NewMap(paging.TierNVMe, 2*mib), tiertest.NewMap(paging.TierNVMe, 2*mib)
+		cache := openCache(t, ns, mib, tier.Config{}, first, second)
+		for i := range prompt {
+			cache.putDurable(prompt[:i+1])
+		}
+		if err := cache.Close(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+
+		cfg := tier.Config{Disks: slices.Repeat([]tier.Disk{{BudgetBytes: 2 * mib}}, 2)}
+		cache = openCache(t, ns, mib, cfg, first.Reopen())
+		walks := 0
+		evict := func() {
+			before := cache.LockCost()
+			cache.RestoreOrder()
+			if cache.LockCost() > before {
+				walks++
+			}
+		}
+		if err := cache.AttachDisk(t.Context(), 1, pausingDisk{second.Reopen(), evict}, nil); err != nil || walks != 1 {
+			t.Errorf("%d walks, want 1: %v", walks, err)
+		}
+	})
+}
+
 // A drain sends blocks in any order, and in several calls.
 func TestParentsSurviveATransfer(t *testing.T) {
 	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
