@@ -379,10 +379,7 @@ type rateMeter struct {
 	busy     time.Duration // of the samples
 	samples  int
 	testedAt time.Time // the latest sample, or the start of a confirmation
-
-	// bytesToConfirm is positive after a transfer that was much faster than the estimate. The resource
-	// has recovered if this many more bytes are as fast.
-	bytesToConfirm int64
+	recovery speed.Recovery
 }
 
 const (
@@ -418,20 +415,18 @@ func (m *rateMeter) record(start, end time.Time, bytes int64, hasBacklog bool) {
 }
 
 // hasRecovered counts a transfer for or against the estimate, and reports whether that is now disproved.
-// One fast transfer proves nothing: a throttled disk allows a burst after each pause, and a slow one
-// may have a cache.
 func (m *rateMeter) hasRecovered(now time.Time, took time.Duration, bytes int64) bool {
-	switch rate := m.rate(now); {
-	case rate == 0 || !m.estimate.IsOutdatedBy(took, float64(bytes)):
-		m.bytesToConfirm = 0
-	case m.bytesToConfirm == 0:
-		m.bytesToConfirm = max(2*bytes, int64(rate*minRateTime.Seconds()))
-		m.testedAt = now
-	default:
-		m.bytesToConfirm -= bytes
-		return m.bytesToConfirm <= 0
+	if m.rate(now) == 0 {
+		m.recovery = speed.Recovery{}
+		return false
 	}
-	return false
+
+	wasConfirming := m.recovery.BytesToConfirm > 0
+	isDisproved := m.recovery.Disproves(&m.estimate, took, bytes)
+	if !wasConfirming && m.recovery.BytesToConfirm > 0 {
+		m.testedAt = now
+	}
+	return isDisproved
 }
 
 // rate returns the throughput in bytes per second, or 0 if it is unknown.

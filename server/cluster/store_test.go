@@ -148,6 +148,15 @@ func TestSlowStoreIsNoWorseThanRecomputing(t *testing.T) {
 				}
 				expect("a slow engine", stored, 30*time.Second, len(stored))
 
+				// One read from the store's cache changes nothing.
+				s.set(storeFault{})
+				expect("a cached pack", stored[:paging.RunBlocks], 0, paging.RunBlocks)
+				s.set(fault)
+				reader.fetchAgainst(stored, compute, timeout)
+				if requests := s.set(fault); requests > 1 {
+					t.Errorf("%d requests after one fast read, want at most a probe", requests)
+				}
+
 				s.set(storeFault{})
 				reader.tc.Eventually(5*time.Second, "the store to be used again", func() bool {
 					return reader.fetchAgainst(stored, compute, timeout).usable == len(stored)

@@ -45,3 +45,25 @@ func (r *Rate) IsOutdatedBy(took time.Duration, bytes float64) bool {
 
 // Age returns the time since the latest transfer that was passed to Record.
 func (r *Rate) Age(now time.Time) time.Duration { return now.Sub(r.lastEnd) }
+
+// Recovery confirms that a source has become faster than its Rate. One fast transfer proves nothing: a
+// throttled source allows a burst after each pause, and a slow one may have a cache.
+type Recovery struct {
+	// BytesToConfirm is positive after a transfer that was much faster than the estimate. The source has
+	// recovered if this many more bytes are as fast.
+	BytesToConfirm int64
+}
+
+// Disproves counts a transfer for or against an estimate, and reports whether that should be discarded.
+func (c *Recovery) Disproves(estimate *Rate, took time.Duration, bytes int64) bool {
+	switch rate := estimate.BytesPerSecond(); {
+	case rate == 0 || !estimate.IsOutdatedBy(took, float64(bytes)):
+		c.BytesToConfirm = 0
+	case c.BytesToConfirm == 0:
+		c.BytesToConfirm = max(2*bytes, int64(rate*averagingTime.Seconds()))
+	default:
+		c.BytesToConfirm = max(0, c.BytesToConfirm-bytes)
+		return c.BytesToConfirm == 0
+	}
+	return false
+}

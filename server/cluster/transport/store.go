@@ -3,6 +3,7 @@ package transport
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -28,6 +29,9 @@ const (
 	// is not mistaken for a slow store.
 	rateSampleTime = 100 * time.Millisecond
 	minRateSamples = 3
+
+	// The latency is the median of this many, so that neither one cached nor one throttled read decides it.
+	latencySamples = 3
 
 	storeEstimateLifetime = 30 * time.Second
 	maxStorePause         = time.Minute
@@ -59,7 +63,9 @@ type StoreCarrier struct {
 	// Guarded by remote.mu.
 	health        topology.Health
 	lastErr       error
-	pausedAt      time.Time // when it became unhealthy
+	pausedAt      time.Time       // when it became unhealthy
+	latencies     []time.Duration // the latest latencySamples, or none
+	recovery      speed.Recovery
 	rateSamples   int
 	rateSampledAt time.Time
 	sample        *PageRequest // what a probe requests
@@ -149,7 +155,7 @@ func (s *StoreCarrier) check(now time.Time) {
 	defer p.mu.Unlock()
 
 	if now.Sub(p.mu.lastUsed) > storeEstimateLifetime {
-		p.mu.rtt = 0
+		p.mu.rtt, s.latencies = 0, nil
 	}
 	if now.Sub(s.rateSampledAt) > storeEstimateLifetime {
 		p.mu.rate, s.rateSamples = speed.Rate{}, 0
@@ -184,7 +190,7 @@ func (s *StoreCarrier) probe(sample *PageRequest) {
 	defer s.remote.mu.Unlock()
 	s.wantsProbe, s.probing, s.probedAt = false, false, time.Now()
 	if !answered { // it failed, or the pages are gone; either way the estimates cannot be confirmed
-		s.remote.mu.rtt, s.remote.mu.rate = 0, speed.Rate{}
+		s.remote.mu.rtt, s.latencies, s.remote.mu.rate = 0, nil, speed.Rate{}
 	}
 }
 
@@ -227,11 +233,12 @@ func (s *StoreCarrier) read(
 		if s.health = s.health.AfterProbe(); !s.probing {
 			s.health = s.health.AfterSuccess()
 		}
-		if answered && p.mu.rate.IsOutdatedBy(now.Sub(firstByteAt), bytes) && sampledBytes == 0 {
+		if bytes > 0 && sampledBytes == 0 && s.recovery.Disproves(&p.mu.rate, now.Sub(firstByteAt), int64(bytes)) {
 			p.mu.rate, s.rateSamples = speed.Rate{}, 0 // it has become faster
 		}
 	case !answered && now.Sub(start) >= rateSampleTime:
 		// The caller gave up. Expect as long a wait again, until a probe knows better.
+		s.addLatencyLocked(2 * now.Sub(start))
 		p.mu.rtt, s.wantsProbe = max(p.mu.rtt, 2*now.Sub(start)), true
 	}
 	return answered
@@ -240,7 +247,16 @@ func (s *StoreCarrier) read(
 func (s *StoreCarrier) recordLatency(latency time.Duration) {
 	s.remote.mu.Lock()
 	defer s.remote.mu.Unlock()
-	s.remote.mu.rtt, s.remote.mu.lastUsed = latency, time.Now()
+	s.remote.mu.rtt, s.remote.mu.lastUsed = s.addLatencyLocked(latency), time.Now()
+}
+
+// addLatencyLocked records a sample, and returns the new estimate.
+func (s *StoreCarrier) addLatencyLocked(latency time.Duration) time.Duration {
+	if s.latencies == nil {
+		s.latencies = slices.Repeat([]time.Duration{latency}, latencySamples)
+	}
+	s.latencies = append(s.latencies[1:], latency)
+	return slices.Sorted(slices.Values(s.latencies))[latencySamples/2]
 }
 
 // recordRate records what one request has received between two times.
@@ -257,11 +273,13 @@ func (s *StoreCarrier) recordRate(start, end time.Time, bytes float64) {
 		return
 	}
 
-	// Believe a recovery at once, because few requests go to a store that seems slow.
-	if p.mu.rate.IsOutdatedBy(end.Sub(start), bytes) {
+	// A burst stays out of the average, which it would dominate, until it has proved to be a recovery.
+	if s.recovery.Disproves(&p.mu.rate, end.Sub(start), int64(bytes)) {
 		p.mu.rate = speed.Rate{}
 	}
-	p.mu.rate.Add(end.Sub(start), bytes)
+	if s.recovery.BytesToConfirm == 0 {
+		p.mu.rate.Add(end.Sub(start), bytes)
+	}
 }
 
 // storeStream is the stream of one request to the store.
