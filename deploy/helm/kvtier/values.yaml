@@ -66,6 +66,11 @@ objectStore:
   credentialsSecret: ""
   # An existing ServiceAccount for the nodes that has an IAM role, instead of a Secret.
   serviceAccount: ""
+  # Sources of a projected volume at /etc/kvtier/aws, such as [{secret: {name: aws}}]. The files named
+  # "credentials" and "config" are AWS's shared files. Credentials there can change without a restart.
+  files: []
+  # Further variables, such as {AWS_PROFILE: cache, AWS_CA_BUNDLE: /etc/kvtier/aws/ca.crt}.
+  env: {}
 
 gpus:
   # Let the node see the server's GPUs, so that it keeps pages on the NUMA node nearest to their

@@ -99,6 +99,13 @@ spec:
             - {name: NVIDIA_VISIBLE_DEVICES, value: all}
             - {name: NVIDIA_DRIVER_CAPABILITIES, value: compute}
             {{- end }}
+            {{- $aws := dict }}
+            {{- if .Values.objectStore.files }}
+            {{- $aws = dict "AWS_CONFIG_FILE" "/etc/kvtier/aws/config" "AWS_SHARED_CREDENTIALS_FILE" "/etc/kvtier/aws/credentials" }}
+            {{- end }}
+            {{- range $name, $value := mergeOverwrite $aws (.Values.objectStore.env | default dict) }}
+            - {name: {{ $name }}, value: {{ $value | quote }}}
+            {{- end }}
           {{- with .Values.objectStore.credentialsSecret }}
           envFrom:
             - secretRef: {name: {{ . }}}
@@ -129,6 +136,9 @@ spec:
             - {name: config, mountPath: /etc/kvtier/config, readOnly: true}
             - {name: tls, mountPath: /etc/kvtier/tls, readOnly: true}
             - {name: gossip, mountPath: /etc/kvtier/gossip, readOnly: true}
+            {{- if .Values.objectStore.files }}
+            - {name: aws, mountPath: /etc/kvtier/aws, readOnly: true}
+            {{- end }}
             {{- if .Values.tokenSecret }}
             - {name: tokens, mountPath: /etc/kvtier/tokens, readOnly: true}
             {{- end }}
@@ -157,6 +167,10 @@ spec:
           secret:
             secretName: {{ .Values.tls.gossipKeySecret | default (printf "%s-gossip" (include "kvtier.name" .)) }}
             defaultMode: 0440
+        {{- with .Values.objectStore.files }}
+        - name: aws
+          projected: {sources: {{ toJson . }}, defaultMode: 0440}
+        {{- end }}
         {{- with .Values.tokenSecret }}
         # Optional, so that deleting the Secret revokes its tokens.
         - name: tokens
