@@ -18,19 +18,22 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
-	"testing/iotest"
 	"time"
 
-	"github.com/minio/minio-go/v7"
-	"github.com/minio/minio-go/v7/pkg/credentials"
+	"github.com/aws/aws-sdk-go-v2/config"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
+	"github.com/kvtier/kvtier/server/objectstore/bucket/s3test"
 )
 
 const (
-	s3Bucket, s3Key, s3Secret = "kvtier", "key", "secret"
+	s3Bucket, s3Key, s3Secret = "kvtier", s3test.Key, s3test.Secret
 	s3Latency                 = 5 * time.Millisecond
 )
 
@@ -78,52 +81,45 @@ func startSeaweedFS(t *testing.T) string {
 		}
 	})
 
-	c := must(minio.New(address, &minio.Options{Creds: credentials.NewStaticV4(s3Key, s3Secret, ""), MaxRetries: 1}))
+	c, b := newS3Client(t, "http://"+address), must(bucket.Open("s3://"+s3Bucket+"?endpoint=http://"+address))
 	testutil.Eventually(t, "SeaweedFS stores an object", func() bool {
 		time.Sleep(100 * time.Millisecond)
-		_ = c.MakeBucket(t.Context(), s3Bucket, minio.MakeBucketOptions{})
-		_, err := c.PutObject(t.Context(), s3Bucket, "probe", strings.NewReader("x"), 1, minio.PutObjectOptions{})
-		return err == nil
+		_, _ = c.CreateBucket(t.Context(), &s3.CreateBucketInput{Bucket: new(s3Bucket)})
+		return b.Put(t.Context(), "probe", []byte("x")) == nil
 	})
 	return address
 }
 
-// faultyProxy delays every request. It fails or truncates the next requests for packs.
-type faultyProxy struct {
-	url                 string
-	failures, truncated atomic.Int64 // to inject
-	encryption          atomic.Value // requested by the latest upload
+func newS3Client(t *testing.T, endpoint string) *s3.Client {
+	return s3.NewFromConfig(must(config.LoadDefaultConfig(t.Context())), func(o *s3.Options) {
+		o.BaseEndpoint, o.Region, o.RetryMaxAttempts = &endpoint, "us-east-1", 1
+	})
 }
+
+// faultyProxy delays every request, and injects faults.
+type faultyProxy struct {
+	url        string
+	fault      atomic.Value // an s3test.Fault
+	encryption atomic.Value // requested by the latest upload
+}
+
+func (p *faultyProxy) inject(f s3test.Fault) { p.fault.Store(f) }
 
 func startProxy(t *testing.T, target string) *faultyProxy {
 	p := new(faultyProxy)
-	isDue := func(r *http.Request, remaining *atomic.Int64) bool {
-		return strings.Contains(r.URL.Path, "/packs/") && remaining.Add(-1) >= 0
-	}
-
 	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: target})
 	forward.ErrorLog, forward.FlushInterval = log.New(io.Discard, "", 0), -1
-	forward.ModifyResponse = func(r *http.Response) error {
-		if r.Request.Method == http.MethodGet && isDue(r.Request, &p.truncated) {
-			half := io.MultiReader(io.LimitReader(r.Body, r.ContentLength/2), iotest.ErrReader(io.ErrClosedPipe))
-			r.Body = struct {
-				io.Reader
-				io.Closer
-			}{half, r.Body}
-		}
-		return nil
-	}
 
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		time.Sleep(s3Latency)
 		if r.Method == http.MethodPut {
 			p.encryption.Store(r.Header.Get("X-Amz-Server-Side-Encryption"))
 		}
-		if isDue(r, &p.failures) {
-			http.Error(w, "injected", http.StatusServiceUnavailable)
-			return
+		if fault, _ := p.fault.Load().(s3test.Fault); fault != nil {
+			fault(w, r, forward)
+		} else {
+			forward.ServeHTTP(w, r)
 		}
-		forward.ServeHTTP(w, r)
 	}))
 	t.Cleanup(server.Close)
 	p.url = server.URL
@@ -131,8 +127,7 @@ func startProxy(t *testing.T, target string) *faultyProxy {
 }
 
 func TestObjectStoreOnS3(t *testing.T) {
-	t.Setenv("AWS_ACCESS_KEY_ID", s3Key)
-	t.Setenv("AWS_SECRET_ACCESS_KEY", s3Secret)
+	s3test.Isolate(t)
 	proxy := startProxy(t, startSeaweedFS(t))
 	options := "?endpoint=" + proxy.url
 	newStore := func(t *testing.T) *testStore { return newTestStore(t, "s3://"+s3Bucket+"/"+t.Name(), options) }
@@ -141,29 +136,33 @@ func TestObjectStoreOnS3(t *testing.T) {
 		t.Run(name, func(t *testing.T) { test(t, newStore(t)) })
 	}
 
-	t.Run("SurvivesErrorsAndTruncation", func(t *testing.T) {
-		s := newStore(t)
-		n := s.start(t, nil)
-		ns := n.register(t, "m", 64<<10)
-		proxy.failures.Store(2)
-		for chain := range 3 {
-			n.store(t, ns, blockHashes(10*chain, 4))
-		}
-		n.stop(t)
+	for name, test := range s3FaultTests {
+		t.Run(name, func(t *testing.T) {
+			defer proxy.inject(nil)
+			test(t, newStore(t), proxy.inject)
+		})
+	}
 
-		n = s.start(t, inEpoch(2))
-		n.register(t, "m", 64<<10)
-		for chain, fault := range []*atomic.Int64{&proxy.failures, &proxy.truncated} {
-			fault.Store(1)
-			n.expectHits(t, ns, blockHashes(10*chain, 4), 4)
+	t.Run("NamesHarmfulSettings", func(t *testing.T) {
+		c := newS3Client(t, proxy.url)
+		must(c.CreateBucket(t.Context(), &s3.CreateBucketInput{Bucket: new("locked"), ObjectLockEnabledForBucket: new(true)}))
+		must(c.CreateBucket(t.Context(), &s3.CreateBucketInput{Bucket: new("versioned")}))
+		must(c.PutBucketVersioning(t.Context(), &s3.PutBucketVersioningInput{
+			Bucket:                  new("versioned"),
+			VersioningConfiguration: &types.VersioningConfiguration{Status: types.BucketVersioningStatusEnabled},
+		}))
+		for name, want := range map[string]string{s3Bucket: "[]", "locked": "Object Lock is", "versioned": "versioning is"} {
+			b := newTestStore(t, "s3://"+name, options).raw
+			got := fmt.Sprint(objectstore.Probe(t.Context(), b, 1<<30, true /* isEmpty */))
+			if !strings.Contains(got, want) || strings.Contains(got, "cannot") {
+				t.Errorf("%s: got %s, want %q", name, got, want)
+			}
 		}
 
-		// A fault that outlasts the retry is a miss, and no reason to give up the pack.
-		proxy.failures.Store(2)
-		n.expectHits(t, ns, blockHashes(20, 4), 0)
-		n.awaitStored(t, ns, blockHashes(20, 4)) // after a probe
-		n.expectHits(t, ns, blockHashes(20, 4), 4)
-		if status := n.status(); status.BadPacks != 0 || status.ReadRequests != 8 {
+		n := newTestStore(t, "s3://versioned", options).start(t, nil)
+		n.store(t, n.register(t, "m", 4096), blockHashes(0, 4))
+		status := must(n.a.PurgeStatus(t.Context(), n.purge(t, paging.Selector{}, admin.PurgeDone)))
+		if !strings.Contains(status.Nodes[0].Warning, "versioning is enabled") {
 			t.Errorf("status = %v", status)
 		}
 	})

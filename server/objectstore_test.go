@@ -232,6 +232,14 @@ func (s *testStore) List(ctx context.Context, dir string, f func(bucket.Object) 
 	return s.visible().List(ctx, dir, f)
 }
 
+func (s *testStore) OldVersions(ctx context.Context) *bucket.Concern {
+	return s.visible().OldVersions(ctx)
+}
+
+func (s *testStore) Review(ctx context.Context, needs bucket.Needs) []bucket.Concern {
+	return s.visible().Review(ctx, needs)
+}
+
 // awaitListings waits for several polls.
 func (s *testStore) awaitListings(t *testing.T) {
 	t.Helper()

@@ -8,6 +8,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/objectstore/bucket/s3test"
 )
 
 // Invalid selections and dry runs leave the stored block in place, and a real purge removes it.
@@ -101,4 +102,30 @@ func TestPurgeWarnsOfUnknownStoredModels(t *testing.T) {
 	if warns(second, "--model", "served") {
 		t.Error("warned of a model that the node knows")
 	}
+}
+
+func TestPurgeWarnsOfOldVersions(t *testing.T) {
+	store := s3test.Start(t)
+	socket := startServe(t, "--object-store", store.URL, "--object-store-size", "1GiB", "--object-store-poll", "50ms")
+	versioning := func(status string) s3test.Fault {
+		return s3test.Reply(200, "<VersioningConfiguration><Status>"+status+"</Status></VersioningConfiguration>")
+	}
+	for want, fault := range map[string]s3test.Fault{
+		"versioning is enabled":   versioning("Enabled"),
+		"versioning is suspended": versioning("Suspended"),
+		"cannot tell":             s3test.Refuse(403, "AccessDenied"),
+		"NotImplemented":          s3test.Refuse(501, "NotImplemented"),
+	} {
+		store.Inject(fault.On("GET", "versioning"))
+		code, stdout, stderr := kvtier(t, "purge", "--all", "--yes", "--socket", socket)
+		if code != exitOK || !strings.Contains(stdout, "warning") || !strings.Contains(stderr, want) {
+			t.Errorf("exit code %d, want %q:\n%s%s", code, want, stdout, stderr)
+		}
+	}
+
+	store.Inject(nil)
+	testutil.Eventually(t, "the warning clears", func() bool {
+		code, stdout, stderr := kvtier(t, "purge", "--status", "--socket", socket)
+		return code == exitOK && !strings.Contains(stdout+stderr, "warning")
+	})
 }

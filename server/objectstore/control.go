@@ -51,13 +51,18 @@ var purgeObjectName = regexp.MustCompile(`^` + purgesDir + `([0-9]+)-[0-9]+-[0-9
 var errNotWriter = errors.New("this node neither reads nor writes it")
 
 // readRecord returns the content of a small object.
-func readRecord(ctx context.Context, b bucket.Bucket, name string) ([]byte, error) {
-	r, err := b.Get(ctx, name, 0, 0)
-	if err != nil {
-		return nil, err
-	}
-	defer r.Close()
-	return io.ReadAll(io.LimitReader(r, maxRecordBytes))
+func readRecord(ctx context.Context, b bucket.Bucket, name string) (content []byte, err error) {
+	defer watchRead(b)()
+	err = bucket.Retry(ctx, bucket.AttemptTimeout, func(ctx context.Context) error {
+		r, err := b.Get(ctx, name, 0, 0)
+		if err != nil {
+			return err
+		}
+		defer r.Close()
+		content, err = io.ReadAll(io.LimitReader(r, maxRecordBytes))
+		return err
+	})
+	return content, err
 }
 
 // claimRecord is the content of Config.ClaimFile.
@@ -119,7 +124,7 @@ func checkMarker(ctx context.Context, b bucket.Bucket, wasUsed bool) (isMarked b
 			name, _ := bucket.CutUploadSuffix(o.Name)
 			dir, _, _ := strings.Cut(name, "/")
 			isLeftover := wasUsed && slices.Contains([]string{packsDir, purgesDir, epochsDir}, dir+"/")
-			if name != markerName && !isLeftover {
+			if name != markerName && !isLeftover && !strings.Contains(name, probeDir) {
 				found = o.Name
 			}
 			return found == ""
@@ -332,7 +337,7 @@ func (l *purgeLog) read(ctx context.Context, name string) (p paging.Purge, _ err
 	}
 	content, err := readRecord(ctx, l.bucket, name)
 	if err != nil {
-		return p, fmt.Errorf("read %s: %w", name, err)
+		return p, fmt.Errorf("the store has a purge in %s that is unreadable, so %w: %w", name, errNotWriter, err)
 	}
 
 	var r purgeRecord

@@ -13,5 +13,8 @@
 // prevents duplicates and enforces the budget, and it deletes packs (keeper.go). It keeps no state that
 // a listing cannot replace.
 //
+// All requests share the retry policy of package bucket. A pack that the store does not deliver (unreadable.go)
+// or does not delete (delete.go) holds up no other. Probe tries a store before a node uses it (probe.go).
+//
 // Requests have long timeouts. A watchdog reports a hung one early, and stops a drain's uploads (watchdog.go).
 package objectstore

@@ -28,10 +28,11 @@ type index struct {
 	limit   int
 	changed func(anchor ids.BlockKey) // called without the lock
 
-	mu       sync.RWMutex
-	byAnchor map[ids.BlockKey][]*pack
-	byMember map[uint64]*pack // the packs with one memberKey are under consecutive keys from there on
-	count    int
+	mu         sync.RWMutex
+	unreadable map[*pack]*byteRange // the packs that are set aside, and where each failed
+	byAnchor   map[ids.BlockKey][]*pack
+	byMember   map[uint64]*pack // the packs with one memberKey are under consecutive keys from there on
+	count      int
 }
 
 // memberKey returns where byMember lists the first pack that has a block after its anchor.
@@ -105,6 +106,7 @@ func (x *index) remove(id *packID) {
 	rest := x.byAnchor[id.anchor]
 	if i := slices.IndexFunc(rest, func(p *pack) bool { return p.packID == *id }); i >= 0 {
 		x.removeMembersLocked(rest[i])
+		delete(x.unreadable, rest[i])
 		rest = slices.Delete(rest, i, i+1)
 		x.count--
 	}
@@ -167,13 +169,16 @@ func (x *index) len() int {
 	return x.count
 }
 
+// isVisibleLocked reports whether readers may use a pack.
+func (x *index) isVisibleLocked(p *pack) bool { return !p.bad && x.unreadable[p] == nil }
+
 // eachCopy calls f with each readable pack that has a block in one generation of its namespace, and the block's
 // offset there. f runs under the lock.
 func (x *index) eachCopy(ns paging.NamespaceID, generation uint64, key *ids.BlockKey, f func(p *pack, offset int)) {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 
-	isReadable := func(p *pack) bool { return !p.bad && p.namespace == ns && p.generation == generation }
+	isReadable := func(p *pack) bool { return x.isVisibleLocked(p) && p.namespace == ns && p.generation == generation }
 	for _, p := range x.byAnchor[*key] {
 		if isReadable(p) {
 			f(p, 0)
@@ -194,7 +199,7 @@ func (x *index) runsUnder(anchor ids.BlockKey) (found []*runs.Members) {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	for _, p := range x.byAnchor[anchor] {
-		if !p.bad {
+		if x.isVisibleLocked(p) {
 			found = append(found, &p.run)
 		}
 	}

@@ -2,14 +2,12 @@ package objectstore
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
@@ -27,7 +25,6 @@ const (
 	reservationTTL = requestTimeout + 15*time.Second
 
 	maxDeletesPerPoll = 1 << 14
-	concurrentDeletes = 8
 )
 
 var errNotReady = fmt.Errorf("the object store is not ready: %w", paging.ErrUnavailable)
@@ -48,6 +45,8 @@ type keeper struct {
 	reserved       map[ids.BlockKey][]reservation // by anchor; packs that storedBytes may lack
 	reservedBytes  int64
 	reservedPacks  int
+
+	stuck atomic.Pointer[map[string]bucket.Object] // see stuckObjects
 }
 
 // reservation is an admitted upload.
@@ -170,7 +169,7 @@ func (k *keeper) victims() (victims []bucket.Object) {
 		usage[p.tenant] += cost(p)
 	}
 
-	tenants := slices.Collect(maps.Keys(usage))
+	tenants, stuck := slices.Collect(maps.Keys(usage)), k.stuckObjects()
 	for (extraBytes > 0 || extraPacks > 0) && len(tenants) > 0 && len(victims) < maxDeletesPerPoll {
 		largest := slices.MaxFunc(tenants, func(a, b label) int { return cmp.Compare(usage[a], usage[b]) })
 		if len(queues[largest]) == 0 {
@@ -180,8 +179,11 @@ func (k *keeper) victims() (victims []bucket.Object) {
 		p := queues[largest][0]
 		queues[largest] = queues[largest][1:]
 		usage[largest] -= cost(p)
-		extraBytes, extraPacks = extraBytes-p.bytes, extraPacks-1
-		victims = append(victims, bucket.Object{Name: p.name(), Bytes: p.bytes})
+		name := p.name()
+		victims = append(victims, bucket.Object{Name: name, Bytes: p.bytes})
+		if _, isStuck := stuck[name]; !isStuck {
+			extraBytes, extraPacks = extraBytes-p.bytes, extraPacks-1
+		}
 	}
 	return victims
 }
@@ -263,48 +265,10 @@ func (s *Store) ReservePack(req *kvtierv1.ReservePackRequest) (*kvtierv1.Reserve
 	return resp, nil
 }
 
-// deleteLoop deletes what the polls find, apart from them, so that slow deletes delay no purge or takeover.
-func (s *Store) deleteLoop(ctx context.Context) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case objects := <-s.toDelete:
-			err := s.deleteAll(ctx, objects)
-			if ctx.Err() == nil {
-				s.report(&s.deleteErr, err)
-			}
-			s.isDeleting.Store(false)
-			if err == nil && len(objects) > 0 {
-				s.Wake() // the next listing frees the space, and completes a purge
-			}
-		}
+// stuckObjects returns the objects whose deletion has failed, by name. The result must not be modified.
+func (k *keeper) stuckObjects() map[string]bucket.Object {
+	if stuck := k.stuck.Load(); stuck != nil {
+		return *stuck
 	}
-}
-
-// deleteAll is the only code that deletes objects. Each has the name of a pack of this epoch or an earlier one.
-func (s *Store) deleteAll(ctx context.Context, objects []bucket.Object) error {
-	deletes, ctx := errgroup.WithContext(ctx)
-	deletes.SetLimit(concurrentDeletes)
-	for _, o := range objects {
-		if ctx.Err() != nil || s.epoch.Load() == 0 {
-			break
-		}
-
-		deletes.Go(func() error {
-			ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-			defer cancel()
-			if err := s.cfg.Bucket.Delete(ctx, o.Name); err != nil {
-				return fmt.Errorf("delete a pack: %w", err)
-			}
-
-			s.deletedBytes.Add(o.Bytes)
-			if id, ok := parsePackName(o.Name); ok {
-				s.index.remove(&id)
-				s.keeper.deleted(&id)
-			}
-			return nil
-		})
-	}
-	return deletes.Wait()
+	return nil
 }

@@ -12,12 +12,11 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/transport"
+	"github.com/kvtier/kvtier/server/objectstore/bucket"
 	"github.com/kvtier/kvtier/tier"
 )
 
-const readAttempts = 2
-
-var errStalled = errors.New("the object store sent nothing")
+var errStalled = fmt.Errorf("the object store sent nothing: %w", bucket.ErrInterrupted)
 
 // Carrier returns the store as a source for the page transport and the tiers. It returns nil if s is nil.
 func (s *Store) Carrier() *transport.StoreCarrier {
@@ -141,26 +140,40 @@ func (s *Store) planRanges(
 
 // readRange is Read for one range.
 func (s *Store) readRange(ctx context.Context, r packRange, progress func(int), done func(int, uint64, error)) error {
+	// A broken transfer resumes at its first missing page. If it has delivered any, the count of failures starts
+	// again, but not after a stall: a store that trickles must not hold a fetch for a timeout per page.
+	attempt := func(ctx context.Context) error {
+		before := len(r.pages)
+		err := s.request(ctx, &r, progress, done)
+		if len(r.pages) < before && errors.Is(err, bucket.ErrInterrupted) && !errors.Is(err, errStalled) {
+			return nil
+		}
+		return err
+	}
 	var err error
-	for range readAttempts {
-		if err = s.request(ctx, &r, progress, done); err == nil || ctx.Err() != nil {
-			return err
-		}
-		if !errors.Is(err, paging.ErrNotFound) && !errors.Is(err, paging.ErrCorrupt) {
-			continue
-		}
+	for err == nil && len(r.pages) > 0 {
+		err = bucket.Retry(ctx, 0 /* timeout */, attempt)
+	}
 
+	switch {
+	case err == nil || ctx.Err() != nil:
+		return err
+	case errors.Is(err, paging.ErrNotFound) || errors.Is(err, paging.ErrCorrupt):
 		if s.index.markBad(r.pack) {
 			s.badPacks.Add(1)
 		}
-		for _, page := range r.pages {
-			done(page.index, 0, err)
-		}
-		return nil
+	case errors.Is(err, bucket.ErrObject) || s.deliversOtherPacks(ctx, r.pack):
+		s.failures.Add(1)
+		s.setAside(r.pack, byteRange{r.pages[0].offset, r.pages[0].end() - r.pages[0].offset})
+	default:
+		s.failures.Add(1)
+		return err
 	}
 
-	s.failures.Add(1)
-	return err
+	for _, page := range r.pages {
+		done(page.index, 0, err)
+	}
+	return nil
 }
 
 // request makes one request for r, and removes the pages that it delivers. It returns paging.ErrCorrupt if

@@ -28,12 +28,15 @@ const (
 	// requestTimeout limits an upload, a delete, a pause in a listing, and the exchange of epochs and purges.
 	requestTimeout = time.Minute
 
-	// recordTimeout limits PersistPurges, for which an operator waits.
+	// recordTimeout limits PersistPurges and checkOldVersions, for which an operator waits.
 	recordTimeout = 5 * time.Second
 
 	// A node that is not the leader adds one poll interval between listings for this many packs, because
 	// stores charge for each page of a listing.
 	packsPerInterval = 2000
+
+	// pollsPerWarning is how often a node checks whether the store still keeps old versions.
+	pollsPerWarning = 6
 
 	// restFactor is the least pause after a listing or a scan, as a multiple of its duration.
 	restFactor = 10
@@ -104,6 +107,7 @@ type Store struct {
 	polling  chan struct{} // holds a token during a poll, and guards the fields below
 	purges   purgeLog
 	nextList time.Time // on the leader
+	nextWarn time.Time // when purgeWarning is checked again
 
 	mu        sync.Mutex
 	pollErr   error  // result of the latest poll
@@ -112,6 +116,9 @@ type Store struct {
 	listed    bool   // a poll has succeeded
 	recorded  uint64 // latest purge that the bucket records
 	erased    uint64 // latest purge whose packs are gone
+	readErr   error  // set while no pack is readable
+
+	purgeWarning string // why the store may keep copies of the erased packs
 }
 
 // New returns a Store that finds nothing until Run has polled the bucket.
@@ -128,6 +135,7 @@ func New(cfg Config) *Store {
 		polling:  make(chan struct{}, 1),
 		purges:   purgeLog{bucket: cfg.Bucket, records: map[string]paging.Purge{}},
 	}
+	s.index.unreadable = map[*pack]*byteRange{}
 	s.carrier = transport.NewStoreCarrier(s, cfg.Requests)
 	s.keeper = keeper{cfg: &s.cfg, index: &s.index, reserved: map[ids.BlockKey][]reservation{}}
 	s.uploader = uploader{
@@ -147,6 +155,7 @@ func (s *Store) Run(ctx context.Context) {
 	defer loops.Wait()
 	loops.Go(func() { s.uploadLoop(ctx) })
 	loops.Go(func() { s.deleteLoop(ctx) })
+	loops.Go(func() { s.recheckLoop(ctx) })
 	s.pollLoop(ctx)
 }
 
@@ -317,6 +326,10 @@ func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList
 	s.nextList = start.Add(restFactor * time.Since(start))
 	s.usedBytes.Store(found.bytes)
 
+	if !found.hasPurged {
+		s.checkOldVersions(ctx, isErasing)
+	}
+
 	s.mu.Lock()
 	s.listed = true
 	if found.hasPurged {
@@ -337,6 +350,24 @@ func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList
 		s.toDelete <- unwanted
 	}
 	return nil
+}
+
+// checkOldVersions updates purgeWarning before a purge completes, and from time to time while it is set.
+func (s *Store) checkOldVersions(ctx context.Context, isErasing bool) {
+	if !isErasing && (s.nextWarn.IsZero() || time.Now().Before(s.nextWarn)) {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, recordTimeout)
+	defer cancel()
+	concern := s.cfg.Bucket.OldVersions(ctx)
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.purgeWarning, s.nextWarn = "", time.Time{}
+	if concern != nil {
+		s.purgeWarning = "object store: " + concern.Problem + "; " + concern.Fix
+		s.nextWarn = time.Now().Add(pollsPerWarning * s.cfg.PollInterval)
+	}
 }
 
 // listing is the outcome of Store.list.
@@ -458,6 +489,7 @@ func (s *Store) AddPurgeProgress(status *kvtierv1.NodePurgeStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
+	status.Warning = s.purgeWarning
 	switch err := cmp.Or(s.pollErr, s.deleteErr); {
 	case s.erased >= latest:
 	case err != nil:
@@ -493,7 +525,7 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 	if s.listed {
 		status.Epoch = s.epoch.Load()
 	}
-	if err := cmp.Or(s.pollErr, s.carrier.Problem(), s.deleteErr, s.uploadErr, s.watchdog.problem()); err != nil {
+	if err := cmp.Or(s.pollErr, s.carrier.Problem(), s.readErr, s.deleteErr, s.uploadErr, s.watchdog.problem()); err != nil {
 		status.Problem = err.Error()
 	}
 	return status

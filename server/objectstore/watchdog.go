@@ -3,7 +3,6 @@ package objectstore
 import (
 	"context"
 	"fmt"
-	"io"
 	"sync"
 	"time"
 
@@ -20,7 +19,8 @@ const (
 	hangCheckInterval = 100 * time.Millisecond
 )
 
-var errHung = fmt.Errorf("a request has been unanswered for over %v; check the store and the network", hangTimeout)
+var errHung = fmt.Errorf("a request has been unanswered or throttled for over %v; check the store and the network",
+	hangTimeout)
 
 // watchdog is a Bucket that notices when a poll or an upload hangs, long before requestTimeout. It lets the
 // request continue, so a store that is merely slow stays usable. It is safe for concurrent use.
@@ -73,30 +73,15 @@ func (w *watchdog) guard(ctx context.Context) (context.Context, context.CancelFu
 	return ctx, func() { cancel(nil) }
 }
 
-// Get watches only the reads of whole records. Those of pages have Config.StallTimeout.
-func (w *watchdog) Get(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
-	if length > 0 {
-		return w.Bucket.Get(ctx, name, offset, length)
+// watchRead watches the read of a record, including its retries, if b is a watchdog. Reads of pages have
+// Config.StallTimeout instead.
+func watchRead(b bucket.Bucket) (end func()) {
+	w, ok := b.(*watchdog)
+	if !ok {
+		return func() {}
 	}
-
 	r := w.expect(new(watchedRequest), hangTimeout)
-	body, err := w.Bucket.Get(ctx, name, offset, length)
-	if err != nil {
-		w.forget(r)
-		return nil, err
-	}
-	return watchedBody{body, func() { w.forget(r) }}, nil
-}
-
-// watchedBody ends the watch of a Get when it is closed.
-type watchedBody struct {
-	io.ReadCloser
-	forget func()
-}
-
-func (b watchedBody) Close() error {
-	b.forget()
-	return b.ReadCloser.Close()
+	return func() { w.forget(r) }
 }
 
 func (w *watchdog) Put(ctx context.Context, name string, data []byte) error {

@@ -6464,7 +6464,9 @@ type NodePurgeStatus struct {
 	Error string `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
 	// Progress of the requested purge: "pending" (it may still serve purged pages), "erasing",
 	// "incomplete" (only offline disks are left) or "done".
-	State         string `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`
+	State string `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`
+	// Why the object store may keep purged pages even once the state is "done".
+	Warning       string `protobuf:"bytes,8,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6544,6 +6546,13 @@ func (x *NodePurgeStatus) GetError() string {
 func (x *NodePurgeStatus) GetState() string {
 	if x != nil {
 		return x.State
+	}
+	return ""
+}
+
+func (x *NodePurgeStatus) GetWarning() string {
+	if x != nil {
+		return x.Warning
 	}
 	return ""
 }
@@ -7061,7 +7070,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
 	"generation\x120\n" +
-	"\x05nodes\x18\x02 \x03(\v2\x1a.kvtier.v1.NodePurgeStatusR\x05nodes\"\xc4\x01\n" +
+	"\x05nodes\x18\x02 \x03(\v2\x1a.kvtier.v1.NodePurgeStatusR\x05nodes\"\xde\x01\n" +
 	"\x0fNodePurgeStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1e\n" +
@@ -7071,7 +7080,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\aerasing\x18\x04 \x01(\bR\aerasing\x12#\n" +
 	"\roffline_disks\x18\x05 \x03(\tR\fofflineDisks\x12\x14\n" +
 	"\x05error\x18\x06 \x01(\tR\x05error\x12\x14\n" +
-	"\x05state\x18\a \x01(\tR\x05state*\x92\x03\n" +
+	"\x05state\x18\a \x01(\tR\x05state\x12\x18\n" +
+	"\awarning\x18\b \x01(\tR\awarning*\x92\x03\n" +
 	"\aVerdict\x12\x17\n" +
 	"\x13VERDICT_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10VERDICT_HIT_HERE\x10\x01\x12\x14\n" +

@@ -1,5 +1,5 @@
 // Package bucket stores objects under one prefix of an S3 bucket, or in one directory. It needs no
-// conditional writes, and makes no multipart uploads.
+// conditional writes, and makes no multipart uploads or batch deletes.
 package bucket
 
 import (
@@ -15,11 +15,13 @@ import (
 
 // Bucket holds objects. Their names are relative to the prefix, with slashes between the elements.
 //
-// Its methods are safe for concurrent use, and return promptly once ctx ends.
+// Its methods are safe for concurrent use, and return promptly once ctx ends. Their errors have the classes in
+// retry.go. All but Get apply Retry themselves, and List does so for each page.
 type Bucket interface {
 	// Get opens length bytes of an object, or all of it if length is 0. A reader that ends early returns
 	// io.EOF if the object does, and another error if the transfer was cut. Get returns
-	// paging.ErrNotFound if there is no such object.
+	// paging.ErrNotFound if there is no such object. It makes one attempt: the caller wraps it in Retry,
+	// together with the reading.
 	Get(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error)
 	// Put stores an object atomically. After an error it may still read data, and store the object.
 	Put(ctx context.Context, name string, data []byte) error
@@ -28,6 +30,11 @@ type Bucket interface {
 	// List calls f, until that returns false, for each object below dir, which is empty or ends with a
 	// slash. That includes what interrupted calls of Put have left; see CutUploadSuffix.
 	List(ctx context.Context, dir string, f func(Object) bool) error
+
+	// OldVersions returns nil only if the store is known to keep no copy of a deleted object.
+	OldVersions(ctx context.Context) *Concern
+	// Review returns the other settings of the store that conflict with needs.
+	Review(ctx context.Context, needs Needs) []Concern
 }
 
 // Object is an entry of a listing.

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -65,7 +66,7 @@ func (d *directory) detach(ctx context.Context, call func() error) error {
 
 	result := make(chan error, 1)
 	go func() {
-		result <- call()
+		result <- classifyFileError(call())
 		<-d.calls
 	}()
 
@@ -75,6 +76,30 @@ func (d *directory) detach(ctx context.Context, call func() error) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+}
+
+// do is like detach, under the retry policy.
+func (d *directory) do(ctx context.Context, call func() error) error {
+	return Retry(ctx, 0 /* timeout */, func(ctx context.Context) error { return d.detach(ctx, call) })
+}
+
+// classifyFileError puts an error in its class, and adds the likely fix. err may be nil.
+func classifyFileError(err error) error {
+	switch errno, _ := errors.AsType[unix.Errno](err); errno {
+	case unix.EAGAIN, unix.EMFILE, unix.ENFILE:
+		return inClass(ErrThrottled, err)
+	case unix.ESTALE, unix.EINTR, unix.EIO, unix.ETIMEDOUT, unix.EBUSY: // each attempt opens the path again
+		return inClass(ErrInterrupted, err)
+	case unix.EACCES, unix.EPERM:
+		return inClass(ErrObject, fmt.Errorf("%w; check the owner, mode and attributes", err))
+	case unix.ELOOP, unix.EISDIR, unix.EFBIG:
+		return inClass(ErrObject, err)
+	case unix.ENOSPC, unix.EDQUOT:
+		return fmt.Errorf("%w; free some space, or lower object-store-size", err)
+	case unix.EROFS:
+		return fmt.Errorf("%w; mount it writable and, under systemd, add it to ReadWritePaths", err)
+	}
+	return err
 }
 
 // openAt opens an entry of dir, unless it is a symlink. It does not wait for the writer of a named pipe.
@@ -103,11 +128,9 @@ func (d *directory) openDir(name string, create bool) (*os.File, error) {
 
 	for element := range strings.SplitSeq(name, "/") {
 		parent := dir
-		if create && unix.Mkdirat(int(parent.Fd()), element, 0o770) == nil {
-			err = parent.Sync()
-		}
-		if err == nil {
-			dir, err = openAt(parent, element, unix.O_RDONLY|unix.O_DIRECTORY)
+		dir, err = openAt(parent, element, unix.O_RDONLY|unix.O_DIRECTORY)
+		if create && errors.Is(err, paging.ErrNotFound) {
+			dir, err = createDirAt(parent, element)
 		}
 		_ = parent.Close()
 		if err != nil {
@@ -115,6 +138,18 @@ func (d *directory) openDir(name string, create bool) (*os.File, error) {
 		}
 	}
 	return dir, nil
+}
+
+// createDirAt creates and opens a subdirectory. Other calls may be creating it, or removing its parent.
+func createDirAt(parent *os.File, name string) (*os.File, error) {
+	err := unix.Mkdirat(int(parent.Fd()), name, 0o770)
+	if err == nil {
+		err = parent.Sync()
+	}
+	if err != nil && !errors.Is(err, unix.EEXIST) && !errors.Is(err, unix.ENOENT) {
+		return nil, &fs.PathError{Op: "mkdir", Path: path.Join(parent.Name(), name), Err: err}
+	}
+	return openAt(parent, name, unix.O_RDONLY|unix.O_DIRECTORY)
 }
 
 // inParent calls f with the directory that holds an object.
@@ -184,7 +219,7 @@ func (d *directory) Put(ctx context.Context, name string, data []byte) error {
 	}
 
 	// A concurrent Delete may remove a new directory while it is still empty.
-	return d.detach(ctx, func() (err error) {
+	return d.do(ctx, func() (err error) {
 		for range maxPutAttempts {
 			if err = d.inParent(name, true /* create */, write); !errors.Is(err, paging.ErrNotFound) {
 				break
@@ -198,7 +233,7 @@ func (d *directory) Put(ctx context.Context, name string, data []byte) error {
 }
 
 func (d *directory) Delete(ctx context.Context, name string) error {
-	return d.detach(ctx, func() error {
+	return d.do(ctx, func() error {
 		err := d.unlink(name, 0)
 		if err != nil && !errors.Is(err, unix.ENOENT) && !errors.Is(err, paging.ErrNotFound) {
 			return err
@@ -242,7 +277,7 @@ func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) e
 		var objects []Object
 		var subdirs []string
 		next := pending[0]
-		err := d.detach(ctx, func() (err error) {
+		err := d.do(ctx, func() (err error) {
 			objects, subdirs, err = d.readDir(next)
 
 			// A listing of the root may be of a prefix that belongs to someone else.
@@ -267,6 +302,11 @@ func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) e
 	return nil
 }
 
+// isOfFileSystem reports whether a directory is one that the file system provides.
+func isOfFileSystem(name string) bool {
+	return name == "lost+found" || name == ".zfs" || slices.Contains(snapshotDirs, name)
+}
+
 // readDir lists one directory. A symlink or special file gets a trailing slash, so that it counts as
 // content but matches no object's name.
 func (d *directory) readDir(name string) (objects []Object, subdirs []string, _ error) {
@@ -289,6 +329,7 @@ func (d *directory) readDir(name string) (objects []Object, subdirs []string, _ 
 		case errors.Is(err, unix.ENOENT): // deleted meanwhile
 		case err != nil:
 			return nil, nil, &fs.PathError{Op: "stat", Path: path.Join(dir.Name(), entry), Err: err}
+		case st.Mode&unix.S_IFMT == unix.S_IFDIR && isOfFileSystem(entry):
 		case st.Mode&unix.S_IFMT == unix.S_IFDIR:
 			subdirs = append(subdirs, name+entry+"/")
 		case st.Mode&unix.S_IFMT == unix.S_IFREG:

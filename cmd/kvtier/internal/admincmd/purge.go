@@ -2,6 +2,7 @@ package admincmd
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -47,7 +48,9 @@ at once. Reset the engines' own prefix caches first, or they will store the same
 
 A node that is unreachable may serve its own copies until it reconnects, and then purges them.
 It is listed as pending. A node with a disk that cannot be erased is listed as incomplete. The
-exit code is then 1. Use --status to check again later.`,
+exit code is then 1. Use --status to check again later.
+
+If the object store keeps old versions or snapshots, or a node cannot tell, purge prints a warning.`,
 		Example: `  kvtier purge --model meta-llama/Llama-3.1-70B --dry-run
   kvtier purge --tenant batch --yes
   kvtier purge --tenant chat --model Qwen/Qwen3-8B
@@ -223,10 +226,18 @@ func (p *purgeCommand) report(matched *kvtierv1.ListNamespacesResponse, status *
 	// complete one.
 	var rows [][]string
 	var errs []error
+	warned := map[string]bool{}
 	for _, n := range status.GetNodes() {
 		note := n.Error
 		if len(n.OfflineDisks) > 0 {
 			note = "offline disks: " + strings.Join(n.OfflineDisks, ", ")
+		}
+		if n.Warning != "" {
+			note = cmp.Or(note, "warning: old versions may remain in the object store")
+			if !warned[n.Warning] {
+				fmt.Fprintln(p.stderr, "warning:", n.Warning)
+			}
+			warned[n.Warning] = true
 		}
 		rows = append(rows, []string{n.Name, n.State, note})
 

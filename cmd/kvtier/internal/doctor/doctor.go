@@ -22,6 +22,7 @@ func Command(out *cli.Output) *cobra.Command {
 		Short: "Check this machine's setup and suggest fixes",
 		Long: `Check this machine against the configuration that serve would use: kernel features, memory
 and cgroup limits, huge pages, file limits, directories, disk space and speed, GPUs and RDMA.
+With an object store, write, read and delete probe objects there, and check its settings.
 
 Each check reports ok, warn or fail, with a suggested fix. The exit code is 1 if any fails.`,
 		Example: "  kvtier doctor\n  kvtier doctor --ram 64GiB --nvme 1TiB",
