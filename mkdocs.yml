@@ -63,6 +63,7 @@ nav:
       - reference/configuration.md
       - reference/metrics.md
       - reference/formats.md
+      - reference/object-store.md
       - reference/limits.md
       - reference/platforms.md
       - glossary.md
