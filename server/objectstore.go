@@ -3,6 +3,7 @@ package server
 import (
 	"fmt"
 
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 )
@@ -25,6 +26,14 @@ func (t *tierSet) openObjectStore() error {
 		return fmt.Errorf("object-store: %w", err)
 	}
 
+	var readKeys func() ([][]byte, error)
+	if c.ObjectStoreKey != "" {
+		readKeys = func() ([][]byte, error) { return auth.ReadStoreKeys(c.ObjectStoreKey) }
+		if _, err := readKeys(); err != nil {
+			return fmt.Errorf("object-store-key: %w", err)
+		}
+	}
+
 	t.store = objectstore.New(objectstore.Config{
 		Bucket:       b,
 		URL:          c.ObjectStore,
@@ -36,6 +45,7 @@ func (t *tierSet) openObjectStore() error {
 		MaxPacks:     int(c.IndexBytes / packIndexDivisor / objectstore.PackIndexBytes),
 		PollInterval: c.ObjectStorePoll,
 		StallTimeout: c.PeerTimeout,
+		Keys:         readKeys,
 		Logger:       t.opts.Logger,
 	})
 	return nil

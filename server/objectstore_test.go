@@ -67,6 +67,21 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"GoesMissing":               testStoreGoesMissing,
 	"GoesMissingDuringAPurge":   testStoreGoesMissingDuringAPurge,
 	"IsMissingOnANewMember":     testStoreIsMissingOnANewMember,
+	"ExtendsTheCapacity":        testStoreExtendsTheCapacity,
+	"CountsItsHitsApart":        testStoreCountsItsHitsApart,
+	"CatchesUpAfterARestart":    testStoreCatchesUpAfterARestart,
+	"RespectsNewerFormats":      testStoreRespectsNewerFormats,
+	"LocksOutANodeWithAKey":     testStoreLocksOutAWrongKey,
+	"KeyMustBeRight":            encrypted(testStoreLocksOutAWrongKey),
+	"KeyHidesContents":          encrypted(testStoreHidesItsContents),
+	"KeyStopsForeignPacks":      encrypted(testStoreMissesForeignPacks),
+	"KeyStopsForgedPurges":      encrypted(testStoreRefusesForgedPurges),
+	"KeyIsRotated":              encrypted(testStoreRotatesKeys),
+	"KeyWithPiecesAndRanks":     encrypted(testStoreServesPiecesAndRanks),
+	"KeyWithTheFullHash":        encrypted(testStoreChecksTheFullHash),
+	"KeyWithBadPacks":           encrypted(testStoreForgetsBadPacks),
+	"KeyWithChangedPages":       encrypted(testStoreRejectsChangedPages),
+	"KeyWithARAMOnlyNode":       encrypted(testStoreServesARAMOnlyNode),
 	"AppearsLate":               testStoreAppearsLate,
 }
 
@@ -138,6 +153,7 @@ const storePrefix = "cache"
 // testStore is a prefix that nodes reach through a bucket that counts calls and injects faults.
 type testStore struct {
 	url         string
+	keyFile     string        // of the nodes; empty for none
 	raw, parent bucket.Bucket // the prefix, and what contains it
 	mountPoint  bucket.Bucket // what nodes see instead of raw while isUnmounted
 
@@ -301,7 +317,7 @@ type storeNode struct {
 func (s *testStore) open(t *testing.T, configure func(*config.Config)) storeNode {
 	t.Helper()
 	cfg := clusterConfig(t, "")
-	cfg.Bootstrap = false
+	cfg.Bootstrap, cfg.ObjectStoreKey = false, s.keyFile
 	cfg.ObjectStore, cfg.ObjectStoreBytes, cfg.ObjectStorePoll = s.url, 1<<30, 50*time.Millisecond
 	if configure != nil {
 		configure(&cfg)

@@ -125,6 +125,7 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		Devices:            devices,
 		Peers:              remote,
 		Store:              store,
+		Uploads:            t.cfg.UploadPolicy(),
 		TrackChanges:       true,
 		RAMPolicy:          t.cfg.Policy,
 		DiskPolicy:         t.cfg.Policy,

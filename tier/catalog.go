@@ -30,6 +30,7 @@ type catalog struct {
 
 	dirty      dirtyQueues
 	changes    changeLog
+	uploads    uploadQueues
 	history    history
 	pool       poolState
 	spaceFreed broadcast // a write-back or offload has ended, so an allocation may succeed now
@@ -45,6 +46,7 @@ func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 	c := &catalog{index: newIndex(), disks: newDiskSet(cfg.Disks), metrics: metrics}
 	c.index.extraBytes = cfg.ExtraBytesPerBlock
 	c.changes = changeLog{enabled: cfg.TrackChanges, signal: make(chan struct{}, 1)}
+	c.uploads = uploadQueues{policy: cfg.Uploads, due: make(chan struct{}, 1)}
 	c.index.onLink = c.blockLinked
 	c.pool.signal = make(chan struct{}, 1)
 
@@ -80,6 +82,7 @@ func (c *catalog) addTenant(q Quota, learned Learned) {
 	c.disk.addTenant(q.DiskBytes, learned.Disk)
 	c.index.chargedByTenant = append(c.index.chargedByTenant, 0)
 	c.dirty.byTenant = append(c.dirty.byTenant, new(tenantQueues))
+	c.uploads.addTenant()
 }
 
 // partsOnDevices returns the parts of b that are in the HBM of any device.
@@ -317,6 +320,7 @@ func (c *catalog) removeIfUnused(b *block) {
 	}
 	if _, reserved := c.index.reserved[b.id]; !reserved {
 		c.onRemove(b)
+		c.uploads.blockRemoved(b)
 		c.index.remove(b)
 	}
 }
@@ -473,6 +477,7 @@ func (c *catalog) recordHit(h hit) {
 		h.level.copyOf(b).flags &^= evictPending
 		h.level.recordHit(h)
 	}
+	c.uploads.blockReused(c.index, b)
 	if !isNewUse(h) {
 		return
 	}

@@ -42,7 +42,6 @@ type BlockState struct {
 	Position uint32           // position in its chain
 	Tenant   uint32           // tenant number, assigned by this Hierarchy from 0
 	Rank     Rank
-	Reused   bool // it has had a hit
 	Retained bool // it has a retention priority
 }
 
@@ -179,7 +178,6 @@ func (c *catalog) blockState(b *block) BlockState {
 		LastUsed: b.lastUsed,
 		Position: b.position,
 		Tenant:   uint32(n.tenant.num),
-		Reused:   b.hits > 0,
 		Rank:     standing.rank,
 		Retained: standing.priority > 0,
 	}

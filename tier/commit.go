@@ -341,4 +341,5 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 	if res.expectedParts != res.parts {
 		h.retention.expectParts(blk, res.ns.pagesAt(int(blk.position), res.expectedParts), now)
 	}
+	catalog.queueWritten(blk)
 }

@@ -20,6 +20,8 @@ type Config struct {
 	Store   Store    // optional; needs Peers
 	// TrackChanges enables the change feed; see Changes.
 	TrackChanges bool
+	// Uploads selects the blocks that TakeUploads returns.
+	Uploads UploadPolicy
 
 	RAMPolicy  string // eviction policy for RAM and HBM (default: DefaultPolicy)
 	DiskPolicy string // eviction policy for the disk (default: DefaultPolicy)

@@ -14,6 +14,7 @@
 // A block's rank (rank.go) orders it for every eviction and every save. Low-value blocks are evicted
 // before all others (lowvalue.go). In a cluster, so are cold duplicates and the blocks that were
 // spilled to a peer (pool.go). Blocks that another engine is about to read go last (handover.go).
+// Blocks that the object store should receive are queued, but never pinned (uploads.go).
 //
 // # Terms
 //

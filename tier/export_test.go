@@ -22,6 +22,11 @@ func (h *Hierarchy) CheckInvariants() {
 	assertf(len(blocks) == c.index.blocks.len(), "index: %d blocks, counted %d", c.index.blocks.len(), len(blocks))
 
 	for _, t := range h.namespaces.tenants {
+		for id := range t.uploadHolds.entries {
+			b := c.index.at(id)
+			_, isHandedOver := t.handovers.entries[id]
+			assertf(b.has(inHandover) && !b.has(dropped) && !isHandedOver, "block %d left in an upload hold", id)
+		}
 		for id := range t.handovers.entries {
 			b := c.index.at(id)
 			assertf(

@@ -137,13 +137,14 @@ type fetch struct {
 
 // fetchRow is the state of one requested block.
 type fetchRow struct {
-	ref      blockRef
-	pins     rowPins
-	ready    bool          // the wanted pages are pinned in the target
-	skipDisk bool          // the disk copy could not be read, or is overdue
-	reason   paging.Reason // why the row is a miss
-	from     paging.Tier   // slowest source of its transfers
-	pending  uint16        // unfinished transfers
+	ref       blockRef
+	pins      rowPins
+	ready     bool          // the wanted pages are pinned in the target
+	skipDisk  bool          // the disk copy could not be read, or is overdue
+	reason    paging.Reason // why the row is a miss
+	from      paging.Tier   // slowest source of its transfers
+	fromStore bool          // the object store has delivered a page
+	pending   uint16        // unfinished transfers
 }
 
 // rowPins lists the copies that a row has pinned.
@@ -631,6 +632,11 @@ func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
 		return
 	}
 
+	for i, from := range pinned.Tiers {
+		if from == paging.TierRemote && f.rows[i].fromStore {
+			f.ns.traffic().StoreHitTokens += int64(f.ns.spec.Layout.BlockTokens)
+		}
+	}
 	f.h.countHitsLocked(f.ns, &f.req, pinned.Tiers)
 	f.h.countMissesLocked(f.ns, &f.req, pinned.Misses, false /* isLookup */)
 }

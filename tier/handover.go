@@ -12,6 +12,9 @@ import (
 // Such a block ranks above every priority, and none of its pages is spare.
 // Unlike a pin, that never makes an allocation fail. A hit does not end it, because other ranks and other
 // handovers may need the block too.
+//
+// The object store is such a reader too, of new blocks. Their handover is weaker, and is called an upload hold:
+// it ranks like the lowest priority, and ends with the upload.
 const (
 	handoverTimeout = time.Minute
 
@@ -25,6 +28,7 @@ func (c *catalog) startHandover(b *block) {
 		return
 	}
 
+	c.endUploadHold(b)
 	n, share := c.index.namespaceOf(b), c.ram.shareOf(b)
 	list := &n.tenant.handovers
 	list.remove(b.id)
@@ -41,9 +45,37 @@ func (c *catalog) startHandover(b *block) {
 // endHandover ends the protection of b, if it has any.
 func (c *catalog) endHandover(b *block) {
 	if b.has(inHandover) {
-		c.index.namespaceOf(b).tenant.handovers.remove(b.id)
+		t := c.index.namespaceOf(b).tenant
+		t.handovers.remove(b.id)
+		t.uploadHolds.remove(b.id)
 		c.setHandover(b, false)
 	}
+}
+
+// startUploadHold protects a new block until its upload, if the store keeps up. Older holds take precedence,
+// because their blocks are uploaded first.
+func (c *catalog) startUploadHold(b *block) {
+	n, share := c.index.namespaceOf(b), c.ram.shareOf(b)
+	t, bytes := n.tenant, n.slotBytesOf(n.pagesAt(int(b.position), n.allParts))
+	hasRoom := t.uploadHolds.bytes+t.handovers.bytes+bytes <= cmp.Or(share.capacity, share.limit)/handoverDivisor
+	if hasRoom && !t.uploadsLag && c.index.rank(b).rank == 0 {
+		t.uploadHolds.pushBack(b.id, bytes)
+		c.setHandover(b, true)
+	}
+}
+
+// endUploadHold undoes startUploadHold.
+func (c *catalog) endUploadHold(b *block) {
+	if c.index.hasUploadHold(b) {
+		c.endHandover(b)
+	}
+}
+
+func (idx *index) hasUploadHold(b *block) (isHeld bool) {
+	if b.has(inHandover) {
+		_, isHeld = idx.namespaceOf(b).tenant.uploadHolds.entries[b.id]
+	}
+	return isHeld
 }
 
 // setHandover changes b's flag and tells the levels.
@@ -63,6 +95,11 @@ func (c *catalog) setHandover(b *block, on bool) {
 func (c *catalog) expireHandovers(t *tenant, now time.Time, yield func()) {
 	for t.handovers.front != 0 && t.handovers.frontAge(now) >= handoverTimeout {
 		c.endHandover(c.index.at(t.handovers.front))
+		yield()
+	}
+	for t.uploadHolds.front != 0 && t.uploadHolds.frontAge(now) >= handoverTimeout {
+		c.endHandover(c.index.at(t.uploadHolds.front))
+		t.uploadsLag = true
 		yield()
 	}
 }

@@ -55,9 +55,10 @@ type waiter struct {
 
 // transferResult reports the end of one transfer to the request that owns the flow.
 type transferResult struct {
-	row    int
-	from   paging.Tier
-	reason paging.Reason // ReasonNone after success, or if the page is worth requesting again
+	row       int
+	from      paging.Tier
+	fromStore bool
+	reason    paging.Reason // ReasonNone after success, or if the page is worth requesting again
 }
 
 // flowQueue holds the transfers of one flow on one lane. A transfer that several flows wait for is

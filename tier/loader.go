@@ -137,6 +137,7 @@ func (l *loader) collectLocked() {
 	for _, result := range l.flow.results {
 		row := &l.rows[result.row]
 		row.from = max(row.from, result.from)
+		row.fromStore = row.fromStore || result.fromStore
 		row.pending--
 		if row.pending == 0 {
 			l.arrived.push(result.row)

@@ -14,12 +14,14 @@ type tenant struct {
 	num   int
 	quota Quota
 
-	namespaces paging.NamespaceUsage
-	newest     map[string]*namespace // by model: the one that was registered last
-	traffic    map[string]*Traffic   // by ModelName
-	prefetches int64                 // number of prefetches that are still loading
-	handovers  blockList             // see handover.go; oldest first
-	watcher    PresenceWatcher       // may be nil
+	namespaces  paging.NamespaceUsage
+	newest      map[string]*namespace // by model: the one that was registered last
+	traffic     map[string]*Traffic   // by ModelName
+	prefetches  int64                 // number of prefetches that are still loading
+	handovers   blockList             // see handover.go; oldest first
+	uploadHolds blockList             // likewise
+	uploadsLag  bool                  // a hold has expired, and the upload queue has not been empty since
+	watcher     PresenceWatcher       // may be nil
 }
 
 // namespaceTable holds the registered namespaces and their tenants. A namespace is a layout, a

@@ -42,6 +42,9 @@ type RemotePage struct {
 	Hash paging.BlockHash
 	Part int
 	Dst  []byte // destination slot
+
+	// FromStore is set by FetchRemote, before it reports the page, if the object store has delivered it.
+	FromStore bool
 }
 
 // locateBatchSize is the batch size for Locate. Batching lets a prefix lookup stop at its first gap.

@@ -40,6 +40,8 @@ func (idx *index) rankOf(b *block, now uint32) (s standing) {
 	}
 
 	switch {
+	case idx.hasUploadHold(b):
+		s.rank = Rank(max(s.priority, 1))
 	case b.has(inHandover):
 		s.rank = RankHandover
 	case b.has(lowValue):
@@ -69,8 +71,8 @@ func (l *level) rank(b *block) Rank {
 // inPolicyTerms returns the priority that the eviction policies give a block, and its deadline in Unix
 // seconds or 0. They know no rank below 0; see lowvalue.go.
 func (s standing) inPolicyTerms() (priority uint8, expires int64) {
-	if s.rank == RankHandover {
-		return policy.MaxPriority, 0
+	if s.rank > Rank(s.priority) { // in a handover
+		return uint8(s.rank), 0
 	}
 	return s.priority, int64(s.ttl.until)
 }

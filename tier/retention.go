@@ -54,6 +54,7 @@ func secondsOf(d time.Duration) uint32 {
 // reused, retained or handed over.
 func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 	if want.LowValue {
+		r.catalog.endUploadHold(b)
 		if b.hits == 0 && r.catalog.index.rankOf(b, now).rank <= 0 {
 			r.catalog.lower(b)
 		}
@@ -63,6 +64,11 @@ func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 	var ttl priorityTTL
 	if seconds := secondsOf(want.TTL); seconds > 0 {
 		ttl = priorityTTL{until: now + seconds, seconds: seconds, refresh: want.RefreshOnHit}
+	}
+
+	// Renewing a priority is no reason to upload a block that the object store has evicted.
+	if want.Priority > 0 && r.catalog.index.rank(b).priority == 0 {
+		r.catalog.uploads.blockReused(r.catalog.index, b)
 	}
 
 	before := r.catalog.index.packMeta(b)

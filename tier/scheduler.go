@@ -63,6 +63,7 @@ type transfer struct {
 	lane        *lane
 	state       transferState
 	onlyInStore bool // its time says nothing about the peers
+	fromStore   bool // the object store has delivered it
 	waiters     []waiter
 	first       [1]waiter // backs waiters, since most transfers have only one
 	next        *transfer // in scheduler.arriving
@@ -373,6 +374,7 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 			if t := batch.transfers[a.index]; a.err == nil && !t.onlyInStore {
 				f.peerMeter.record(start, a.at, t.bytes, true /* hasBacklog */)
 			}
+			batch.transfers[a.index].fromStore = pages[a.index].FromStore
 			s.finishLocked(batch.transfers[a.index], f, a.sum, a.err)
 		}}
 		s.peers.FetchRemote(f.ctx, ns, pages, arrivals.add)
@@ -585,7 +587,7 @@ func (s *scheduler) notifyLocked(w waiter, t *transfer, reason paging.Reason, ru
 	if f != runner && (reason == paging.ReasonTimeout || reason == paging.ReasonCancelled) {
 		reason = paging.ReasonNone
 	}
-	result := transferResult{row: w.row, from: paging.TierRemote, reason: reason}
+	result := transferResult{row: w.row, from: paging.TierRemote, fromStore: t.fromStore, reason: reason}
 	if t.from != nil {
 		result.from = t.from.kind
 	}

@@ -30,7 +30,8 @@ func TestConcurrentUse(t *testing.T) {
 			}
 
 			t.Cleanup(func() { disk.Close() })
-			cache := openCache(t, ns, 2*mib, tier.Config{FlushDelay: 10 * time.Millisecond}, disk)
+			cfg := tier.Config{FlushDelay: 10 * time.Millisecond, Uploads: tier.UploadWritten}
+			cache := openCache(t, ns, 2*mib, cfg, disk)
 			var wg sync.WaitGroup
 			for g := range 8 {
 				wg.Go(func() {

@@ -26,6 +26,7 @@ type Traffic struct {
 	HitTokens               [paging.TierRemote + 1]int64 // by the slowest tier that had to be read
 	MissedTokens            [paging.NumReasons]int64
 	HitBlocks, MissedBlocks int64   // totals of the above, in blocks
+	StoreHitTokens          int64   // those of HitTokens[paging.TierRemote] that needed the object store
 	PrefillSavedSeconds     float64 // estimated seconds that computing the hits would have taken
 
 	Reads        int64 // lookups and fetches of any rank
@@ -44,6 +45,9 @@ type Traffic struct {
 
 // Hits returns the hit tokens of all tiers.
 func (t *Traffic) Hits() int64 { return sum(t.HitTokens[:]) }
+
+// PeerHits returns the hit tokens that needed a peer, but not the object store.
+func (t *Traffic) PeerHits() int64 { return t.HitTokens[paging.TierRemote] - t.StoreHitTokens }
 
 // Requested returns the tokens that hit or missed.
 func (t *Traffic) Requested() int64 { return t.Hits() + sum(t.MissedTokens[:]) }
@@ -64,6 +68,7 @@ func (t *Traffic) addScaled(other *Traffic, sign int64) {
 	addEach(t.ReadWait[:], other.ReadWait[:], sign)
 	addEach(t.WriteWait[:], other.WriteWait[:], sign)
 	t.PrefillSavedSeconds += float64(sign) * other.PrefillSavedSeconds
+	t.StoreHitTokens += sign * other.StoreHitTokens
 	t.HitBlocks += sign * other.HitBlocks
 	t.MissedBlocks += sign * other.MissedBlocks
 	t.Reads += sign * other.Reads

@@ -67,11 +67,13 @@ type node struct {
 
 // startCluster starts three nodes with all tiers, and waits until they are all healthy voters.
 func startCluster(t *testing.T) (nodes []node) {
+	store := "file://" + t.TempDir()
 	for i := range 3 {
 		cfg := servertest.Config(t)
 		cfg.Name, cfg.Dir = fmt.Sprint("gpu-", i), filepath.Join(filepath.Dir(cfg.Socket), "data")
 		cfg.NVMeBytes, cfg.HBMBytes = 64<<20, 16<<20
 		cfg.PeerListen, cfg.GossipListen, cfg.MetricsListen = "127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"
+		cfg.ObjectStore, cfg.ObjectStoreBytes = store, 1<<30
 		cfg.InsecureListeners = []string{"peer", "gossip"}
 		cfg.Tenants = []config.Tenant{{Name: "chat", RAMBytes: 16 << 20, Tokens: []config.Token{{Secret: token}}}}
 		if cfg.Bootstrap = i == 0; i > 0 {
@@ -266,7 +268,8 @@ func TestEveryPanelHasData(t *testing.T) {
 
 	// The additional queries check that key metrics have meaningful values, and not just zeros.
 	pending := append(dashboardQueries(t),
-		`count(sum by (tier) (rate(kvtier_cache_hit_tokens_total[1m])) > 0) == 4`,
+		`count(sum by (tier) (rate(kvtier_cache_hit_tokens_total{tier!="store"}[1m])) > 0) == 4`,
+		`kvtier_cache_hit_tokens_total{tier="store"}`,
 		`count(sum by (stage) (kvtier_cache_wait_seconds_total{operation="read"}) > 0) == 4`,
 		`count(count by (cluster_id) (kvtier_node_info{cluster_id!="", name=~"gpu-."}) == 3) == 1`,
 		`kvtier_plan_bytes{kind="drain", drained_node="gpu-2"} > 0`,

@@ -228,5 +228,6 @@ func (s *fetchSink) Done(i int, r transport.Result) {
 		(pageErr.Reason == paging.ReasonNotFound || pageErr.Reason == transport.ReasonMismatch) {
 		s.hints.recordPeerMiss(s.keys[i], pageErr.From)
 	}
+	s.pages[i].FromStore = r.Err == nil && r.From == transport.StoreID
 	s.done(i, r.Checksum, r.Err)
 }

@@ -24,14 +24,15 @@ import (
 )
 
 // This file reads and writes the objects that are not packs: the marker, the epochs and the purges. None
-// of them is ever deleted, and the name of each determines its content.
+// of them is ever deleted, and the name of each determines its content before encryption.
 
 const (
 	markerName = "kvtier.json"
-	marker     = `{"description":"KV cache of kvtier; see its docs/reference/formats.md","format":2}` + "\n"
+	marker     = `{"description":"KV cache of kvtier; see its docs/reference/formats.md","format":3}` + "\n"
 
 	epochsDir   = "epochs/"
 	epochFormat = epochsDir + "%d-%s" // epoch, owner
+	epochRecord = `{"format":3}` + "\n"
 	purgesDir   = "purges/"
 	purgeFormat = purgesDir + "%d-%d-%x" // generation, epoch, hash of the content
 
@@ -145,7 +146,12 @@ func checkMarker(ctx context.Context, b bucket.Bucket, wasUsed bool) (isMarked b
 			found, markerName, errNotWriter)
 	case err != nil:
 		return false, err
-	case string(content) != marker:
+	}
+
+	switch _, err := parseEnvelope(content); {
+	case errors.Is(err, errNewerFormat):
+		return false, fmt.Errorf("cannot open %s, so %w: %w", markerName, errNotWriter, err)
+	case err != nil:
 		return false, fmt.Errorf("%s is damaged or has another format, so %w; choose an empty prefix",
 			markerName, errNotWriter)
 	}
@@ -177,16 +183,19 @@ func latestEpoch(ctx context.Context, b bucket.Bucket) (latest uint32, owners []
 func (s *Store) claimEpoch(ctx context.Context, owner string, claimed uint32) (uint32, error) {
 	b, wanted := s.cfg.Bucket, s.cfg.Epoch
 	latest, owners, err := inspect(ctx, b, wanted, claimed)
+	if err == nil {
+		err = s.loadKeys(ctx, latest == 0)
+	}
 	if err == nil && latest == 0 {
 		// Otherwise a member that lacks the mount would start a store of its own.
 		if leader, known := s.leader(); !known || leader != s.node.ID {
 			return 0, fmt.Errorf("the leader has not started epoch %d in the prefix: %w", wanted, errNotReady)
 		}
-		err = b.Put(ctx, markerName, []byte(marker))
+		err = s.index.keys().putRecord(ctx, b, markerName, []byte(marker))
 	}
 
 	if err == nil && wanted > latest {
-		if err = b.Put(ctx, fmt.Sprintf(epochFormat, wanted, owner), []byte(owner+"\n")); err == nil {
+		if err = b.Put(ctx, fmt.Sprintf(epochFormat, wanted, owner), []byte(epochRecord)); err == nil {
 			latest, owners, err = latestEpoch(ctx, b)
 		}
 	}
@@ -257,7 +266,7 @@ func (s *Store) PersistPurges(ctx context.Context, from uint64) error {
 		if p.Sequence() < from {
 			continue
 		}
-		if err := s.purges.write(ctx, epoch, p); err != nil {
+		if err := s.purges.write(ctx, s.index.keys(), epoch, p); err != nil {
 			return err
 		}
 	}
@@ -269,6 +278,7 @@ func (s *Store) PersistPurges(ctx context.Context, from uint64) error {
 
 // purgeRecord is the content of an object in purgesDir.
 type purgeRecord struct {
+	Format     int    `json:"format"`
 	Tenant     string `json:"tenant,omitempty"`
 	Model      string `json:"model,omitempty"`
 	Namespace  []byte `json:"namespace,omitempty"`
@@ -284,10 +294,21 @@ func purgeName(generation uint64, epoch uint32, content []byte) string {
 type purgeLog struct {
 	bucket  bucket.Bucket
 	records map[string]paging.Purge // by object name
+	key     keyID                   // that the records are under
 }
 
 // sync records in the bucket those of local that it lacks, and returns all its purges, oldest first.
-func (l *purgeLog) sync(ctx context.Context, epoch uint32, local paging.PurgeList) (paging.PurgeList, error) {
+func (l *purgeLog) sync(
+	ctx context.Context,
+	keys keyring,
+	epoch uint32,
+	local paging.PurgeList,
+) (paging.PurgeList, error) {
+	if l.key != keys.active {
+		l.key = keys.active
+		clear(l.records)
+	}
+
 	listed := map[string]uint64{} // generations
 	err := l.bucket.List(ctx, purgesDir, func(o bucket.Object) bool {
 		if match := purgeObjectName.FindStringSubmatch(o.Name); match != nil {
@@ -307,8 +328,10 @@ func (l *purgeLog) sync(ctx context.Context, epoch uint32, local paging.PurgeLis
 		if generation == 0 || generation > highest {
 			readErr = fmt.Errorf("%s has an impossible generation; if this node's clock is right, delete that "+
 				"object and repeat any purge that it may stand for: %w", name, paging.ErrCorrupt)
-		} else if p, err := l.read(ctx, name); err == nil {
+		} else if p, err := l.read(ctx, keys, name); err == nil {
 			all = append(all, p)
+		} else if errors.Is(err, errNewerFormat) {
+			return nil, err
 		} else if !local.Includes(paging.Purge{Generation: generation}) {
 			readErr = cmp.Or(readErr, err)
 		}
@@ -319,7 +342,7 @@ func (l *purgeLog) sync(ctx context.Context, epoch uint32, local paging.PurgeLis
 		if all.Includes(p) {
 			continue
 		}
-		if err := l.write(ctx, epoch, p); err != nil {
+		if err := l.write(ctx, keys, epoch, p); err != nil {
 			return nil, fmt.Errorf("record a purge: %w", err)
 		}
 		all = append(all, p)
@@ -331,13 +354,22 @@ func (l *purgeLog) sync(ctx context.Context, epoch uint32, local paging.PurgeLis
 	return all, readErr
 }
 
-func (l *purgeLog) read(ctx context.Context, name string) (p paging.Purge, _ error) {
+// read returns the purge in a record. It moves the record to the active key, so that others can be retired.
+func (l *purgeLog) read(ctx context.Context, keys keyring, name string) (p paging.Purge, _ error) {
 	if p, ok := l.records[name]; ok {
 		return p, nil
 	}
-	content, err := readRecord(ctx, l.bucket, name)
+	stored, err := readRecord(ctx, l.bucket, name)
 	if err != nil {
 		return p, fmt.Errorf("the store has a purge in %s that is unreadable, so %w: %w", name, errNotWriter, err)
+	}
+
+	content, key, err := keys.openRecord(name, stored)
+	if errors.Is(err, errNewerFormat) {
+		return p, fmt.Errorf("cannot open %s in the prefix, so %w: %w", name, errNotWriter, err)
+	} else if err != nil {
+		return p, fmt.Errorf("cannot open %s: %w; restore it or its key, or replace it with kvtier purge --all: %w",
+			name, err, paging.ErrCorrupt)
 	}
 
 	var r purgeRecord
@@ -350,13 +382,19 @@ func (l *purgeLog) read(ctx context.Context, name string) (p paging.Purge, _ err
 		return p, fmt.Errorf("%s is damaged; replace it with kvtier purge --all: %w", name, paging.ErrCorrupt)
 	}
 
+	if key != keys.active {
+		if err := keys.putRecord(ctx, l.bucket, name, content); err != nil {
+			return p, fmt.Errorf("change the key of %s: %w", name, err)
+		}
+	}
+
 	p = paging.Purge{Selector: selector, Generation: r.Generation}
 	l.records[name] = p
 	return p, nil
 }
 
-func (l *purgeLog) write(ctx context.Context, epoch uint32, p paging.Purge) error {
-	r := purgeRecord{Tenant: p.Tenant, Model: p.Model, Generation: p.Generation}
+func (l *purgeLog) write(ctx context.Context, keys keyring, epoch uint32, p paging.Purge) error {
+	r := purgeRecord{Format: formatVersion, Tenant: p.Tenant, Model: p.Model, Generation: p.Generation}
 	if p.Namespace != (paging.NamespaceID{}) {
 		r.Namespace = p.Namespace[:]
 	}
@@ -364,5 +402,5 @@ func (l *purgeLog) write(ctx context.Context, epoch uint32, p paging.Purge) erro
 	if err != nil {
 		return err
 	}
-	return l.bucket.Put(ctx, purgeName(p.Generation, epoch, content), content)
+	return keys.putRecord(ctx, l.bucket, purgeName(p.Generation, epoch, content), content)
 }

@@ -33,6 +33,20 @@ type index struct {
 	byAnchor   map[ids.BlockKey][]*pack
 	byMember   map[uint64]*pack // the packs with one memberKey are under consecutive keys from there on
 	count      int
+	keyring    keyring
+}
+
+// setKeys replaces the keys. The next listing hides the packs that need others, and reveals the rest.
+func (x *index) setKeys(keys keyring) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.keyring = keys
+}
+
+func (x *index) keys() keyring {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	return x.keyring
 }
 
 // memberKey returns where byMember lists the first pack that has a block after its anchor.
@@ -77,17 +91,22 @@ func (x *index) removeMembersLocked(p *pack) {
 // add records that a pack exists. It returns false if the index is full.
 func (x *index) add(id *packID, bytes int64, modified time.Time, listed bool) bool {
 	x.mu.Lock()
+	locked := !x.keyring.accepts(id.key)
 	for _, p := range x.byAnchor[id.anchor] {
 		if p.packID == *id {
-			p.seen, p.listed = time.Now(), p.listed || listed
+			wasLocked := p.locked
+			p.seen, p.listed, p.locked = time.Now(), p.listed || listed, locked
 			x.mu.Unlock()
+			if locked != wasLocked {
+				x.changed(id.anchor)
+			}
 			return true
 		}
 	}
 
 	hasRoom := x.count < x.limit
 	if hasRoom {
-		p := &pack{packID: *id, bytes: bytes, used: modified, seen: time.Now(), listed: listed}
+		p := &pack{packID: *id, bytes: bytes, used: modified, seen: time.Now(), listed: listed, locked: locked}
 		x.byAnchor[id.anchor] = append(x.byAnchor[id.anchor], p)
 		x.addMembersLocked(p)
 		x.count++
@@ -170,7 +189,7 @@ func (x *index) len() int {
 }
 
 // isVisibleLocked reports whether readers may use a pack.
-func (x *index) isVisibleLocked(p *pack) bool { return !p.bad && x.unreadable[p] == nil }
+func (x *index) isVisibleLocked(p *pack) bool { return !p.bad && !p.locked && x.unreadable[p] == nil }
 
 // eachCopy calls f with each readable pack that has a block in one generation of its namespace, and the block's
 // offset there. f runs under the lock.

@@ -36,6 +36,9 @@ type keeper struct {
 	cfg   *Config
 	index *index
 
+	// newerBytes is the size of the packs in later formats. They use up the budget, but are never evicted.
+	newerBytes atomic.Int64
+
 	mu sync.Mutex
 	leadership
 	since          time.Time // when the term was first observed
@@ -145,8 +148,7 @@ func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
 // victims returns the packs to evict. Each comes from the tenant that stores the most, so every tenant can
 // keep an equal share. Within a tenant, the least recently used chain goes first, from its end.
 func (k *keeper) victims() (victims []bucket.Object) {
-	var bytes int64
-	count := 0
+	bytes, count := k.newerBytes.Load(), 0
 	k.index.each(func(p *pack) { bytes, count = bytes+p.bytes, count+1 })
 	extraBytes := bytes - (k.cfg.BudgetBytes - k.cfg.BudgetBytes/headroomDivisor)
 	extraPacks := count - (k.cfg.MaxPacks - k.cfg.MaxPacks/headroomDivisor)

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"fmt"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -25,11 +26,11 @@ const (
 	tagBytes      = 24 // after each page
 	identityBytes = 16 // of a tag
 
-	descriptionBytes = 2*len(ids.BlockKey{}) + runs.MembersBytes + 4 + 8*paging.MaxPartWords + 4
+	descriptionBytes = 2*len(ids.BlockKey{}) + runs.MembersBytes + 4 + 8*paging.MaxPartWords + 4 + len(salt{})
 
 	// directoryChars of the encoded description name a directory, and the rest the object. Each path element
 	// then stays within 255 bytes, even with the suffix of an unfinished upload.
-	directoryChars = 200
+	directoryChars = 240
 )
 
 // nameEncoding is safe on file systems that ignore case.
@@ -84,7 +85,8 @@ type packID struct {
 	previous ids.BlockKey   // anchor of the pack with the first block's parent, or zero
 	position uint32         // of the anchor in its chain
 	parts    paging.PartSet // of each block, including those that have no page at its position
-	nonce    uint32         // makes the name unique, so that no pack is ever overwritten
+	key      keyID
+	salt     salt // also makes the name unique, so that no pack is ever overwritten
 }
 
 // name returns the name of the pack's object.
@@ -95,21 +97,25 @@ func (p *packID) name() string {
 	for i := range paging.MaxPartWords {
 		b = binary.LittleEndian.AppendUint64(b, p.parts.Word(i))
 	}
-	b = binary.LittleEndian.AppendUint32(b, p.nonce)
+	b = binary.LittleEndian.AppendUint32(b, uint32(p.key))
+	b = append(b, p.salt[:]...)
 	description := nameEncoding.EncodeToString(b)
-	return fmt.Sprintf("%s%x/%x-%x-%d/%d-%s/%s", packsDir, p.tenant[:], p.model[:], p.namespace[:], p.generation,
-		p.epoch, description[:directoryChars], description[directoryChars:])
+	return p.namePrefix(formatVersion) + description[:directoryChars] + "/" + description[directoryChars:]
 }
 
-// parsePackName is the inverse of packID.name. It accepts only names that name could have returned.
-func parsePackName(name string) (p packID, ok bool) {
-	fields := strings.FieldsFunc(name, func(r rune) bool { return r == '/' || r == '-' })
-	if len(fields) != 8 {
-		return p, false
-	}
-	b, err := nameEncoding.DecodeString(fields[6] + fields[7])
-	if err != nil || len(b) != descriptionBytes {
-		return p, false
+// namePrefix returns the part of the name that all format versions have in common.
+func (p *packID) namePrefix(version uint64) string {
+	return fmt.Sprintf("%s%x/%x-%x-%d/%d-v%d-",
+		packsDir, p.tenant[:], p.model[:], p.namespace[:], p.generation, p.epoch, version)
+}
+
+var packPrefix = regexp.MustCompile(`^` + packsDir + `(\w+)/(\w+)-(\w+)-(\d+)/(\d+)-v(\d+)-`)
+
+// parseNamePrefix is the inverse of packID.namePrefix. The version is 0 if name is not that of a pack.
+func parseNamePrefix(name string) (p packID, version uint64, rest string) {
+	fields := packPrefix.FindStringSubmatch(name)
+	if fields == nil {
+		return p, 0, ""
 	}
 
 	// The final comparison catches every malformed field.
@@ -120,6 +126,29 @@ func parsePackName(name string) (p packID, ok bool) {
 	p.generation, _ = strconv.ParseUint(fields[4], 10, 64)
 	epoch, _ := strconv.ParseUint(fields[5], 10, 32)
 	p.epoch = uint32(epoch)
+	version, _ = strconv.ParseUint(fields[6], 10, 32)
+
+	rest, ok := strings.CutPrefix(name, p.namePrefix(version))
+	if !ok {
+		return p, 0, ""
+	}
+	return p, version, rest
+}
+
+// isNewerPack reports whether name is that of a pack in a later format.
+func isNewerPack(name string) bool {
+	_, version, _ := parseNamePrefix(name)
+	return version > formatVersion
+}
+
+// parsePackName is the inverse of packID.name. It accepts only names that name could have returned. For a
+// pack in another format, it still returns the scope and the epoch.
+func parsePackName(name string) (p packID, ok bool) {
+	p, version, rest := parseNamePrefix(name)
+	b, err := nameEncoding.DecodeString(strings.Replace(rest, "/", "", 1))
+	if version != formatVersion || err != nil || len(b) != descriptionBytes {
+		return p, false
+	}
 
 	p.anchor, b = ids.BlockKey(b), b[len(p.anchor):]
 	p.run, b = runs.DecodeMembers(b), b[runs.MembersBytes:]
@@ -128,7 +157,7 @@ func parsePackName(name string) (p packID, ok bool) {
 	for i := range paging.MaxPartWords {
 		p.parts, b = p.parts.WithWord(i, binary.LittleEndian.Uint64(b)), b[8:]
 	}
-	p.nonce = binary.LittleEndian.Uint32(b)
+	p.key, p.salt = keyID(binary.LittleEndian.Uint32(b)), salt(b[4:])
 	return p, p.name() == name
 }
 
@@ -143,15 +172,23 @@ func (p *packID) offsets(layout *paging.Layout) (offsets [][paging.RunBlocks]int
 			offsets[part][i] = -1
 			if i < blocks && !layout.PagesAt(int(p.position)+i, only).IsEmpty() {
 				offsets[part][i] = size
-				size += int64(layout.Parts[part].PageBytes) + tagBytes
+				size += int64(layout.Parts[part].PageBytes) + p.trailerBytes()
 			}
 		}
 	}
 	return offsets, size
 }
 
+// trailerBytes returns what each page needs beyond its own size.
+func (p *packID) trailerBytes() int64 {
+	if p.key == 0 {
+		return tagBytes
+	}
+	return tagBytes + gcmTagBytes
+}
+
 // tag returns the bytes that follow a page. The first identityBytes say which page it is, and the rest where
-// it belongs.
+// it belongs. With a key, the page and its tag are encrypted together.
 func (p *packID) tag(hash paging.BlockHash, part int, offset int64, checksum uint64) (tag [tagBytes]byte) {
 	digest := func(dst, key []byte, numbers ...uint64) {
 		key = slices.Clone(key)
@@ -164,7 +201,7 @@ func (p *packID) tag(hash paging.BlockHash, part int, offset int64, checksum uin
 
 	key := paging.StorageKey(p.namespace, hash, part)
 	digest(tag[:identityBytes], key[:], p.generation, checksum)
-	digest(tag[identityBytes:], p.anchor[:], p.generation, checksum, uint64(offset), uint64(p.nonce))
+	digest(tag[identityBytes:], p.anchor[:], p.generation, checksum, uint64(offset), binary.LittleEndian.Uint64(p.salt[:]))
 	return tag
 }
 
@@ -177,5 +214,6 @@ type pack struct {
 	used   time.Time // when it was written or reported as used
 	seen   time.Time // when it was last known to exist
 	listed bool      // a listing has shown it, and not only this node's upload
+	locked bool      // this node does not accept its key; it is a miss, but not damaged
 	bad    bool      // it must not be read; it stays in the index until a listing lacks it
 }

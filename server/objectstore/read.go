@@ -3,10 +3,12 @@ package objectstore
 import (
 	"cmp"
 	"context"
+	"crypto/cipher"
 	"errors"
 	"fmt"
 	"io"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -41,11 +43,12 @@ func (s *Store) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, parts [
 // wantedPage is a page of one Read.
 type wantedPage struct {
 	tier.RemotePage
-	index  int   // in the caller's list
-	offset int64 // in its pack
+	index   int   // in the caller's list
+	offset  int64 // in its pack
+	trailer int64
 }
 
-func (w *wantedPage) end() int64 { return w.offset + int64(len(w.Dst)) + tagBytes }
+func (w *wantedPage) end() int64 { return w.offset + int64(len(w.Dst)) + w.trailer }
 
 // packRange is the pages that one request reads, in ascending order.
 type packRange struct {
@@ -111,7 +114,7 @@ func (s *Store) planRanges(
 				order = append(order, p)
 			}
 			if offset := offsets[p][page.Part][block]; offset >= 0 && !found {
-				wanted[p], found = append(wanted[p], wantedPage{page, i, offset}), true
+				wanted[p], found = append(wanted[p], wantedPage{page, i, offset, p.trailerBytes()}), true
 			}
 		}
 
@@ -194,6 +197,15 @@ func (s *Store) request(
 		}
 	}()
 
+	// The key may have been retired since the last listing, which is no fault of the pack or the store.
+	aead, keyErr := s.index.keys().cipherFor(r.pack.key, r.pack.salt, r.pack.name())
+	for ; keyErr != nil && len(r.pages) > 0; r.pages = r.pages[1:] {
+		done(r.pages[0].index, 0, paging.ErrNotFound)
+	}
+	if len(r.pages) == 0 {
+		return nil
+	}
+
 	s.readRequests.Add(1)
 	at := r.pages[0].offset
 	body, err := s.cfg.Bucket.Get(ctx, r.pack.name(), at, r.pages[len(r.pages)-1].end()-at)
@@ -212,18 +224,15 @@ func (s *Store) request(
 	}}
 	for ; len(r.pages) > 0; r.pages = r.pages[1:] {
 		page := &r.pages[0]
-		var tag [tagBytes]byte
 		if _, err := io.CopyN(io.Discard, source, page.offset-at); err != nil {
 			return err
 		}
-		for _, dst := range [][]byte{page.Dst, tag[:]} {
-			if _, err := io.ReadFull(source, dst); err != nil {
-				return err
-			}
+		sum, tag, err := page.readFrom(source, aead)
+		if err != nil {
+			return err
 		}
 
 		at = page.end()
-		sum := paging.Checksum(page.Dst)
 		switch want := r.pack.tag(page.Hash, page.Part, page.offset, sum); {
 		case tag == want:
 			s.readBytes.Add(int64(len(page.Dst)))
@@ -235,6 +244,33 @@ func (s *Store) request(
 		}
 	}
 	return nil
+}
+
+// sealedBuffers holds *[]byte, in which pages are authenticated before an engine's memory receives them.
+var sealedBuffers = sync.Pool{New: func() any { return new([]byte) }}
+
+// readFrom fills the page, and returns its checksum and its stored tag. aead is nil for plaintext.
+func (w *wantedPage) readFrom(source io.Reader, aead cipher.AEAD) (sum uint64, tag [tagBytes]byte, err error) {
+	if aead == nil {
+		for _, dst := range [][]byte{w.Dst, tag[:]} {
+			if _, err := io.ReadFull(source, dst); err != nil {
+				return 0, tag, err
+			}
+		}
+		return paging.Checksum(w.Dst), tag, nil
+	}
+
+	buffer, size := sealedBuffers.Get().(*[]byte), int(w.end()-w.offset)
+	defer sealedBuffers.Put(buffer)
+	*buffer = slices.Grow((*buffer)[:0], size)[:size]
+	if _, err := io.ReadFull(source, *buffer); err != nil {
+		return 0, tag, err
+	}
+	plain, err := aead.Open((*buffer)[:0], nonceAt(w.offset), *buffer, nil)
+	if err != nil {
+		return 0, tag, fmt.Errorf("a page does not authenticate: %w", paging.ErrCorrupt)
+	}
+	return paging.CopyChecksum(w.Dst, plain[:len(w.Dst)]), [tagBytes]byte(plain[len(w.Dst):]), nil
 }
 
 // progressBytes is how much a read must deliver within each Config.StallTimeout.

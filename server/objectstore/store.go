@@ -20,6 +20,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/server/cluster/transport"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -61,6 +62,9 @@ type Config struct {
 	PollInterval time.Duration
 	StallTimeout time.Duration // how long a read may make no progress
 	Logger       *slog.Logger
+
+	// Keys returns the encryption keys, the preferred one first. Each poll calls it. It is nil for no encryption.
+	Keys func() ([][]byte, error)
 }
 
 // inFlightBytes limits the admitted uploads of one node, so that a new leader knows how much may still arrive.
@@ -111,8 +115,7 @@ type Store struct {
 
 	mu        sync.Mutex
 	pollErr   error  // result of the latest poll
-	uploadErr error  // result of the latest round of uploads
-	deleteErr error  // likewise for deletes
+	deleteErr error  // result of the latest round of deletes
 	listed    bool   // a poll has succeeded
 	recorded  uint64 // latest purge that the bucket records
 	erased    uint64 // latest purge whose packs are gone
@@ -139,7 +142,9 @@ func New(cfg Config) *Store {
 	s.carrier = transport.NewStoreCarrier(s, cfg.Requests)
 	s.keeper = keeper{cfg: &s.cfg, index: &s.index, reserved: map[ids.BlockKey][]reservation{}}
 	s.uploader = uploader{
-		running:  make(chan struct{}, 1),
+		rounds:   semaphore.NewWeighted(allRounds),
+		slots:    fairslots.Pool{Slots: concurrentUploads},
+		problems: map[string]error{},
 		limiter:  cluster.NewRateLimiter(cfg.Bandwidth),
 		inFlight: semaphore.NewWeighted(cfg.inFlightBytes()),
 	}
@@ -280,8 +285,12 @@ func (s *Store) syncControl(ctx context.Context) (paging.PurgeList, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := s.rotateKey(ctx); err != nil {
+		return nil, err
+	}
+
 	local := s.localPurges()
-	purges, err := s.purges.sync(ctx, epoch, local)
+	purges, err := s.purges.sync(ctx, s.index.keys(), epoch, local)
 	if err != nil {
 		return nil, err
 	}
@@ -325,6 +334,7 @@ func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList
 
 	s.nextList = start.Add(restFactor * time.Since(start))
 	s.usedBytes.Store(found.bytes)
+	s.keeper.newerBytes.Store(found.newerBytes)
 
 	if !found.hasPurged {
 		s.checkOldVersions(ctx, isErasing)
@@ -372,10 +382,11 @@ func (s *Store) checkOldVersions(ctx context.Context, isErasing bool) {
 
 // listing is the outcome of Store.list.
 type listing struct {
-	bytes     int64           // of all packs and unfinished uploads
-	hasPurged bool            // some of them belong to a purged generation
-	garbage   []bucket.Object // purged, abandoned, or beyond the limit of the index
-	bad       []bucket.Object // found unreadable by this node
+	bytes      int64           // of all packs and unfinished uploads
+	hasPurged  bool            // some of them belong to a purged generation
+	newerBytes int64           // of those in later formats
+	garbage    []bucket.Object // purged, abandoned, or beyond the limit of the index
+	bad        []bucket.Object // found unreadable by this node
 }
 
 // list makes the index equal to the bucket. It ignores objects whose names are not those of packs.
@@ -391,7 +402,8 @@ func (s *Store) list(ctx context.Context, purges paging.PurgeList) (found listin
 		watchdog.Reset(requestTimeout)
 		name, isUpload := bucket.CutUploadSuffix(o.Name)
 		id, ok := parsePackName(name)
-		if !ok || id.epoch > epoch {
+		isNewer := !ok && isNewerPack(name)
+		if (!ok && !isNewer) || id.epoch > epoch {
 			return true
 		}
 
@@ -399,6 +411,8 @@ func (s *Store) list(ctx context.Context, purges paging.PurgeList) (found listin
 		switch {
 		case isPurged(id.scope):
 			isGarbage, found.hasPurged = true, true
+		case isNewer:
+			found.newerBytes += o.Bytes
 		case isUpload:
 			isGarbage = start.Sub(o.Modified) > 2*requestTimeout
 		default:
@@ -519,13 +533,20 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 		BadPacks:      uint64(s.badPacks.Load()),
 		Errors:        uint64(s.failures.Load()),
 	}
+	if s.node.Hierarchy != nil {
+		backlog := s.node.Hierarchy.UploadBacklog()
+		status.QueuedBlocks = uint64(backlog.Blocks + s.uploader.takenBlocks.Load())
+		status.SkippedBlocks = uint64(backlog.SkippedBlocks + s.uploader.skippedBlocks.Load())
+	}
+	uploadErr := s.uploader.problem()
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.listed {
 		status.Epoch = s.epoch.Load()
 	}
-	if err := cmp.Or(s.pollErr, s.carrier.Problem(), s.readErr, s.deleteErr, s.uploadErr, s.watchdog.problem()); err != nil {
+	err := cmp.Or(s.pollErr, s.carrier.Problem(), s.readErr, s.deleteErr, uploadErr, s.watchdog.problem())
+	if err != nil {
 		status.Problem = err.Error()
 	}
 	return status

@@ -3,15 +3,15 @@ package objectstore
 import (
 	"cmp"
 	"context"
+	"crypto/cipher"
 	"errors"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -19,6 +19,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/runs"
+	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -31,6 +32,10 @@ const (
 	// minPacks keeps a pack smaller than the room that eviction makes.
 	minPacks = 2 * headroomDivisor
 
+	// maxQuantumBytes is how much bandwidth a tenant takes in one turn.
+	maxQuantumBytes = 1 << 20
+
+	allRounds      = 1 << 30 // more than there are tenants
 	maxRoundBlocks = 1 << 17 // considered at once
 	maxUsedAnchors = 1 << 14 // in one request
 	saveAttempts   = 3
@@ -39,24 +44,73 @@ const (
 	roomTimeout    = 3 * reservationTTL
 )
 
-// These errors concern one pack, and do not stop the others.
+// These errors concern one pack, and say nothing about the store.
 var (
-	errOutdated = errors.New("the blocks have changed, or another node is uploading them")
-	errTooLarge = errors.New("a block exceeds 1 GiB, or a tenth of object-store-size; raise that")
+	errOutdated  = errors.New("the blocks have changed or cannot be read")
+	errDuplicate = errors.New("another node is uploading the blocks")
+	errTooLarge  = errors.New("a block exceeds 1 GiB, or a tenth of object-store-size; raise that")
+	errUntried   = errors.New("the uploads stopped before this pack")
 )
 
-func stopsUploads(err error) bool {
-	return err != nil && !errors.Is(err, errOutdated) && !errors.Is(err, errTooLarge)
+func concernsOnePack(err error) bool {
+	return errors.Is(err, errOutdated) || errors.Is(err, errDuplicate) || errors.Is(err, errTooLarge)
 }
 
-// uploader is the state of a node's uploads.
+// uploader is the state that a node's uploads share.
 type uploader struct {
-	running  chan struct{} // holds a token during a round
+	rounds   *semaphore.Weighted // a tenant's batch holds 1, and Save holds allRounds
+	saves    atomic.Int32        // calls of Save that hold or wait for rounds
 	limiter  *cluster.RateLimiter
+	slots    fairslots.Pool
 	inFlight *semaphore.Weighted // see Config.inFlightBytes
 
-	mu     sync.Mutex
-	purges []uint64 // the node's latest purge at the start of each running upload
+	takenBlocks   atomic.Int64 // in running batches and in retries
+	skippedBlocks atomic.Int64
+
+	mu       sync.Mutex
+	purges   []uint64         // the node's latest purge at the start of each running upload
+	problems map[string]error // by tenant; any successful upload clears them
+	warnedAt time.Time
+}
+
+// setProblem records why a tenant's uploads fail, or nil. It reports whether there was no problem before.
+func (u *uploader) setProblem(tenant string, err error) (isNew bool) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if err == nil {
+		delete(u.problems, tenant)
+		return false
+	}
+	isNew = len(u.problems) == 0
+	u.problems[tenant] = err
+	return isNew
+}
+
+func (u *uploader) clearProblems() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	clear(u.problems)
+}
+
+// problem returns why uploads fail, or nil.
+func (u *uploader) problem() error {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	for _, err := range u.problems {
+		return fmt.Errorf("upload a pack: %w", err)
+	}
+	return nil
+}
+
+// mayWarn limits the warnings about skipped blocks to one per minute.
+func (u *uploader) mayWarn() bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if time.Since(u.warnedAt) < time.Minute {
+		return false
+	}
+	u.warnedAt = time.Now()
+	return true
 }
 
 // track records a running upload until end is called.
@@ -83,7 +137,8 @@ func (u *uploader) beganAfter(generation uint64) bool {
 // blockSet holds local blocks along with their local ancestors, without which they would be useless.
 type blockSet map[paging.BlockID]tier.BlockState
 
-func (s *Store) withAncestors(blocks []paging.BlockID) blockSet {
+// withAncestors follows each block's chain backward, up to and including a block for which stopsAt, if set, is true.
+func (s *Store) withAncestors(blocks []paging.BlockID, stopsAt func(paging.BlockID) bool) blockSet {
 	set := blockSet{}
 	for _, id := range blocks {
 		for id.Hash != (paging.BlockHash{}) {
@@ -94,61 +149,21 @@ func (s *Store) withAncestors(blocks []paging.BlockID) blockSet {
 			if b.Parts.IsEmpty() {
 				break
 			}
-			set[id], id.Hash = b, b.Parent
+			set[id] = b
+			if stopsAt != nil && stopsAt(id) {
+				break
+			}
+			id.Hash = b.Parent
 		}
 	}
 	return set
 }
 
-// uploadLoop uploads the blocks that were reused or retained since its last complete pass. It does not
-// upload an evicted pack again until its blocks are used again.
-func (s *Store) uploadLoop(ctx context.Context) {
-	var since uint32
-	var retained map[ids.BlockKey]bool
-	for rest := s.cfg.PollInterval; sleep(ctx, rest); {
-		h := s.node.Hierarchy
-		isLoading := slices.ContainsFunc(h.Disks(), func(d tier.DiskStatus) bool { return d.State == tier.Loading })
-		if status := s.Status(); isLoading || status.GetEpoch() == 0 {
-			continue
-		}
-
-		// The scan holds no lock during a call, so it can wait for a full batch to be uploaded.
-		var err error
-		var batch []paging.BlockID
-		var uploading time.Duration
-		flush := func() {
-			start := time.Now()
-			if len(batch) > 0 && !stopsUploads(err) {
-				err = cmp.Or(s.upload(ctx, batch), err)
-			}
-			batch, uploading = batch[:0], uploading+time.Since(start)
-		}
-
-		start, nowRetained := time.Now(), map[ids.BlockKey]bool{}
-		h.ScanBlocks(func(b tier.BlockState) {
-			isNew := b.Reused && b.LastUsed >= since
-			if b.Retained {
-				key := ids.KeyOfBlock(b.ID)
-				nowRetained[key], isNew = true, isNew || !retained[key]
-			}
-			if isNew {
-				batch = append(batch, b.ID)
-			}
-			if len(batch) == maxRoundBlocks {
-				flush()
-			}
-		})
-		flush()
-
-		// A hit has the time at which its fetch began, which may be well before it is recorded.
-		if err == nil {
-			since, retained = uint32(start.Add(-2*s.cfg.PollInterval-time.Second).Unix()), nowRetained
-		}
-		if ctx.Err() == nil && !errors.Is(err, errOutdated) {
-			s.report(&s.uploadErr, err)
-		}
-		rest = max(s.cfg.PollInterval, restFactor*(time.Since(start)-uploading))
-	}
+// isStored reports whether a pack has any page of a block.
+func (s *Store) isStored(id paging.BlockID) (found bool) {
+	generation := s.node.Hierarchy.Generation(id.Namespace)
+	s.index.eachCopy(id.Namespace, generation, new(ids.KeyOfBlock(id)), func(*pack, int) { found = true })
+	return found
 }
 
 // sleep waits, and reports whether ctx is still live.
@@ -163,7 +178,7 @@ func sleep(ctx context.Context, d time.Duration) bool {
 // CapacityBytes returns the size of the pages that the store holds before it evicts. It leaves room for
 // their tags, because an upload that is slightly too large would evict parts of itself.
 func (s *Store) CapacityBytes() int64 {
-	const tagDivisor = 32 // enough for pages of 1 KiB and more
+	const tagDivisor = 32 // enough for pages of 2 KiB and more
 	return s.cfg.BudgetBytes - s.cfg.BudgetBytes/headroomDivisor - s.cfg.BudgetBytes/tagDivisor
 }
 
@@ -177,7 +192,7 @@ func (s *Store) Save(ctx context.Context, blocks []paging.BlockID) (isKept map[p
 		// A listing shows what other nodes have stored, which may be only some of these blocks.
 		for attempt := 1; ; attempt++ {
 			if err = s.poll(ctx, true /* mustList */); err == nil {
-				err = s.upload(ctx, batch)
+				err = s.saveBatch(ctx, batch)
 			}
 			if err == nil || attempt == saveAttempts || !sleep(ctx, s.cfg.PollInterval) {
 				break
@@ -211,12 +226,12 @@ func (s *Store) findKept(ctx context.Context, blocks []paging.BlockID) map[pagin
 
 	isKept := make(map[paging.BlockID]bool, len(blocks))
 	for batch := range slices.Chunk(blocks, maxRoundBlocks) {
-		set := s.withAncestors(batch)
+		set := s.withAncestors(batch, nil /* stopsAt */)
 		drafts, _ := s.cutPacks(set, victims)
 		isMissing := map[paging.BlockID]bool{}
 		for _, d := range drafts {
-			for _, hash := range d.hashes {
-				isMissing[paging.BlockID{Namespace: d.namespace, Hash: hash}] = true
+			for _, id := range d.blocks() {
+				isMissing[id] = true
 			}
 		}
 		for _, id := range batch {
@@ -228,51 +243,109 @@ func (s *Store) findKept(ctx context.Context, blocks []paging.BlockID) map[pagin
 	return isKept
 }
 
-// upload stores blocks and their ancestors, and tells the leader which stored packs they use.
-func (s *Store) upload(ctx context.Context, blocks []paging.BlockID) error {
-	select {
-	case s.uploader.running <- struct{}{}:
-		defer func() { <-s.uploader.running }()
-	case <-ctx.Done():
-		return ctx.Err()
+// saveBatch stores blocks and their ancestors. The tenants' uploads give way to it.
+func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID) error {
+	u := &s.uploader
+	u.saves.Add(1)
+	defer u.saves.Add(-1)
+	if err := u.rounds.Acquire(ctx, allRounds); err != nil {
+		return err
 	}
+	defer u.rounds.Release(allRounds)
 
+	drafts, used := s.cutPacks(s.withAncestors(blocks, nil /* stopsAt */), nil /* victims */)
+	s.upload(ctx, fairslots.Operator, drafts, used)
+	for _, d := range drafts {
+		if d.err != nil {
+			return fmt.Errorf("upload a pack: %w", d.err)
+		}
+	}
+	return nil
+}
+
+// upload stores drafts on behalf of a tenant or of fairslots.Operator, and sets the err of each. It also tells the
+// leader which stored packs were used.
+func (s *Store) upload(ctx context.Context, owner string, drafts []*draft, used []byte) {
 	// Record the uses here too, so that findKept expects the same victims as the leader.
-	drafts, used := s.cutPacks(s.withAncestors(blocks), nil /* victims */)
 	now := time.Now()
 	for anchor := range slices.Chunk(used, len(ids.BlockKey{})) {
 		s.index.touch(ids.BlockKey(anchor), now)
 	}
 	for anchors := range slices.Chunk(used, maxUsedAnchors*len(ids.BlockKey{})) {
 		if _, err := s.askLeader(ctx, &kvtierv1.ReservePackRequest{Used: anchors}); err != nil {
-			return err
+			break // uses are hints, which a new leader would forget anyway
 		}
 	}
-
 	if len(drafts) == 0 {
-		return nil
+		return
 	}
 
 	// Packs in an unmounted mount point would be lost, and hidden from purges.
-	if err := s.confirmEpoch(ctx); err != nil {
-		return err
+	err := s.confirmEpoch(ctx)
+	if err == nil {
+		s.uploadPacks(ctx, owner, drafts)
+		if err = s.confirmEpoch(ctx); !errors.Is(err, errNotWriter) {
+			return
+		}
+	}
+	s.failures.Add(1)
+	for _, d := range drafts {
+		d.err = err
+	}
+}
+
+// uploadPacks uploads drafts within the owner's share of the bandwidth. It leaves the rest untried once several
+// have failed in a row, or a drain needs the store.
+func (s *Store) uploadPacks(ctx context.Context, owner string, drafts []*draft) {
+	u := &s.uploader
+	var uploads sync.WaitGroup
+	defer uploads.Wait()
+
+	var credit, failuresInARow atomic.Int64
+	mustStop := func() bool {
+		return failuresInARow.Load() >= concurrentUploads || (owner != fairslots.Operator && u.saves.Load() > 0)
+	}
+	var remaining int64
+	for _, d := range drafts {
+		remaining += d.bytes
 	}
 
-	errs := make([]error, len(drafts))
-	uploads, uploadCtx := errgroup.WithContext(ctx)
-	uploads.SetLimit(concurrentUploads)
-	for i, d := range drafts {
-		uploads.Go(func() error {
-			if errs[i] = s.uploadPack(uploadCtx, d); stopsUploads(errs[i]) {
-				return fmt.Errorf("upload a pack: %w", errs[i])
+	for _, d := range drafts {
+		// The limiter serves its callers in order, and each owner asks for one quantum at a time. So they get
+		// equal bandwidth, whatever the sizes of their packs.
+		for credit.Load() < d.bytes {
+			quantum := max(0, min(u.limiter.ChunkBytes(maxQuantumBytes), remaining-credit.Load()))
+			if mustStop() || u.limiter.Wait(ctx, quantum) != nil {
+				return
 			}
-			return nil
+			credit.Add(quantum)
+		}
+		credit.Add(-d.bytes)
+		remaining -= d.bytes
+
+		release, err := u.slots.Acquire(ctx, owner)
+		if err != nil {
+			return
+		}
+		if mustStop() {
+			release()
+			return
+		}
+
+		uploads.Go(func() {
+			defer release()
+			switch d.err = s.uploadPack(ctx, d); {
+			case d.err == nil:
+				failuresInARow.Store(0)
+				u.clearProblems()
+			case concernsOnePack(d.err):
+				credit.Add(d.bytes)
+			case ctx.Err() == nil:
+				failuresInARow.Add(1)
+				s.failures.Add(1)
+			}
 		})
 	}
-	if err := uploads.Wait(); err != nil {
-		return err
-	}
-	return cmp.Or(s.confirmEpoch(ctx), cmp.Or(errs...))
 }
 
 // draft is a pack that has not been uploaded.
@@ -281,6 +354,15 @@ type draft struct {
 	layout *paging.Layout
 	hashes []paging.BlockHash
 	bytes  int64 // of its pages
+	err    error // the result of its upload
+}
+
+func (d *draft) blocks() []paging.BlockID {
+	blocks := make([]paging.BlockID, len(d.hashes))
+	for i, hash := range d.hashes {
+		blocks[i] = paging.BlockID{Namespace: d.namespace, Hash: hash}
+	}
+	return blocks
 }
 
 // chainEnd says where the blocks that follow a block can be found or put.
@@ -329,8 +411,8 @@ func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft
 		continues := d != nil && !paging.StartsRun(int(b.Position)) && d.hashes[len(d.hashes)-1] == b.Parent &&
 			int(b.Position) == int(d.position)+len(d.hashes) && d.parts == parts && d.bytes+bytes <= limit
 		if !continues {
-			id := packID{scope: current, anchor: key, position: b.Position, parts: parts, nonce: rand.Uint32()}
-			d = &draft{packID: id, layout: &ns.Layout}
+			id := packID{scope: current, anchor: key, position: b.Position, parts: parts}
+			d = &draft{packID: id, layout: &ns.Layout, err: errUntried}
 			d.previous = parent.anchor
 			drafts = append(drafts, d)
 		}
@@ -343,6 +425,9 @@ func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft
 
 // uploadPack stores one pack.
 func (s *Store) uploadPack(ctx context.Context, d *draft) error {
+	// Each attempt has its own salt, because a block may have been recomputed with other bytes since the last.
+	keys := s.index.keys()
+	d.key, d.salt = keys.active, newSalt()
 	d.run = runs.MembersOf(cluster.ClaimKeys(d.namespace, d.hashes))
 	_, size := d.offsets(d.layout)
 	if size > s.cfg.inFlightBytes() {
@@ -353,20 +438,19 @@ func (s *Store) uploadPack(ctx context.Context, d *draft) error {
 	}
 	defer s.uploader.inFlight.Release(size)
 
-	if err := s.uploader.limiter.Wait(ctx, d.bytes); err != nil {
-		return err
-	}
 	if d.epoch = s.epoch.Load(); d.epoch == 0 {
 		return errNotReady
 	}
 	latestPurge := s.node.Hierarchy.LatestPurge()
 	defer s.uploader.track(latestPurge)()
 
-	data, err := s.encode(ctx, d)
-	if errors.Is(err, paging.ErrNotFound) || errors.Is(err, paging.ErrUnknownNamespace) {
-		return errOutdated
-	} else if err != nil {
+	aead, err := keys.cipherFor(d.key, d.salt, d.name())
+	if err != nil {
 		return err
+	}
+	data, err := s.encode(ctx, d, aead)
+	if err != nil {
+		return fmt.Errorf("%w: %w", errOutdated, err)
 	}
 	if err := s.awaitRoom(ctx, d.name(), len(data), latestPurge); err != nil {
 		return err
@@ -383,8 +467,8 @@ func (s *Store) uploadPack(ctx context.Context, d *draft) error {
 	return nil
 }
 
-// encode returns the content of a pack. It returns paging.ErrNotFound if a page is gone or purged.
-func (s *Store) encode(ctx context.Context, d *draft) ([]byte, error) {
+// encode returns the content of a pack, encrypted unless aead is nil. It fails if a page is gone or purged.
+func (s *Store) encode(ctx context.Context, d *draft, aead cipher.AEAD) ([]byte, error) {
 	blocks := make([]paging.BlockParts, len(d.hashes))
 	for i, hash := range d.hashes {
 		blocks[i] = paging.BlockParts{Hash: hash, Parts: d.layout.PagesAt(int(d.position)+i, d.parts)}
@@ -405,6 +489,9 @@ func (s *Store) encode(ctx context.Context, d *draft) ([]byte, error) {
 		offset := offsets[page.Part][page.Block]
 		dst, tag := data[offset:], d.tag(d.hashes[page.Block], page.Part, offset, sum)
 		copy(dst[copy(dst, bytes):], tag[:])
+		if aead != nil {
+			aead.Seal(dst[:0], nonceAt(offset), dst[:len(bytes)+tagBytes], nil)
+		}
 	}
 
 	var toLoad []tier.PeerPage
@@ -457,7 +544,7 @@ func (s *Store) awaitRoom(ctx context.Context, name string, bytes int, latestPur
 		case err != nil:
 			return err
 		case resp.GetDuplicate():
-			return errOutdated
+			return errDuplicate
 		case !resp.GetFull():
 			return nil
 		case !sleep(ctx, min(retryDelay, s.cfg.PollInterval)):

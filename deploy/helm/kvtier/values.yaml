@@ -62,6 +62,10 @@ objectStore:
   epoch: 1
   # Bytes per second that each node uploads.
   bandwidth: 100Mi
+  # "reused" uploads a block after a hit. "written" uploads every block, which extends the capacity.
+  upload: reused
+  # A Secret whose key store.key holds the encryption keys. Empty for no encryption.
+  keySecret: ""
   # A Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
   credentialsSecret: ""
   # An existing ServiceAccount for the nodes that has an IAM role, instead of a Secret.

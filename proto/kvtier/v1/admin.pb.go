@@ -411,7 +411,11 @@ type ObjectStoreStatus struct {
 	// Packs that this node has found missing, truncated or damaged.
 	BadPacks uint64 `protobuf:"varint,11,opt,name=bad_packs,json=badPacks,proto3" json:"bad_packs,omitempty"`
 	// Reads, uploads and listings that failed.
-	Errors        uint64 `protobuf:"varint,12,opt,name=errors,proto3" json:"errors,omitempty"`
+	Errors uint64 `protobuf:"varint,12,opt,name=errors,proto3" json:"errors,omitempty"`
+	// Blocks that wait to be uploaded, unless the store turns out to have them.
+	QueuedBlocks uint64 `protobuf:"varint,13,opt,name=queued_blocks,json=queuedBlocks,proto3" json:"queued_blocks,omitempty"`
+	// Blocks that were not uploaded because they were evicted first, are too large, or kept failing.
+	SkippedBlocks uint64 `protobuf:"varint,14,opt,name=skipped_blocks,json=skippedBlocks,proto3" json:"skipped_blocks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -526,6 +530,20 @@ func (x *ObjectStoreStatus) GetBadPacks() uint64 {
 func (x *ObjectStoreStatus) GetErrors() uint64 {
 	if x != nil {
 		return x.Errors
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetQueuedBlocks() uint64 {
+	if x != nil {
+		return x.QueuedBlocks
+	}
+	return 0
+}
+
+func (x *ObjectStoreStatus) GetSkippedBlocks() uint64 {
+	if x != nil {
+		return x.SkippedBlocks
 	}
 	return 0
 }
@@ -2996,9 +3014,11 @@ type CacheUsage struct {
 	// Time that fetches waited.
 	ReadWait *WaitTimes `protobuf:"bytes,10,opt,name=read_wait,json=readWait,proto3" json:"read_wait,omitempty"`
 	// Time that reservations and commits waited.
-	WriteWait     *WaitTimes `protobuf:"bytes,11,opt,name=write_wait,json=writeWait,proto3" json:"write_wait,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	WriteWait *WaitTimes `protobuf:"bytes,11,opt,name=write_wait,json=writeWait,proto3" json:"write_wait,omitempty"`
+	// Tokens read from the object store.
+	StoreHitTokens uint64 `protobuf:"varint,12,opt,name=store_hit_tokens,json=storeHitTokens,proto3" json:"store_hit_tokens,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *CacheUsage) Reset() {
@@ -3106,6 +3126,13 @@ func (x *CacheUsage) GetWriteWait() *WaitTimes {
 		return x.WriteWait
 	}
 	return nil
+}
+
+func (x *CacheUsage) GetStoreHitTokens() uint64 {
+	if x != nil {
+		return x.StoreHitTokens
+	}
+	return 0
 }
 
 // WaitTimes divides the time that calls waited by what they waited for. The parts do not overlap.
@@ -6590,7 +6617,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\fobject_store\x18\x11 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\x1a;\n" +
 	"\rCountersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xf2\x02\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xbe\x03\n" +
 	"\x11ObjectStoreStatus\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x18\n" +
@@ -6606,7 +6633,9 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\rdeleted_bytes\x18\n" +
 	" \x01(\x04R\fdeletedBytes\x12\x1b\n" +
 	"\tbad_packs\x18\v \x01(\x04R\bbadPacks\x12\x16\n" +
-	"\x06errors\x18\f \x01(\x04R\x06errors\"\xd6\x04\n" +
+	"\x06errors\x18\f \x01(\x04R\x06errors\x12#\n" +
+	"\rqueued_blocks\x18\r \x01(\x04R\fqueuedBlocks\x12%\n" +
+	"\x0eskipped_blocks\x18\x0e \x01(\x04R\rskippedBlocks\"\xd6\x04\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -6821,7 +6850,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"ModelUsage\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05model\x18\x02 \x01(\tR\x05model\x12+\n" +
-	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\xc2\x04\n" +
+	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\xec\x04\n" +
 	"\n" +
 	"CacheUsage\x12)\n" +
 	"\x10requested_tokens\x18\x01 \x01(\x04R\x0frequestedTokens\x12$\n" +
@@ -6837,7 +6866,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\tread_wait\x18\n" +
 	" \x01(\v2\x14.kvtier.v1.WaitTimesR\breadWait\x123\n" +
 	"\n" +
-	"write_wait\x18\v \x01(\v2\x14.kvtier.v1.WaitTimesR\twriteWait\x1a?\n" +
+	"write_wait\x18\v \x01(\v2\x14.kvtier.v1.WaitTimesR\twriteWait\x12(\n" +
+	"\x10store_hit_tokens\x18\f \x01(\x04R\x0estoreHitTokens\x1a?\n" +
 	"\x11MissedTokensEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x01\n" +

@@ -8,7 +8,7 @@ import (
 // Metrics of the cache traffic of each tenant and model.
 var (
 	requestedTokens = perModel("requested_tokens_total", "Prompt tokens that engines asked for: hits plus misses.")
-	hitTokens       = perModel("hit_tokens_total", "Tokens served, by source: hbm, ram, nvme or peer.", "tier")
+	hitTokens       = perModel("hit_tokens_total", "Tokens served, by source: hbm, ram, nvme, peer or store.", "tier")
 	missedTokens    = perModel("missed_tokens_total", "Tokens that missed, by reason.", "reason")
 	readBytes       = perModel("read_bytes_total", "Page bytes that engines fetched.")
 	writtenBytes    = perModel("written_bytes_total", "Page bytes that engines committed.")
@@ -43,7 +43,10 @@ func collectTraffic(emit emitFunc, m *Snapshot) {
 			emitForModel(hitTokens, float64(t.HitTokens[paging.TierNVMe]), "nvme")
 		}
 		if m.Cluster != nil {
-			emitForModel(hitTokens, float64(t.HitTokens[paging.TierRemote]), "peer")
+			emitForModel(hitTokens, float64(t.PeerHits()), "peer")
+		}
+		if m.ObjectStore != nil {
+			emitForModel(hitTokens, float64(t.StoreHitTokens), "store")
 		}
 
 		// Most reasons never occur, so omit their series until they do.

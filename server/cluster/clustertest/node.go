@@ -135,6 +135,7 @@ func (n *Node) open() (err error) {
 		disks = append(disks, n.FaultyDisk)
 	}
 	tiers := tier.Config{Arena: n.RAM, Peers: n.Cluster, TrackChanges: true, MaxNamespaces: maxNamespaces}
+	tiers.Uploads = tier.UploadReused // for tests that connect an object store
 	if cfg.Store != nil {
 		tiers.Store = cfg.Store
 	}

@@ -59,6 +59,8 @@ type Config struct {
 	ObjectStoreBytes     units.Size    `yaml:"object-store-size"`
 	ObjectStoreEpoch     uint32        `yaml:"object-store-epoch"`
 	ObjectStoreBandwidth units.Size    `yaml:"object-store-bandwidth"` // bytes per second
+	ObjectStoreUpload    string        `yaml:"object-store-upload"`
+	ObjectStoreKey       string        `yaml:"object-store-key"` // file path
 	ObjectStoreRequests  int           `yaml:"object-store-requests"`
 	ObjectStorePoll      time.Duration `yaml:"object-store-poll"`
 
@@ -317,6 +319,7 @@ func (c Config) WithDefaults() Config {
 	c.ObjectStoreEpoch = cmp.Or(c.ObjectStoreEpoch, 1)
 	c.ObjectStoreBandwidth = cmp.Or(c.ObjectStoreBandwidth, defaultObjectStoreBandwidth)
 	c.ObjectStoreRequests = cmp.Or(c.ObjectStoreRequests, defaultObjectStoreRequests)
+	c.ObjectStoreUpload = cmp.Or(c.ObjectStoreUpload, "reused")
 	c.ObjectStorePoll = cmp.Or(c.ObjectStorePoll, defaultObjectStorePoll)
 	c.LeaseTTL = cmp.Or(c.LeaseTTL, defaultLeaseTTL)
 	c.ShutdownTimeout = cmp.Or(c.ShutdownTimeout, defaultShutdownTimeout)

@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
+	"github.com/kvtier/kvtier/tier"
 )
 
 const (
@@ -19,6 +20,18 @@ const (
 	maxObjectStorePoll     = time.Hour
 )
 
+// UploadPolicy returns the blocks that the node uploads to its object store.
+func (c *Config) UploadPolicy() tier.UploadPolicy {
+	switch {
+	case c.ObjectStore == "":
+	case c.ObjectStoreUpload == "reused":
+		return tier.UploadReused
+	case c.ObjectStoreUpload == "written":
+		return tier.UploadWritten
+	}
+	return tier.UploadNone
+}
+
 func (c *Config) validateObjectStore(p *problems) {
 	if c.ObjectStore == "" {
 		return
@@ -30,6 +43,9 @@ func (c *Config) validateObjectStore(p *problems) {
 	if c.ObjectStoreBytes < minObjectStoreBytes {
 		p.add("object-store-size", "object-store needs a size limit of at least %s",
 			units.FormatBytes(minObjectStoreBytes))
+	}
+	if c.UploadPolicy() == tier.UploadNone {
+		p.add("object-store-upload", "%q, want reused or written", c.ObjectStoreUpload)
 	}
 	if c.ObjectStoreBandwidth < 0 {
 		p.add("object-store-bandwidth", "must not be negative")

@@ -80,6 +80,10 @@ func (c *Config) Settings() (all []Setting) {
 	f.Uint32Var(&c.ObjectStoreEpoch, "object-store-epoch", c.ObjectStoreEpoch,
 		"writer epoch; one above the object store's takes it over from another cluster")
 	f.Var(&c.ObjectStoreBandwidth, "object-store-bandwidth", "bytes per second that a node uploads to the object store")
+	f.StringVar(&c.ObjectStoreUpload, "object-store-upload", c.ObjectStoreUpload,
+		"which blocks go to the object store: reused (after a hit), or written (all, which extends the capacity)")
+	f.StringVar(&c.ObjectStoreKey, "object-store-key", c.ObjectStoreKey,
+		"`file` with the keys that encrypt the object store, one per line, the current one first (default: unencrypted)")
 	f.IntVar(&c.ObjectStoreRequests, "object-store-requests", c.ObjectStoreRequests,
 		"concurrent reads from the object store")
 	f.DurationVar(&c.ObjectStorePoll, "object-store-poll", c.ObjectStorePoll,

@@ -95,8 +95,12 @@ func describeObjectStore(s *kvtierv1.ObjectStoreStatus) string {
 		return s.Url + ", not in use"
 	}
 	size := func(bytes uint64) string { return units.FormatBytes(int64(bytes)) }
-	return fmt.Sprintf("%s, epoch %d: %s of %s in %s; %s loaded, %s uploaded", s.Url, s.Epoch, size(s.UsedBytes),
+	text := fmt.Sprintf("%s, epoch %d: %s of %s in %s; %s loaded, %s uploaded", s.Url, s.Epoch, size(s.UsedBytes),
 		size(s.BudgetBytes), units.Count(int(s.Packs), "pack"), size(s.ReadBytes), size(s.UploadedBytes))
+	if s.QueuedBlocks+s.SkippedBlocks > 0 {
+		text += fmt.Sprintf("; %s queued, %d skipped", units.Count(int(s.QueuedBlocks), "block"), s.SkippedBlocks)
+	}
+	return text
 }
 
 // printStatus prints the node's summary, its tiers and its attached engines.

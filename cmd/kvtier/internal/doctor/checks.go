@@ -87,6 +87,7 @@ func allChecks(c *config.Config) []check {
 		{name: "direct I/O", run: onEachDisk(checkDirectIO)},
 		{name: "disk speed", run: onEachDisk(checkDiskSpeed)},
 		{name: "object store", run: checkObjectStore},
+		{name: "object store key", run: checkObjectStoreKey},
 		{name: "upload bandwidth", run: checkUploadBandwidth},
 		{name: "CUDA driver", run: checkCUDADriver},
 		{name: "CUDA devices", run: checkCUDADevices},

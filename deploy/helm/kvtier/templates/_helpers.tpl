@@ -144,6 +144,10 @@ object-store: {{ .Values.objectStore.url | quote }}
 object-store-size: {{ .Values.objectStore.size | quote }}
 object-store-epoch: {{ .Values.objectStore.epoch | int64 }}
 object-store-bandwidth: {{ .Values.objectStore.bandwidth | quote }}
+object-store-upload: {{ .Values.objectStore.upload }}
+{{- if .Values.objectStore.keySecret }}
+object-store-key: /etc/kvtier/store-key/store.key
+{{- end }}
 {{- end }}
 peer-connections: {{ .Values.peerConnections | int64 }}
 {{- with .Values.peerLinks }}

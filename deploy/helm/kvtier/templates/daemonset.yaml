@@ -134,6 +134,9 @@ spec:
             {{- include "kvtier.writableMounts" . | nindent 12 }}
             - {name: admin, mountPath: /run/kvtier-admin}
             - {name: config, mountPath: /etc/kvtier/config, readOnly: true}
+            {{- if .Values.objectStore.keySecret }}
+            - {name: store-key, mountPath: /etc/kvtier/store-key, readOnly: true}
+            {{- end }}
             - {name: tls, mountPath: /etc/kvtier/tls, readOnly: true}
             - {name: gossip, mountPath: /etc/kvtier/gossip, readOnly: true}
             {{- if .Values.objectStore.files }}
@@ -161,6 +164,10 @@ spec:
           emptyDir: {}
         - name: config
           configMap: {name: {{ include "kvtier.name" . }}}
+        {{- with .Values.objectStore.keySecret }}
+        - name: store-key
+          secret: {secretName: {{ . }}, defaultMode: 0440}
+        {{- end }}
         - name: tls
           secret: {secretName: {{ .Values.tls.nodeSecret }}, defaultMode: 0440}
         - name: gossip

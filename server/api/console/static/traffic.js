@@ -29,6 +29,7 @@ export function usageCounters(usage) {
     ram: number("ramHitTokens"),
     nvme: number("nvmeHitTokens"),
     peers: number("peerHitTokens"),
+    store: number("storeHitTokens"),
   };
   return {
     ...hits,

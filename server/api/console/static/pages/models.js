@@ -31,6 +31,7 @@ function hitMeter({ usage }) {
     ["ram", "TIER_RAM"],
     ["nvme", "TIER_NVME"],
     ["peers", "TIER_REMOTE"],
+    ["store", "store"],
   ];
   return meter(
     percent(usage.hits / usage.tokens),

@@ -70,6 +70,8 @@ function objectStoreSummary(store) {
     `${bytes(store.usedBytes)} of ${bytes(store.budgetBytes)}`,
     `${bytes(store.readBytes)} loaded`,
     `${bytes(store.uploadedBytes)} uploaded`,
+    store.queuedBlocks > 0 && `${plural(store.queuedBlocks, "block")} queued`,
+    store.skippedBlocks > 0 && `${plural(store.skippedBlocks, "block")} skipped`,
     store.badPacks > 0 && plural(store.badPacks, "bad pack"),
   ];
   return el("p", el("strong", "Object store "), muted(facts.filter(Boolean).join(" · ")));

@@ -32,6 +32,7 @@ const CHARTS = [
       ["RAM", "ram", hitRate("ram")],
       ["NVMe", "nvme", hitRate("nvme")],
       ["Peers", "peers", hitRate("peers")],
+      ["Store", "store", hitRate("store")],
     ],
   },
   {
@@ -134,11 +135,16 @@ function nodeTable(nodes) {
     .filter(([tier]) => nodes.some((node) => tierOf(node, tier)))
     .map(([tier, title]) => [title, (node) => (tierOf(node, tier) ? usageMeter(tierOf(node, tier), tier) : NONE)]);
   const ifResponding = (cell) => (node) => (cluster.isResponding(node) ? cell(node) : NONE);
+  const pooledBytes = (node, field) => sum(node.tiers, (usage) => Number(usage.pool?.[field] ?? 0));
+  const poolColumns = Object.entries({ spilledBytes: "Spilled to peers", receivedBytes: "Received from peers" })
+    .filter(([field]) => nodes.some((node) => pooledBytes(node, field) > 0))
+    .map(([field, title]) => [title, ifResponding((node) => bytes(pooledBytes(node, field))), "number"]);
 
   return table(nodes, [
     ["Node", (node) => [link("nodes", { node: node.name }, node.name), " ", muted(role(node))]],
     ["State", (node) => badge(...cluster.nodeState(node))],
     ...tierColumns,
+    ...poolColumns,
     ["Hit rate", ifResponding((node) => percent(hitRate("hits")(recentDeltas(node.node)))), "number"],
     ["Engines", ifResponding((node) => count(node.traffic.attachments)), "number"],
   ]);

@@ -1,0 +1,256 @@
+package objectstore
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/objectstore/bucket"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// This file decides when blocks are uploaded, and which failures are retried. Each tenant has its own queue
+// in the tiers and its own goroutine, so it waits for others only where they share bandwidth (upload.go).
+
+const (
+	// takeBlocks is the size of a batch. A tenant's reused blocks wait for at most one batch of its others.
+	takeBlocks = 1 << 12
+
+	// maxRetryBlocks limits a tenant's retries, along with one batch.
+	maxRetryBlocks = 1 << 15
+
+	// maxStrikes is how often a pack may fail for a reason of its own before it waits for its next use.
+	maxStrikes = 6
+
+	// A retry waits for one poll interval, which further failures double this many times.
+	maxRetryDoublings = 3
+)
+
+// uploadLoop runs each tenant's uploads once per poll interval, which lets growing chains fill their packs,
+// and earlier if the blocks might be evicted by then.
+func (s *Store) uploadLoop(ctx context.Context) {
+	h := s.node.Hierarchy
+	isLoading := func(d tier.DiskStatus) bool { return d.State == tier.Loading }
+	for !s.isUsable() || slices.ContainsFunc(h.Disks(), isLoading) {
+		if !sleep(ctx, min(joinPollInterval, s.cfg.PollInterval)) {
+			return
+		}
+	}
+
+	// A full store has probably evicted the blocks that it lacks. They would only displace better ones.
+	if s.usedBytes.Load() < s.cfg.BudgetBytes/4*3 && s.index.len() < s.cfg.MaxPacks/4*3 {
+		h.QueueAllUploads()
+	}
+
+	var workers sync.WaitGroup
+	defer workers.Wait()
+	signals := map[string]chan struct{}{}
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-h.UploadsDue():
+		case <-time.After(s.cfg.PollInterval):
+		}
+
+		for _, tenant := range h.UploadBacklog().Tenants {
+			if signals[tenant] == nil {
+				signal := make(chan struct{}, 1)
+				signals[tenant] = signal
+				workers.Go(func() { s.tenantLoop(ctx, tenant, signal) })
+			}
+		}
+		for _, signal := range signals {
+			select {
+			case signal <- struct{}{}:
+			default:
+			}
+		}
+	}
+}
+
+// isUsable reports whether the latest poll has succeeded.
+func (s *Store) isUsable() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.listed && s.pollErr == nil
+}
+
+// tenantLoop works off a tenant's backlog at each signal. It alternates between retries and new blocks, so
+// that neither can hold up the other.
+func (s *Store) tenantLoop(ctx context.Context, tenant string, signal <-chan struct{}) {
+	retries := retryList{interval: s.cfg.PollInterval}
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-signal:
+		}
+
+		for hasMore := true; hasMore && ctx.Err() == nil && s.isUsable(); {
+			again := retries.takeDue(time.Now())
+			s.uploader.takenBlocks.Add(-int64(len(again.blocks)))
+			isFailing := s.uploadBatch(ctx, tenant, again, &retries)
+
+			// During an outage, the blocks that do not fit wait in the tiers.
+			var fresh batch
+			if retries.blocks < maxRetryBlocks {
+				fresh.blocks = s.node.Hierarchy.TakeUploads(tenant, takeBlocks)
+			}
+			isFailing = s.uploadBatch(ctx, tenant, fresh, &retries) || isFailing
+
+			hasMore = len(again.blocks) > 0 || len(fresh.blocks) == takeBlocks
+			if isFailing {
+				sleep(ctx, s.cfg.PollInterval)
+			}
+		}
+	}
+}
+
+// uploadBatch uploads a batch, and adds what remains to retries. It reports whether the store seems to fail.
+func (s *Store) uploadBatch(ctx context.Context, tenant string, b batch, retries *retryList) (isFailing bool) {
+	u := &s.uploader
+	if len(b.blocks) == 0 || u.rounds.Acquire(ctx, 1) != nil {
+		return false
+	}
+	defer u.rounds.Release(1)
+	u.takenBlocks.Add(int64(len(b.blocks)))
+	defer u.takenBlocks.Add(-int64(len(b.blocks)))
+
+	set := s.withAncestors(b.blocks, s.isStored)
+	drafts, used := s.cutPacks(set, nil /* victims */)
+	if b.tries > 0 {
+		// The ancestors have had their turn. Those that the store lacks have failed too, or were evicted.
+		drafts, used = draftsWith(drafts, b.blocks), nil
+		for _, id := range b.blocks {
+			if _, isLocal := set[id]; !isLocal {
+				u.skippedBlocks.Add(1)
+			}
+		}
+	}
+	s.upload(ctx, tenant, drafts, used)
+	s.node.Hierarchy.EndUploads(b.blocks)
+	if ctx.Err() != nil {
+		return false
+	}
+
+	uploaded, before := s.uploadedBytes.Load(), retries.blocks
+	skipped, cause := retries.add(b, drafts, uploaded, time.Now())
+	u.takenBlocks.Add(int64(retries.blocks - before))
+	if u.skippedBlocks.Add(int64(skipped)); skipped > 0 && u.mayWarn() {
+		s.cfg.Logger.Warn("gave up uploading blocks to the object store until their next use",
+			"tenant", tenant, "blocks", skipped, "error", cause)
+	}
+
+	problem := retries.problem(uploaded)
+	if isNew := u.setProblem(tenant, problem); isNew {
+		s.cfg.Logger.Warn("the object store is failing", "url", s.cfg.URL, "error", problem)
+	}
+	isStored := func(d *draft) bool { return d.err == nil }
+	return problem != nil && len(drafts) > 0 && !slices.ContainsFunc(drafts, isStored)
+}
+
+// draftsWith keeps the drafts that have any of blocks.
+func draftsWith(drafts []*draft, blocks []paging.BlockID) []*draft {
+	isWanted := make(map[paging.BlockID]bool, len(blocks))
+	for _, id := range blocks {
+		isWanted[id] = true
+	}
+	return slices.DeleteFunc(drafts, func(d *draft) bool {
+		return !slices.ContainsFunc(d.blocks(), func(id paging.BlockID) bool { return isWanted[id] })
+	})
+}
+
+// batch is a list of blocks to upload, and the history of their attempts.
+type batch struct {
+	blocks  []paging.BlockID
+	tries   int
+	strikes int  // the tries that failed although the store worked
+	isBad   bool // the store has refused these blocks and taken others
+	due     time.Time
+
+	err      error // of the last try, if that may concern the whole store
+	uploaded int64 // the node's uploaded bytes after the last try
+}
+
+// retryList holds the blocks of one tenant whose upload has failed. It does no I/O.
+type retryList struct {
+	interval time.Duration
+	batches  []batch // oldest first
+	blocks   int
+}
+
+// takeDue removes and returns the oldest batch that is due. It returns an empty one if there is none.
+func (l *retryList) takeDue(now time.Time) (b batch) {
+	if i := slices.IndexFunc(l.batches, func(b batch) bool { return !b.due.After(now) }); i >= 0 {
+		b = l.batches[i]
+		l.batches = slices.Delete(l.batches, i, i+1)
+		l.blocks -= len(b.blocks)
+	}
+	return b
+}
+
+// add schedules the drafts of a batch that were not stored. uploaded counts the bytes that the node has
+// uploaded so far. It returns how many blocks it has given up instead, and one reason.
+func (l *retryList) add(from batch, drafts []*draft, uploaded int64, now time.Time) (skipped int, cause error) {
+	untried := batch{tries: max(from.tries, 1), strikes: from.strikes}
+	failed := batch{tries: from.tries + 1, strikes: from.strikes, uploaded: uploaded}
+	failed.due = now.Add(l.interval << min(from.tries, maxRetryDoublings))
+	rejected := failed
+	rejected.strikes++
+
+	// An outage may last for any time. But if later packs get through, the fault lies with those that fail.
+	// bucket.ErrObject alone is no proof, because a store may refuse every object in the same way.
+	rejected.isBad = from.isBad || (from.err != nil && uploaded > from.uploaded)
+	lastStored := -1
+	for i, d := range drafts {
+		if d.err == nil {
+			lastStored = i
+		}
+	}
+
+	wereBad := rejected.isBad
+	for i, d := range drafts {
+		to, hasRoom := &rejected, l.blocks < maxRetryBlocks/2 // so that these never hold up new blocks
+		switch {
+		case d.err == nil:
+			continue
+		case concernsOnePack(d.err):
+		case errors.Is(d.err, errUntried):
+			to, hasRoom, untried.isBad = &untried, true, wereBad
+		case errors.Is(d.err, bucket.ErrThrottled) && !wereBad:
+			to, hasRoom, failed.err = &failed, true, d.err
+		case wereBad || i < lastStored || (errors.Is(d.err, bucket.ErrObject) && lastStored >= 0):
+			rejected.isBad = true
+		default:
+			to, hasRoom, failed.err = &failed, true, d.err
+		}
+
+		if hasRoom && to.strikes < maxStrikes && !errors.Is(d.err, errTooLarge) {
+			to.blocks = append(to.blocks, d.blocks()...)
+			l.blocks += len(d.hashes)
+		} else if !errors.Is(d.err, errDuplicate) {
+			skipped, cause = skipped+len(d.hashes), d.err
+		}
+	}
+
+	for _, b := range []batch{untried, failed, rejected} {
+		if len(b.blocks) > 0 {
+			l.batches = append(l.batches, b)
+		}
+	}
+	return skipped, cause
+}
+
+// problem returns a failure that awaits its retry, and since which the node has uploaded nothing.
+func (l *retryList) problem(uploaded int64) error {
+	for _, b := range slices.Backward(l.batches) {
+		if b.err != nil && b.uploaded == uploaded {
+			return b.err
+		}
+	}
+	return nil
+}
