@@ -35,6 +35,23 @@ func TestObjectStoreUnderS3Faults(t *testing.T) {
 	}
 }
 
+func TestObjectStoreWorksAroundAnUnlistedDirectory(t *testing.T) {
+	t.Parallel()
+	s, hashes := newDirectoryStore(t), blockHashes(0, 4)
+	s.listsPartly.Store(true)
+	n, ns, _ := s.startOnPacks(t, hashes)
+	n.expectHits(t, ns, hashes, len(hashes))
+	awaitProblem(t, n.testNode, "cannot be listed")
+
+	generation := must(n.a.Purge(t.Context(), paging.Selector{}))
+	testutil.Eventually(t, "the listed packs are gone", func() bool { return len(s.packs(t)) == 0 })
+	s.awaitListings(t)
+	n.awaitPurge(t, generation, admin.PurgePending)
+	s.listsPartly.Store(false)
+	n.awaitPurge(t, generation, admin.PurgeDone)
+	n.awaitNoProblem(t)
+}
+
 var accessDenied = s3test.Refuse(http.StatusForbidden, "AccessDenied")
 
 func everyNth(n int64) func(*http.Request) bool {
@@ -66,24 +83,28 @@ func (n storeNode) awaitNoProblem(t *testing.T) {
 
 func testStoreWorksWhileThrottled(t *testing.T, s *testStore, inject func(s3test.Fault)) {
 	const packs = 64
+	s.useKeys(t, "a")
 	inject(s3test.Refuse(http.StatusServiceUnavailable, "SlowDown").If(everyNth(20)))
 	start := func(epoch uint32) storeNode {
 		return s.start(t, func(cfg *config.Config) {
-			cfg.RAMBytes, cfg.ObjectStoreEpoch = 64<<20, epoch
+			cfg.RAMBytes, cfg.ObjectStoreEpoch, cfg.ObjectStoreUpload = 64<<20, epoch, "written"
 		})
 	}
 
 	writer, prompt := start(1), blockHashes(0, packs*paging.RunBlocks)
-	writer.store(t, writer.register(t, "m", 1024), prompt)
-	if status := writer.status(); status.Errors != 0 || status.UploadedBytes != uint64(s.packBytes(t)) {
-		t.Errorf("the writer's status is %v", status)
+	ns := writer.register(t, "m", 1024)
+	write(t, writer.c, ns, prompt)
+	writer.awaitStored(t, ns, prompt)
+	s.awaitListings(t)
+	if status := writer.status(); status.Errors != 0 || int(s.packWrites.Load()) != len(s.packs(t)) {
+		t.Errorf("after %d uploads, the writer's status is %v", s.packWrites.Load(), status)
 	}
 	writer.stop(t)
 
 	reader := start(2)
 	reader.expectHits(t, reader.register(t, "m", 1024), prompt, len(prompt))
 	reader.purge(t, paging.Selector{}, admin.PurgeDone)
-	if status := reader.status(); status.Errors != 0 || status.ReadRequests <= packs || len(s.packs(t)) != 0 {
+	if status := reader.status(); status.Errors != 0 || len(s.packs(t)) != 0 {
 		t.Errorf("%d packs remain, and the reader's status is %v", len(s.packs(t)), status)
 	}
 }

@@ -145,7 +145,12 @@ func TestObjectStoreOnS3(t *testing.T) {
 
 	t.Run("NamesHarmfulSettings", func(t *testing.T) {
 		c := newS3Client(t, proxy.url)
-		must(c.CreateBucket(t.Context(), &s3.CreateBucketInput{Bucket: new("locked"), ObjectLockEnabledForBucket: new(true)}))
+		must(
+			c.CreateBucket(
+				t.Context(),
+				&s3.CreateBucketInput{Bucket: new("locked"), ObjectLockEnabledForBucket: new(true)},
+			),
+		)
 		must(c.CreateBucket(t.Context(), &s3.CreateBucketInput{Bucket: new("versioned")}))
 		must(c.PutBucketVersioning(t.Context(), &s3.PutBucketVersioningInput{
 			Bucket:                  new("versioned"),

@@ -161,6 +161,7 @@ type testStore struct {
 	isDown, readsHang, deletesHang, hangs atomic.Bool
 	isUnmounted, unmountsAtListing        atomic.Bool
 	heldBytes                             atomic.Int64 // of the packs that writesHang holds
+	listsPartly                           atomic.Bool
 	writesHang, listsOfPurgesHang         atomic.Bool
 }
 
@@ -245,7 +246,11 @@ func (s *testStore) List(ctx context.Context, dir string, f func(bucket.Object) 
 		s.listings.Add(1)
 		s.isUnmounted.CompareAndSwap(false, s.unmountsAtListing.Load())
 	}
-	return s.visible().List(ctx, dir, f)
+	err := s.visible().List(ctx, dir, f)
+	if err == nil && dir == "packs/" && s.listsPartly.Load() {
+		return bucket.ErrPartialListing
+	}
+	return err
 }
 
 func (s *testStore) OldVersions(ctx context.Context) *bucket.Concern {

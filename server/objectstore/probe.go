@@ -40,7 +40,8 @@ func Probe(ctx context.Context, b bucket.Bucket, budgetBytes int64, isEmpty bool
 				Problem: err.Error(), Fix: "remove the probe; nodes delete only under " + packsDir,
 			})
 		} else if err != nil {
-			concerns = append(concerns, bucket.Concern{Problem: err.Error(), IsFatal: true})
+			problem := strings.ReplaceAll(err.Error(), probeName(), "...")
+			concerns = append(concerns, bucket.Concern{Problem: problem, IsFatal: true})
 			break
 		}
 	}
@@ -54,10 +55,13 @@ func Probe(ctx context.Context, b bucket.Bucket, budgetBytes int64, isEmpty bool
 	return append(concerns, b.Review(ctx, needs)...)
 }
 
-// probeObject writes, lists, reads and deletes an object below parent. Its name is as long as a pack's.
+// probeName is as long as a pack's, which some file systems do not allow.
+func probeName() string { return path.Base(new(packID).name()) }
+
+// probeObject writes, lists, reads and deletes an object below parent.
 func probeObject(ctx context.Context, b bucket.Bucket, parent string, size int64) error {
 	dir := parent + probeDir + strings.ToLower(rand.Text()) + "/"
-	name, data := dir+path.Base(new(packID).name()), make([]byte, size)
+	name, data := dir+probeName(), make([]byte, size)
 	_, _ = rand.Read(data)
 
 	useCtx, cancel := context.WithTimeout(ctx, requestTimeout)

@@ -120,6 +120,7 @@ type Store struct {
 	recorded  uint64 // latest purge that the bucket records
 	erased    uint64 // latest purge whose packs are gone
 	readErr   error  // set while no pack is readable
+	listErr   error  // see listing.skipped
 
 	purgeWarning string // why the store may keep copies of the erased packs
 }
@@ -336,6 +337,7 @@ func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList
 	s.usedBytes.Store(found.bytes)
 	s.keeper.newerBytes.Store(found.newerBytes)
 
+	s.report(&s.listErr, found.skipped)
 	if !found.hasPurged {
 		s.checkOldVersions(ctx, isErasing)
 	}
@@ -344,7 +346,7 @@ func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList
 	s.listed = true
 	if found.hasPurged {
 		s.erased = 0
-	} else if uploadsAreNewer {
+	} else if uploadsAreNewer && found.skipped == nil {
 		s.erased = recorded
 	}
 	s.mu.Unlock()
@@ -387,6 +389,7 @@ type listing struct {
 	newerBytes int64           // of those in later formats
 	garbage    []bucket.Object // purged, abandoned, or beyond the limit of the index
 	bad        []bucket.Object // found unreadable by this node
+	skipped    error           // why some packs may be missing; the others stay in use, but no purge completes
 }
 
 // list makes the index equal to the bucket. It ignores objects whose names are not those of packs.
@@ -425,7 +428,9 @@ func (s *Store) list(ctx context.Context, purges paging.PurgeList) (found listin
 		}
 		return true
 	})
-	if err != nil {
+	if errors.Is(err, bucket.ErrPartialListing) {
+		found.skipped = err
+	} else if err != nil {
 		return found, err
 	}
 
@@ -466,7 +471,7 @@ func (s *Store) MayHold(selector paging.Selector) (found bool) {
 	}
 
 	s.mu.Lock()
-	found = !s.listed || s.pollErr != nil
+	found = !s.listed || s.pollErr != nil || s.listErr != nil
 	s.mu.Unlock()
 	s.index.each(func(p *pack) { found = found || p.isSelectedBy(selector) })
 	return found
@@ -504,7 +509,7 @@ func (s *Store) AddPurgeProgress(status *kvtierv1.NodePurgeStatus) {
 	defer s.mu.Unlock()
 
 	status.Warning = s.purgeWarning
-	switch err := cmp.Or(s.pollErr, s.deleteErr); {
+	switch err := cmp.Or(s.pollErr, s.listErr, s.deleteErr); {
 	case s.erased >= latest:
 	case err != nil:
 		status.Error = cmp.Or(status.GetError(), "object store: "+err.Error())
@@ -545,7 +550,7 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 	if s.listed {
 		status.Epoch = s.epoch.Load()
 	}
-	err := cmp.Or(s.pollErr, s.carrier.Problem(), s.readErr, s.deleteErr, uploadErr, s.watchdog.problem())
+	err := cmp.Or(s.pollErr, s.carrier.Problem(), s.readErr, s.listErr, s.deleteErr, uploadErr, s.watchdog.problem())
 	if err != nil {
 		status.Problem = err.Error()
 	}

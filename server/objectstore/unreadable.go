@@ -91,7 +91,8 @@ func (s *Store) deliversOtherPacks(ctx context.Context, failing *pack) bool {
 	for _, p := range s.index.sample(failing) {
 		reads.Go(func() {
 			start := byteRange{0, max(1, min(p.bytes, progressBytes))}
-			err := bucket.Retry(ctx, 0 /* timeout */, func(ctx context.Context) error { return s.tryRange(ctx, p, start) })
+			attempt := func(ctx context.Context) error { return s.tryRange(ctx, p, start) }
+			err := bucket.Retry(ctx, 0 /* timeout */, attempt)
 			if err == nil {
 				delivers.Store(true)
 				cancel()

@@ -26,7 +26,7 @@ var objectStoreSeries = []series[storeStatus]{
 		func(s *storeStatus) float64 { return float64(s.GetSkippedBlocks()) }),
 	scalar("object_store_deleted_bytes_total", "Bytes deleted from the object store.",
 		func(s *storeStatus) float64 { return float64(s.GetDeletedBytes()) }),
-	scalar("object_store_bad_packs_total", "Packs found missing, truncated or damaged.",
+	scalar("object_store_bad_packs_total", "Packs found missing, truncated, damaged or unreadable.",
 		func(s *storeStatus) float64 { return float64(s.GetBadPacks()) }),
 	scalar("object_store_errors_total", "Failed reads, polls, uploads and rounds of deletes.",
 		func(s *storeStatus) float64 { return float64(s.GetErrors()) }),

@@ -4,6 +4,7 @@ package bucket
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net/url"
@@ -12,6 +13,9 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 )
+
+// ErrPartialListing is an error of Bucket.List.
+var ErrPartialListing = errors.New("a directory cannot be listed")
 
 // Bucket holds objects. Their names are relative to the prefix, with slashes between the elements.
 //
@@ -28,7 +32,8 @@ type Bucket interface {
 	// Delete removes an object, if it exists.
 	Delete(ctx context.Context, name string) error
 	// List calls f, until that returns false, for each object below dir, which is empty or ends with a
-	// slash. That includes what interrupted calls of Put have left; see CutUploadSuffix.
+	// slash. That includes what interrupted calls of Put have left; see CutUploadSuffix. It returns
+	// ErrPartialListing if it has listed all but some unreadable subdirectories.
 	List(ctx context.Context, dir string, f func(Object) bool) error
 
 	// OldVersions returns nil only if the store is known to keep no copy of a deleted object.

@@ -28,6 +28,9 @@ const (
 	readBufferBytes = 512 << 10
 	maxPutAttempts  = 8
 
+	// maxBrokenDirs is how many directories may have I/O errors before a listing blames the file system.
+	maxBrokenDirs = 3
+
 	// abandonedAfter is how long a directory must have been empty before a listing removes it. A younger
 	// one is probably about to receive an upload.
 	abandonedAfter = time.Minute
@@ -273,6 +276,8 @@ func (d *directory) removeIfAbandoned(name string) {
 }
 
 func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) error {
+	var skipped error
+	var interruptions int
 	for pending := []string{dir}; len(pending) > 0; pending = pending[1:] {
 		var objects []Object
 		var subdirs []string
@@ -286,9 +291,15 @@ func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) e
 			}
 			return err
 		})
-		if errors.Is(err, paging.ErrNotFound) {
-			continue
-		} else if err != nil {
+		if errors.Is(err, ErrInterrupted) {
+			interruptions++
+		}
+		isIsolated := errors.Is(err, ErrObject) || (errors.Is(err, ErrInterrupted) && interruptions <= maxBrokenDirs)
+		switch {
+		case errors.Is(err, paging.ErrNotFound):
+		case isIsolated && next != dir && ctx.Err() == nil:
+			skipped = fmt.Errorf("%w: %w", ErrPartialListing, err)
+		case err != nil:
 			return err
 		}
 
@@ -299,7 +310,7 @@ func (d *directory) List(ctx context.Context, dir string, f func(Object) bool) e
 		}
 		pending = append(pending, subdirs...)
 	}
-	return nil
+	return skipped
 }
 
 // isOfFileSystem reports whether a directory is one that the file system provides.

@@ -94,3 +94,20 @@ func TestListRemovesAbandonedDirectories(t *testing.T) {
 		}
 	}
 }
+
+func TestListSkipsAnUnreadableDirectory(t *testing.T) {
+	if os.Geteuid() == 0 {
+		t.Skip("root can read any directory")
+	}
+	root := t.TempDir()
+	b := mustOpen(t, "file://"+root)
+	if err := errors.Join(b.Put(t.Context(), "a/b/c", nil), os.Mkdir(filepath.Join(root, "closed"), 0)); err != nil {
+		t.Fatal(err)
+	}
+
+	listed := 0
+	err := b.List(t.Context(), "", func(Object) bool { listed++; return true })
+	if listed != 1 || !errors.Is(err, ErrPartialListing) {
+		t.Errorf("listed %d objects: %v", listed, err)
+	}
+}

@@ -128,7 +128,10 @@ func (b *s3Bucket) reviewLifecycle(rule types.LifecycleRule, needs Needs) (conce
 
 	const maxPermanentBytes = 1 << 10
 	expires := rule.Expiration != nil && (aws.ToInt32(rule.Expiration.Days) > 0 || rule.Expiration.Date != nil)
-	covered := slices.DeleteFunc(slices.Clone(needs.Permanent), func(p string) bool { return !overlap(prefix, b.prefix+p) })
+	covered := slices.DeleteFunc(
+		slices.Clone(needs.Permanent),
+		func(p string) bool { return !overlap(prefix, b.prefix+p) },
+	)
 	if expires && len(covered) > 0 && aws.ToInt64(filter.ObjectSizeGreaterThan) < maxPermanentBytes {
 		concerns = append(concerns, Concern{
 			Problem: fmt.Sprintf("lifecycle rule %q expires %s, which must stay", id, strings.Join(covered, ", ")),

@@ -203,7 +203,8 @@ func (b *s3Bucket) Put(ctx context.Context, name string, data []byte) error {
 }
 
 func (b *s3Bucket) Delete(ctx context.Context, name string) error {
-	_, err := call(ctx, b, b.client.api.DeleteObject, &s3.DeleteObjectInput{Bucket: &b.bucket, Key: new(b.prefix + name)})
+	in := &s3.DeleteObjectInput{Bucket: &b.bucket, Key: new(b.prefix + name)}
+	_, err := call(ctx, b, b.client.api.DeleteObject, in)
 	if errors.Is(err, paging.ErrNotFound) { // some servers report it, unlike AWS
 		return nil
 	}

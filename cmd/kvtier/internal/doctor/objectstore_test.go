@@ -85,7 +85,9 @@ func TestBucketIsProbed(t *testing.T) {
 		// A probe that could not be deleted does not make the prefix look foreign.
 		if left := s.Keys(); len(left) > 0 {
 			s.Inject(nil)
-			if again := checkObjectStore(t.Context(), nil, cfg); c.text != "cannot delete" || again.Verdict != verdictOK {
+			again := checkObjectStore(t.Context(), nil, cfg)
+			if c.text != "cannot delete" ||
+				again.Verdict != verdictOK {
 				t.Errorf("%v left %q, and then got %v", got, left, again)
 			}
 		}
@@ -99,7 +101,8 @@ func TestDirectoryIsProbed(t *testing.T) {
 		t.Fatal(err)
 	}
 	got := checkObjectStore(t.Context(), nil, c)
-	if got.Verdict != verdictWarn || !strings.Contains(got.Found, ".snapshot") || !strings.Contains(got.Found, "fills up") {
+	if got.Verdict != verdictWarn || !strings.Contains(got.Found, ".snapshot") ||
+		!strings.Contains(got.Found, "fills up") {
 		t.Errorf("got %v, want a warning of the snapshots and the size", got)
 	}
 	if entries, _ := os.ReadDir(dir); len(entries) != 1 {
