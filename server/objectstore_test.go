@@ -55,6 +55,8 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"SurvivesATakeover":         testStoreSurvivesATakeover,
 	"RefusesAnImpossiblePurge":  testStoreRefusesAnImpossiblePurge,
 	"PurgeWaitsForUploads":      testStorePurgeWaitsForUploads,
+	"FollowsARecovery":          testStoreFollowsARecovery,
+	"IsNotStolenByARecovery":    testStoreIsNotStolenByARecovery,
 	"StopsAnOldWriter":          testStoreStopsAnOldWriter,
 	"YieldsToRecomputing":       testStoreYieldsToRecomputing,
 	"ReplacesADeadPeer":         testStoreReplacesADeadPeer,

@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/objectstore"
 )
 
 // RecoverOptions configures RecoverCluster.
@@ -81,11 +82,16 @@ func RecoverCluster(opts RecoverOptions) (*Recovery, error) {
 		return nil, fmt.Errorf("nothing was changed: %w", err)
 	}
 
+	result.NewCluster = uuid.NewString()
+	err = objectstore.RecordRecovery(dir.Path(datadir.StoreEpochFile), result.OldCluster, result.NewCluster)
+	if err != nil {
+		return nil, fmt.Errorf("nothing was changed: %w", err)
+	}
+
 	// Change the cluster ID before rewriting the replica. If the process crashes between the two
 	// steps, the node is only cut off from its former peers. In the opposite order, it would lead
 	// the old cluster with a forked log.
 	dir.RepairRecords(slog.New(slog.DiscardHandler))
-	result.NewCluster = uuid.NewString()
 	if err = dir.WriteCluster(result.NewCluster, nil); err == nil {
 		result.Recovery, err = directory.Recover(replicaDir, identity.Node, opts.Requester)
 	}

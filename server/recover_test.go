@@ -278,3 +278,52 @@ func TestLostReplicaDoesNotBootstrap(t *testing.T) {
 		t.Errorf("got cluster status %+v, %v; want no voters", s.Cluster, err)
 	}
 }
+
+// recoverCluster recovers a cluster from a stopped node, and returns the ID of the old one.
+func (n storeNode) recoverCluster() string {
+	return must(server.RecoverCluster(server.RecoverOptions{Dir: n.Config.Dir})).OldCluster
+}
+
+func testStoreFollowsARecovery(t *testing.T, s *testStore) {
+	n := s.start(t, func(cfg *config.Config) { cfg.Bootstrap = true })
+	sameNode := func(cfg *config.Config) { *cfg = n.Config }
+	ns := n.register(t, "m", 4096)
+	n.store(t, ns, blockHashes(0, 4))
+	n.stop(t)
+
+	// The first recovered cluster never reaches the store.
+	original := n.recoverCluster()
+	s.isDown.Store(true)
+	n = s.open(t, sameNode)
+	awaitProblem(t, n.testNode, "injected outage")
+	n.stop(t)
+	s.isDown.Store(false)
+	n.recoverCluster()
+
+	// A restart starts no further epoch.
+	for range 2 {
+		s.start(t, sameNode).stop(t)
+	}
+	n = s.start(t, sameNode)
+	joined := s.start(t, func(cfg *config.Config) { cfg.Join = n.PeerAddr() })
+	joined.store(t, joined.register(t, "m", 4096), blockHashes(10, 4))
+	joined.awaitStored(t, ns, blockHashes(0, 4))
+	if epoch := joined.status().GetEpoch(); epoch != 2 {
+		t.Errorf("epoch = %d, want 2", epoch)
+	}
+
+	putObject(t, s.raw, "epochs/3-cluster-"+original, []byte("x"))
+	awaitProblem(t, n.testNode, "set object-store-epoch to 4")
+}
+
+func testStoreIsNotStolenByARecovery(t *testing.T, s *testStore) {
+	n := s.start(t, func(cfg *config.Config) { cfg.Bootstrap = true })
+	n.stop(t)
+	putObject(t, s.raw, "epochs/2-cluster-rival", []byte("x"))
+	original := n.recoverCluster()
+
+	n = s.open(t, func(cfg *config.Config) { *cfg = n.Config })
+	awaitProblem(t, n.testNode, "set object-store-epoch to 3")
+	putObject(t, s.raw, "epochs/3-cluster-"+original, []byte("x"))
+	awaitProblem(t, n.testNode, "set object-store-epoch to 4")
+}

@@ -43,6 +43,8 @@ nodes of the old one cannot interfere, and every session moves to a new epoch. C
 never reached this node, such as later session appends, are lost. A purge is reinstated
 when a node that knows of it rejoins.
 
+When the node starts, it claims the object store's next epoch if the old cluster owns the latest.
+
 The data directory comes from --dir, KVTIER_DIR or the configuration file, as for serve.`,
 		Example: "  kvtier cluster recover --dir /var/lib/kvtier --dry-run\n  kvtier cluster recover --dir /var/lib/kvtier",
 		Args:    cli.NoArgs,

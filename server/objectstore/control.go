@@ -69,15 +69,23 @@ func readRecord(ctx context.Context, b bucket.Bucket, name string) (content []by
 // claimRecord is the content of Config.ClaimFile.
 type claimRecord struct {
 	Epoch uint32 `json:"epoch"`
+
+	// Lineage is set from a quorum recovery until the node next reads the epochs. It lists the owner's names,
+	// oldest first: there are more than two if the recovery was repeated meanwhile.
+	Lineage []string `json:"lineage,omitempty"`
 }
 
 // readClaim returns the latest epoch that this node knows its cluster to have used, or 0.
 func readClaim(file string) (uint32, error) {
-	var r claimRecord
+	r, err := readClaimRecord(file)
+	return r.Epoch, err
+}
+
+func readClaimRecord(file string) (r claimRecord, _ error) {
 	if err := atomicfile.ReadJSON(file, &r); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return 0, fmt.Errorf("%w; make sure that the right store is in place, and remove the file", err)
+		return r, fmt.Errorf("%w; make sure that the right store is in place, and remove the file", err)
 	}
-	return r.Epoch, nil
+	return r, nil
 }
 
 // Check reports whether a prefix is empty. It fails unless the prefix is empty or kvtier's, and fits the
@@ -194,6 +202,9 @@ func (s *Store) claimEpoch(ctx context.Context, owner string, claimed uint32) (u
 		err = s.index.keys().putRecord(ctx, b, markerName, []byte(marker))
 	}
 
+	if err == nil && wanted <= latest {
+		wanted, err = s.inheritedEpoch(owner, latest, owners)
+	}
 	if err == nil && wanted > latest {
 		if err = b.Put(ctx, fmt.Sprintf(epochFormat, wanted, owner), []byte(epochRecord)); err == nil {
 			latest, owners, err = latestEpoch(ctx, b)
@@ -225,7 +236,7 @@ func (s *Store) saveClaim(epoch uint32) error {
 	if s.cfg.ClaimFile == "" {
 		return nil
 	}
-	return atomicfile.WriteJSON(s.cfg.ClaimFile, claimRecord{epoch})
+	return atomicfile.WriteJSON(s.cfg.ClaimFile, claimRecord{Epoch: epoch})
 }
 
 // confirmEpoch fails if the store has gone missing since the latest poll.

@@ -203,7 +203,7 @@ func (s *Store) owner() string {
 	case s.node.Cluster == nil:
 		return "node-" + s.node.ID.String()
 	case node != nil && node.CaughtUp():
-		return "cluster-" + node.ID()
+		return clusterOwner(node.ID())
 	}
 	return ""
 }
