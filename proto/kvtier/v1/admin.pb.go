@@ -2550,6 +2550,8 @@ type NodeStatus struct {
 	NotReady string `protobuf:"bytes,30,opt,name=not_ready,json=notReady,proto3" json:"not_ready,omitempty"`
 	// Whether its drain has finished.
 	Drained bool `protobuf:"varint,31,opt,name=drained,proto3" json:"drained,omitempty"`
+	// Whether it runs with the never-vote setting.
+	NeverVotes bool `protobuf:"varint,32,opt,name=never_votes,json=neverVotes,proto3" json:"never_votes,omitempty"`
 	// One line per broken link between it and a live node, according to its recent probes.
 	BrokenLinks []string `protobuf:"bytes,19,rep,name=broken_links,json=brokenLinks,proto3" json:"broken_links,omitempty"`
 	// Why its view of the cluster may be out of date. Empty: it is current, or did not respond in time.
@@ -2726,6 +2728,13 @@ func (x *NodeStatus) GetNotReady() string {
 func (x *NodeStatus) GetDrained() bool {
 	if x != nil {
 		return x.Drained
+	}
+	return false
+}
+
+func (x *NodeStatus) GetNeverVotes() bool {
+	if x != nil {
+		return x.NeverVotes
 	}
 	return false
 }
@@ -6803,7 +6812,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\ahealthy\x18\b \x01(\bR\ahealthy\"\x12\n" +
 	"\x10ListNodesRequest\"@\n" +
 	"\x11ListNodesResponse\x12+\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\x84\x06\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xa5\x06\n" +
 	"\n" +
 	"NodeStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
@@ -6828,7 +6837,9 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05voter\x18\x11 \x01(\bR\x05voter\x12\x18\n" +
 	"\aversion\x18\x12 \x01(\tR\aversion\x12\x1b\n" +
 	"\tnot_ready\x18\x1e \x01(\tR\bnotReady\x12\x18\n" +
-	"\adrained\x18\x1f \x01(\bR\adrained\x12!\n" +
+	"\adrained\x18\x1f \x01(\bR\adrained\x12\x1f\n" +
+	"\vnever_votes\x18  \x01(\bR\n" +
+	"neverVotes\x12!\n" +
 	"\fbroken_links\x18\x13 \x03(\tR\vbrokenLinks\x12!\n" +
 	"\fstale_reason\x18\x14 \x01(\tR\vstaleReason\x12?\n" +
 	"\fobject_store\x18\x15 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\"\xef\x02\n" +

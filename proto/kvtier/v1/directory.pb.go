@@ -87,6 +87,59 @@ func (NodeState) EnumDescriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{0}
 }
 
+// StopPhase is the progress of a node's clean stop. Joining resets it.
+type StopPhase int32
+
+const (
+	// The node has not been told to stop.
+	StopPhase_STOP_PHASE_UNSPECIFIED StopPhase = 0
+	// The node waits for the leader to move its vote, and must not get one.
+	StopPhase_STOP_PHASE_REQUESTED StopPhase = 1
+	// The leader no longer relies on the node, which may have exited.
+	StopPhase_STOP_PHASE_RELEASED StopPhase = 2
+)
+
+// Enum value maps for StopPhase.
+var (
+	StopPhase_name = map[int32]string{
+		0: "STOP_PHASE_UNSPECIFIED",
+		1: "STOP_PHASE_REQUESTED",
+		2: "STOP_PHASE_RELEASED",
+	}
+	StopPhase_value = map[string]int32{
+		"STOP_PHASE_UNSPECIFIED": 0,
+		"STOP_PHASE_REQUESTED":   1,
+		"STOP_PHASE_RELEASED":    2,
+	}
+)
+
+func (x StopPhase) Enum() *StopPhase {
+	p := new(StopPhase)
+	*p = x
+	return p
+}
+
+func (x StopPhase) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StopPhase) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvtier_v1_directory_proto_enumTypes[1].Descriptor()
+}
+
+func (StopPhase) Type() protoreflect.EnumType {
+	return &file_kvtier_v1_directory_proto_enumTypes[1]
+}
+
+func (x StopPhase) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StopPhase.Descriptor instead.
+func (StopPhase) EnumDescriptor() ([]byte, []int) {
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{1}
+}
+
 // SessionState is a session's migration state.
 type SessionState int32
 
@@ -128,11 +181,11 @@ func (x SessionState) String() string {
 }
 
 func (SessionState) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[1].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[2].Descriptor()
 }
 
 func (SessionState) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[1]
+	return &file_kvtier_v1_directory_proto_enumTypes[2]
 }
 
 func (x SessionState) Number() protoreflect.EnumNumber {
@@ -141,7 +194,7 @@ func (x SessionState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SessionState.Descriptor instead.
 func (SessionState) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{1}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{2}
 }
 
 // Cordon records whether an operator has taken a node out of service.
@@ -181,11 +234,11 @@ func (x Cordon) String() string {
 }
 
 func (Cordon) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[2].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[3].Descriptor()
 }
 
 func (Cordon) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[2]
+	return &file_kvtier_v1_directory_proto_enumTypes[3]
 }
 
 func (x Cordon) Number() protoreflect.EnumNumber {
@@ -194,7 +247,7 @@ func (x Cordon) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Cordon.Descriptor instead.
 func (Cordon) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{2}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{3}
 }
 
 // PlanKind is the purpose of a plan.
@@ -234,11 +287,11 @@ func (x PlanKind) String() string {
 }
 
 func (PlanKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[3].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[4].Descriptor()
 }
 
 func (PlanKind) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[3]
+	return &file_kvtier_v1_directory_proto_enumTypes[4]
 }
 
 func (x PlanKind) Number() protoreflect.EnumNumber {
@@ -247,7 +300,7 @@ func (x PlanKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use PlanKind.Descriptor instead.
 func (PlanKind) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{3}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{4}
 }
 
 // PlanState is the state of a plan.
@@ -299,11 +352,11 @@ func (x PlanState) String() string {
 }
 
 func (PlanState) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[4].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[5].Descriptor()
 }
 
 func (PlanState) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[4]
+	return &file_kvtier_v1_directory_proto_enumTypes[5]
 }
 
 func (x PlanState) Number() protoreflect.EnumNumber {
@@ -312,7 +365,7 @@ func (x PlanState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use PlanState.Descriptor instead.
 func (PlanState) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{4}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{5}
 }
 
 // StepKind is what a step does.
@@ -356,11 +409,11 @@ func (x StepKind) String() string {
 }
 
 func (StepKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[5].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[6].Descriptor()
 }
 
 func (StepKind) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[5]
+	return &file_kvtier_v1_directory_proto_enumTypes[6]
 }
 
 func (x StepKind) Number() protoreflect.EnumNumber {
@@ -369,7 +422,7 @@ func (x StepKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StepKind.Descriptor instead.
 func (StepKind) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{5}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{6}
 }
 
 // StepState is the state of a step.
@@ -421,11 +474,11 @@ func (x StepState) String() string {
 }
 
 func (StepState) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[6].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[7].Descriptor()
 }
 
 func (StepState) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[6]
+	return &file_kvtier_v1_directory_proto_enumTypes[7]
 }
 
 func (x StepState) Number() protoreflect.EnumNumber {
@@ -434,7 +487,7 @@ func (x StepState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StepState.Descriptor instead.
 func (StepState) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{6}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{7}
 }
 
 // DirectoryResult is what a command did.
@@ -502,11 +555,11 @@ func (x DirectoryResult) String() string {
 }
 
 func (DirectoryResult) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[7].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[8].Descriptor()
 }
 
 func (DirectoryResult) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[7]
+	return &file_kvtier_v1_directory_proto_enumTypes[8]
 }
 
 func (x DirectoryResult) Number() protoreflect.EnumNumber {
@@ -515,7 +568,7 @@ func (x DirectoryResult) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DirectoryResult.Descriptor instead.
 func (DirectoryResult) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{8}
 }
 
 // DirectoryCommand is one entry of the log.
@@ -985,7 +1038,9 @@ type JoinNode struct {
 	Capacity []*TierCapacity `protobuf:"bytes,6,rep,name=capacity,proto3" json:"capacity,omitempty"`
 	// Stopped nodes of the same name. They are marked as removed, and this node inherits their drain
 	// state.
-	Predecessors  []*Predecessor `protobuf:"bytes,7,rep,name=predecessors,proto3" json:"predecessors,omitempty"`
+	Predecessors []*Predecessor `protobuf:"bytes,7,rep,name=predecessors,proto3" json:"predecessors,omitempty"`
+	// The node must not be made a Raft voter.
+	NeverVotes    bool `protobuf:"varint,8,opt,name=never_votes,json=neverVotes,proto3" json:"never_votes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1067,6 +1122,13 @@ func (x *JoinNode) GetPredecessors() []*Predecessor {
 		return x.Predecessors
 	}
 	return nil
+}
+
+func (x *JoinNode) GetNeverVotes() bool {
+	if x != nil {
+		return x.NeverVotes
+	}
+	return false
 }
 
 // Predecessor is a node that another replaces.
@@ -1187,7 +1249,9 @@ type SetNodeState struct {
 	// The command applies only while the node is in this incarnation.
 	Incarnation uint64 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// New state.
-	State         NodeState `protobuf:"varint,3,opt,name=state,proto3,enum=kvtier.v1.NodeState" json:"state,omitempty"`
+	State NodeState `protobuf:"varint,3,opt,name=state,proto3,enum=kvtier.v1.NodeState" json:"state,omitempty"`
+	// If set, the node advances to this phase, and state is ignored.
+	StopPhase     StopPhase `protobuf:"varint,4,opt,name=stop_phase,json=stopPhase,proto3,enum=kvtier.v1.StopPhase" json:"stop_phase,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1241,6 +1305,13 @@ func (x *SetNodeState) GetState() NodeState {
 		return x.State
 	}
 	return NodeState_NODE_STATE_UNSPECIFIED
+}
+
+func (x *SetNodeState) GetStopPhase() StopPhase {
+	if x != nil {
+		return x.StopPhase
+	}
+	return StopPhase_STOP_PHASE_UNSPECIFIED
 }
 
 // RemoveNode deletes the record of a node that has no claims left. With a requester, it marks a node
@@ -4320,7 +4391,9 @@ type NodeRecord struct {
 	// The node has been removed permanently.
 	Removed bool `protobuf:"varint,8,opt,name=removed,proto3" json:"removed,omitempty"`
 	// Id of the node that replaced it, 16 bytes. Empty: none.
-	Successor     []byte `protobuf:"bytes,9,opt,name=successor,proto3" json:"successor,omitempty"`
+	Successor []byte `protobuf:"bytes,9,opt,name=successor,proto3" json:"successor,omitempty"`
+	// Progress of its clean stop.
+	StopPhase     StopPhase `protobuf:"varint,10,opt,name=stop_phase,json=stopPhase,proto3,enum=kvtier.v1.StopPhase" json:"stop_phase,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4416,6 +4489,13 @@ func (x *NodeRecord) GetSuccessor() []byte {
 		return x.Successor
 	}
 	return nil
+}
+
+func (x *NodeRecord) GetStopPhase() StopPhase {
+	if x != nil {
+		return x.StopPhase
+	}
+	return StopPhase_STOP_PHASE_UNSPECIFIED
 }
 
 // NamespaceRecord is a namespace in a snapshot.
@@ -4889,7 +4969,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x10purge_namespaces\x18\x1e \x01(\v2\x1a.kvtier.v1.PurgeNamespacesH\x00R\x0fpurgeNamespacesB\t\n" +
 	"\acommand\"\x1e\n" +
 	"\x04Tick\x12\x16\n" +
-	"\x06digest\x18\x01 \x01(\bR\x06digest\"\x89\x02\n" +
+	"\x06digest\x18\x01 \x01(\bR\x06digest\"\xaa\x02\n" +
 	"\bJoinNode\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x12\n" +
@@ -4898,17 +4978,21 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\vrpc_address\x18\x05 \x01(\tR\n" +
 	"rpcAddress\x123\n" +
 	"\bcapacity\x18\x06 \x03(\v2\x17.kvtier.v1.TierCapacityR\bcapacity\x12:\n" +
-	"\fpredecessors\x18\a \x03(\v2\x16.kvtier.v1.PredecessorR\fpredecessors\"C\n" +
+	"\fpredecessors\x18\a \x03(\v2\x16.kvtier.v1.PredecessorR\fpredecessors\x12\x1f\n" +
+	"\vnever_votes\x18\b \x01(\bR\n" +
+	"neverVotes\"C\n" +
 	"\vPredecessor\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\"I\n" +
 	"\fTierCapacity\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"p\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xa5\x01\n" +
 	"\fSetNodeState\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12*\n" +
-	"\x05state\x18\x03 \x01(\x0e2\x14.kvtier.v1.NodeStateR\x05state\"`\n" +
+	"\x05state\x18\x03 \x01(\x0e2\x14.kvtier.v1.NodeStateR\x05state\x123\n" +
+	"\n" +
+	"stop_phase\x18\x04 \x01(\x0e2\x14.kvtier.v1.StopPhaseR\tstopPhase\"`\n" +
 	"\n" +
 	"RemoveNode\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x1c\n" +
@@ -5140,7 +5224,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"max_claims\x18\x06 \x01(\x03R\tmaxClaims\x12!\n" +
 	"\fclosed_epoch\x18\a \x01(\x04R\vclosedEpoch\x12.\n" +
 	"\x06purges\x18\n" +
-	" \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\"\xb2\x02\n" +
+	" \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\"\xe7\x02\n" +
 	"\n" +
 	"NodeRecord\x12+\n" +
 	"\x06joined\x18\x01 \x01(\v2\x13.kvtier.v1.JoinNodeR\x06joined\x12*\n" +
@@ -5151,7 +5235,10 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06number\x18\x06 \x01(\rR\x06number\x12)\n" +
 	"\x06cordon\x18\a \x01(\x0e2\x11.kvtier.v1.CordonR\x06cordon\x12\x18\n" +
 	"\aremoved\x18\b \x01(\bR\aremoved\x12\x1c\n" +
-	"\tsuccessor\x18\t \x01(\fR\tsuccessor\"m\n" +
+	"\tsuccessor\x18\t \x01(\fR\tsuccessor\x123\n" +
+	"\n" +
+	"stop_phase\x18\n" +
+	" \x01(\x0e2\x14.kvtier.v1.StopPhaseR\tstopPhase\"m\n" +
 	"\x0fNamespaceRecord\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\"\n" +
 	"\rsince_unix_ms\x18\x02 \x01(\x03R\vsinceUnixMs\x12\x18\n" +
@@ -5193,7 +5280,11 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\rNODE_STATE_UP\x10\x01\x12\x13\n" +
 	"\x0fNODE_STATE_DOWN\x10\x02\x12\x17\n" +
 	"\x13NODE_STATE_DRAINING\x10\x03\x12\x13\n" +
-	"\x0fNODE_STATE_LEFT\x10\x04*~\n" +
+	"\x0fNODE_STATE_LEFT\x10\x04*Z\n" +
+	"\tStopPhase\x12\x1a\n" +
+	"\x16STOP_PHASE_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14STOP_PHASE_REQUESTED\x10\x01\x12\x17\n" +
+	"\x13STOP_PHASE_RELEASED\x10\x02*~\n" +
 	"\fSessionState\x12\x1d\n" +
 	"\x19SESSION_STATE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14SESSION_STATE_ACTIVE\x10\x01\x12\x1b\n" +
@@ -5250,143 +5341,146 @@ func file_kvtier_v1_directory_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_directory_proto_rawDescData
 }
 
-var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
+var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
 var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_kvtier_v1_directory_proto_goTypes = []any{
 	(NodeState)(0),            // 0: kvtier.v1.NodeState
-	(SessionState)(0),         // 1: kvtier.v1.SessionState
-	(Cordon)(0),               // 2: kvtier.v1.Cordon
-	(PlanKind)(0),             // 3: kvtier.v1.PlanKind
-	(PlanState)(0),            // 4: kvtier.v1.PlanState
-	(StepKind)(0),             // 5: kvtier.v1.StepKind
-	(StepState)(0),            // 6: kvtier.v1.StepState
-	(DirectoryResult)(0),      // 7: kvtier.v1.DirectoryResult
-	(*DirectoryCommand)(nil),  // 8: kvtier.v1.DirectoryCommand
-	(*Tick)(nil),              // 9: kvtier.v1.Tick
-	(*JoinNode)(nil),          // 10: kvtier.v1.JoinNode
-	(*Predecessor)(nil),       // 11: kvtier.v1.Predecessor
-	(*TierCapacity)(nil),      // 12: kvtier.v1.TierCapacity
-	(*SetNodeState)(nil),      // 13: kvtier.v1.SetNodeState
-	(*RemoveNode)(nil),        // 14: kvtier.v1.RemoveNode
-	(*PutNamespace)(nil),      // 15: kvtier.v1.PutNamespace
-	(*RemoveNamespace)(nil),   // 16: kvtier.v1.RemoveNamespace
-	(*ClaimBatch)(nil),        // 17: kvtier.v1.ClaimBatch
-	(*ClaimRepair)(nil),       // 18: kvtier.v1.ClaimRepair
-	(*DropClaims)(nil),        // 19: kvtier.v1.DropClaims
-	(*SessionCommand)(nil),    // 20: kvtier.v1.SessionCommand
-	(*MirrorSession)(nil),     // 21: kvtier.v1.MirrorSession
-	(*OpenSession)(nil),       // 22: kvtier.v1.OpenSession
-	(*SessionChain)(nil),      // 23: kvtier.v1.SessionChain
-	(*AppendSession)(nil),     // 24: kvtier.v1.AppendSession
-	(*CloseSession)(nil),      // 25: kvtier.v1.CloseSession
-	(*RetainSession)(nil),     // 26: kvtier.v1.RetainSession
-	(*PrepareMigration)(nil),  // 27: kvtier.v1.PrepareMigration
-	(*FreezeMigration)(nil),   // 28: kvtier.v1.FreezeMigration
-	(*CommitMigration)(nil),   // 29: kvtier.v1.CommitMigration
-	(*AbortMigration)(nil),    // 30: kvtier.v1.AbortMigration
-	(*TakeOver)(nil),          // 31: kvtier.v1.TakeOver
-	(*ExpireSessions)(nil),    // 32: kvtier.v1.ExpireSessions
-	(*SessionRecord)(nil),     // 33: kvtier.v1.SessionRecord
-	(*PlanOptions)(nil),       // 34: kvtier.v1.PlanOptions
-	(*PlanStep)(nil),          // 35: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),        // 36: kvtier.v1.PlanRecord
-	(*StartPlan)(nil),         // 37: kvtier.v1.StartPlan
-	(*UpdatePlanSteps)(nil),   // 38: kvtier.v1.UpdatePlanSteps
-	(*StepResult)(nil),        // 39: kvtier.v1.StepResult
-	(*StartPlanRound)(nil),    // 40: kvtier.v1.StartPlanRound
-	(*SetPlanState)(nil),      // 41: kvtier.v1.SetPlanState
-	(*SetPlanOptions)(nil),    // 42: kvtier.v1.SetPlanOptions
-	(*UndrainNode)(nil),       // 43: kvtier.v1.UndrainNode
-	(*AppendAudit)(nil),       // 44: kvtier.v1.AppendAudit
-	(*AuditRecord)(nil),       // 45: kvtier.v1.AuditRecord
-	(*AuditRecords)(nil),      // 46: kvtier.v1.AuditRecords
-	(*DirectoryRecord)(nil),   // 47: kvtier.v1.DirectoryRecord
-	(*SnapshotHeader)(nil),    // 48: kvtier.v1.SnapshotHeader
-	(*NodeRecord)(nil),        // 49: kvtier.v1.NodeRecord
-	(*NamespaceRecord)(nil),   // 50: kvtier.v1.NamespaceRecord
-	(*ClaimsRecord)(nil),      // 51: kvtier.v1.ClaimsRecord
-	(*RequestsRecord)(nil),    // 52: kvtier.v1.RequestsRecord
-	(*SnapshotEnd)(nil),       // 53: kvtier.v1.SnapshotEnd
-	(*NamespaceSelector)(nil), // 54: kvtier.v1.NamespaceSelector
-	(*PurgeNamespaces)(nil),   // 55: kvtier.v1.PurgeNamespaces
-	(*PurgeRecord)(nil),       // 56: kvtier.v1.PurgeRecord
-	(Tier)(0),                 // 57: kvtier.v1.Tier
+	(StopPhase)(0),            // 1: kvtier.v1.StopPhase
+	(SessionState)(0),         // 2: kvtier.v1.SessionState
+	(Cordon)(0),               // 3: kvtier.v1.Cordon
+	(PlanKind)(0),             // 4: kvtier.v1.PlanKind
+	(PlanState)(0),            // 5: kvtier.v1.PlanState
+	(StepKind)(0),             // 6: kvtier.v1.StepKind
+	(StepState)(0),            // 7: kvtier.v1.StepState
+	(DirectoryResult)(0),      // 8: kvtier.v1.DirectoryResult
+	(*DirectoryCommand)(nil),  // 9: kvtier.v1.DirectoryCommand
+	(*Tick)(nil),              // 10: kvtier.v1.Tick
+	(*JoinNode)(nil),          // 11: kvtier.v1.JoinNode
+	(*Predecessor)(nil),       // 12: kvtier.v1.Predecessor
+	(*TierCapacity)(nil),      // 13: kvtier.v1.TierCapacity
+	(*SetNodeState)(nil),      // 14: kvtier.v1.SetNodeState
+	(*RemoveNode)(nil),        // 15: kvtier.v1.RemoveNode
+	(*PutNamespace)(nil),      // 16: kvtier.v1.PutNamespace
+	(*RemoveNamespace)(nil),   // 17: kvtier.v1.RemoveNamespace
+	(*ClaimBatch)(nil),        // 18: kvtier.v1.ClaimBatch
+	(*ClaimRepair)(nil),       // 19: kvtier.v1.ClaimRepair
+	(*DropClaims)(nil),        // 20: kvtier.v1.DropClaims
+	(*SessionCommand)(nil),    // 21: kvtier.v1.SessionCommand
+	(*MirrorSession)(nil),     // 22: kvtier.v1.MirrorSession
+	(*OpenSession)(nil),       // 23: kvtier.v1.OpenSession
+	(*SessionChain)(nil),      // 24: kvtier.v1.SessionChain
+	(*AppendSession)(nil),     // 25: kvtier.v1.AppendSession
+	(*CloseSession)(nil),      // 26: kvtier.v1.CloseSession
+	(*RetainSession)(nil),     // 27: kvtier.v1.RetainSession
+	(*PrepareMigration)(nil),  // 28: kvtier.v1.PrepareMigration
+	(*FreezeMigration)(nil),   // 29: kvtier.v1.FreezeMigration
+	(*CommitMigration)(nil),   // 30: kvtier.v1.CommitMigration
+	(*AbortMigration)(nil),    // 31: kvtier.v1.AbortMigration
+	(*TakeOver)(nil),          // 32: kvtier.v1.TakeOver
+	(*ExpireSessions)(nil),    // 33: kvtier.v1.ExpireSessions
+	(*SessionRecord)(nil),     // 34: kvtier.v1.SessionRecord
+	(*PlanOptions)(nil),       // 35: kvtier.v1.PlanOptions
+	(*PlanStep)(nil),          // 36: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),        // 37: kvtier.v1.PlanRecord
+	(*StartPlan)(nil),         // 38: kvtier.v1.StartPlan
+	(*UpdatePlanSteps)(nil),   // 39: kvtier.v1.UpdatePlanSteps
+	(*StepResult)(nil),        // 40: kvtier.v1.StepResult
+	(*StartPlanRound)(nil),    // 41: kvtier.v1.StartPlanRound
+	(*SetPlanState)(nil),      // 42: kvtier.v1.SetPlanState
+	(*SetPlanOptions)(nil),    // 43: kvtier.v1.SetPlanOptions
+	(*UndrainNode)(nil),       // 44: kvtier.v1.UndrainNode
+	(*AppendAudit)(nil),       // 45: kvtier.v1.AppendAudit
+	(*AuditRecord)(nil),       // 46: kvtier.v1.AuditRecord
+	(*AuditRecords)(nil),      // 47: kvtier.v1.AuditRecords
+	(*DirectoryRecord)(nil),   // 48: kvtier.v1.DirectoryRecord
+	(*SnapshotHeader)(nil),    // 49: kvtier.v1.SnapshotHeader
+	(*NodeRecord)(nil),        // 50: kvtier.v1.NodeRecord
+	(*NamespaceRecord)(nil),   // 51: kvtier.v1.NamespaceRecord
+	(*ClaimsRecord)(nil),      // 52: kvtier.v1.ClaimsRecord
+	(*RequestsRecord)(nil),    // 53: kvtier.v1.RequestsRecord
+	(*SnapshotEnd)(nil),       // 54: kvtier.v1.SnapshotEnd
+	(*NamespaceSelector)(nil), // 55: kvtier.v1.NamespaceSelector
+	(*PurgeNamespaces)(nil),   // 56: kvtier.v1.PurgeNamespaces
+	(*PurgeRecord)(nil),       // 57: kvtier.v1.PurgeRecord
+	(Tier)(0),                 // 58: kvtier.v1.Tier
 }
 var file_kvtier_v1_directory_proto_depIdxs = []int32{
-	10, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
-	13, // 1: kvtier.v1.DirectoryCommand.set_node_state:type_name -> kvtier.v1.SetNodeState
-	14, // 2: kvtier.v1.DirectoryCommand.remove_node:type_name -> kvtier.v1.RemoveNode
-	15, // 3: kvtier.v1.DirectoryCommand.put_namespace:type_name -> kvtier.v1.PutNamespace
-	16, // 4: kvtier.v1.DirectoryCommand.remove_namespace:type_name -> kvtier.v1.RemoveNamespace
-	17, // 5: kvtier.v1.DirectoryCommand.claim_batch:type_name -> kvtier.v1.ClaimBatch
-	18, // 6: kvtier.v1.DirectoryCommand.claim_repair:type_name -> kvtier.v1.ClaimRepair
-	19, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
-	9,  // 8: kvtier.v1.DirectoryCommand.tick:type_name -> kvtier.v1.Tick
-	20, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
-	32, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
-	37, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
-	38, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
-	40, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
-	41, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
-	43, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
-	44, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
-	42, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
-	55, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
-	12, // 19: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
-	11, // 20: kvtier.v1.JoinNode.predecessors:type_name -> kvtier.v1.Predecessor
-	57, // 21: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
+	11, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
+	14, // 1: kvtier.v1.DirectoryCommand.set_node_state:type_name -> kvtier.v1.SetNodeState
+	15, // 2: kvtier.v1.DirectoryCommand.remove_node:type_name -> kvtier.v1.RemoveNode
+	16, // 3: kvtier.v1.DirectoryCommand.put_namespace:type_name -> kvtier.v1.PutNamespace
+	17, // 4: kvtier.v1.DirectoryCommand.remove_namespace:type_name -> kvtier.v1.RemoveNamespace
+	18, // 5: kvtier.v1.DirectoryCommand.claim_batch:type_name -> kvtier.v1.ClaimBatch
+	19, // 6: kvtier.v1.DirectoryCommand.claim_repair:type_name -> kvtier.v1.ClaimRepair
+	20, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
+	10, // 8: kvtier.v1.DirectoryCommand.tick:type_name -> kvtier.v1.Tick
+	21, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
+	33, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
+	38, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
+	39, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
+	41, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
+	42, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
+	44, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
+	45, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
+	43, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
+	56, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
+	13, // 19: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
+	12, // 20: kvtier.v1.JoinNode.predecessors:type_name -> kvtier.v1.Predecessor
+	58, // 21: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
 	0,  // 22: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
-	22, // 23: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
-	24, // 24: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
-	25, // 25: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
-	26, // 26: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
-	27, // 27: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
-	28, // 28: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
-	29, // 29: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
-	30, // 30: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
-	31, // 31: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
-	21, // 32: kvtier.v1.SessionCommand.mirror:type_name -> kvtier.v1.MirrorSession
-	26, // 33: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
-	23, // 34: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
-	57, // 35: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
-	23, // 36: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
-	1,  // 37: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
-	23, // 38: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
-	26, // 39: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
-	57, // 40: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
-	5,  // 41: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
-	6,  // 42: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
-	3,  // 43: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
-	34, // 44: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
-	35, // 45: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 46: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
-	36, // 47: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
-	39, // 48: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
-	6,  // 49: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
-	35, // 50: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 51: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
-	34, // 52: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
-	45, // 53: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
-	48, // 54: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
-	49, // 55: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
-	50, // 56: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
-	51, // 57: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
-	52, // 58: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
-	53, // 59: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
-	33, // 60: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
-	36, // 61: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
-	46, // 62: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
-	56, // 63: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
-	10, // 64: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
-	0,  // 65: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
-	2,  // 66: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
-	54, // 67: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
-	54, // 68: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
-	69, // [69:69] is the sub-list for method output_type
-	69, // [69:69] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	1,  // 23: kvtier.v1.SetNodeState.stop_phase:type_name -> kvtier.v1.StopPhase
+	23, // 24: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
+	25, // 25: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
+	26, // 26: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
+	27, // 27: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
+	28, // 28: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
+	29, // 29: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
+	30, // 30: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
+	31, // 31: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
+	32, // 32: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
+	22, // 33: kvtier.v1.SessionCommand.mirror:type_name -> kvtier.v1.MirrorSession
+	27, // 34: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
+	24, // 35: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
+	58, // 36: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
+	24, // 37: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
+	2,  // 38: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
+	24, // 39: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
+	27, // 40: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
+	58, // 41: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
+	6,  // 42: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
+	7,  // 43: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
+	4,  // 44: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
+	35, // 45: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
+	36, // 46: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
+	5,  // 47: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
+	37, // 48: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
+	40, // 49: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
+	7,  // 50: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
+	36, // 51: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
+	5,  // 52: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
+	35, // 53: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
+	46, // 54: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
+	49, // 55: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
+	50, // 56: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
+	51, // 57: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
+	52, // 58: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
+	53, // 59: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
+	54, // 60: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
+	34, // 61: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
+	37, // 62: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
+	47, // 63: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
+	57, // 64: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
+	11, // 65: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
+	0,  // 66: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
+	3,  // 67: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
+	1,  // 68: kvtier.v1.NodeRecord.stop_phase:type_name -> kvtier.v1.StopPhase
+	55, // 69: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
+	55, // 70: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
+	71, // [71:71] is the sub-list for method output_type
+	71, // [71:71] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_directory_proto_init() }
@@ -5444,7 +5538,7 @@ func file_kvtier_v1_directory_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_directory_proto_rawDesc), len(file_kvtier_v1_directory_proto_rawDesc)),
-			NumEnums:      8,
+			NumEnums:      9,
 			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   0,

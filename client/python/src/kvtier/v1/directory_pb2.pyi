@@ -16,6 +16,12 @@ class NodeState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     NODE_STATE_DRAINING: _ClassVar[NodeState]
     NODE_STATE_LEFT: _ClassVar[NodeState]
 
+class StopPhase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    STOP_PHASE_UNSPECIFIED: _ClassVar[StopPhase]
+    STOP_PHASE_REQUESTED: _ClassVar[StopPhase]
+    STOP_PHASE_RELEASED: _ClassVar[StopPhase]
+
 class SessionState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     SESSION_STATE_UNSPECIFIED: _ClassVar[SessionState]
@@ -77,6 +83,9 @@ NODE_STATE_UP: NodeState
 NODE_STATE_DOWN: NodeState
 NODE_STATE_DRAINING: NodeState
 NODE_STATE_LEFT: NodeState
+STOP_PHASE_UNSPECIFIED: StopPhase
+STOP_PHASE_REQUESTED: StopPhase
+STOP_PHASE_RELEASED: StopPhase
 SESSION_STATE_UNSPECIFIED: SessionState
 SESSION_STATE_ACTIVE: SessionState
 SESSION_STATE_MIGRATING: SessionState
@@ -169,7 +178,7 @@ class Tick(_message.Message):
     def __init__(self, digest: bool = ...) -> None: ...
 
 class JoinNode(_message.Message):
-    __slots__ = ("node", "incarnation", "name", "peer_address", "rpc_address", "capacity", "predecessors")
+    __slots__ = ("node", "incarnation", "name", "peer_address", "rpc_address", "capacity", "predecessors", "never_votes")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -177,6 +186,7 @@ class JoinNode(_message.Message):
     RPC_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     CAPACITY_FIELD_NUMBER: _ClassVar[int]
     PREDECESSORS_FIELD_NUMBER: _ClassVar[int]
+    NEVER_VOTES_FIELD_NUMBER: _ClassVar[int]
     node: bytes
     incarnation: int
     name: str
@@ -184,7 +194,8 @@ class JoinNode(_message.Message):
     rpc_address: str
     capacity: _containers.RepeatedCompositeFieldContainer[TierCapacity]
     predecessors: _containers.RepeatedCompositeFieldContainer[Predecessor]
-    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., peer_address: _Optional[str] = ..., rpc_address: _Optional[str] = ..., capacity: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ..., predecessors: _Optional[_Iterable[_Union[Predecessor, _Mapping]]] = ...) -> None: ...
+    never_votes: bool
+    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., peer_address: _Optional[str] = ..., rpc_address: _Optional[str] = ..., capacity: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ..., predecessors: _Optional[_Iterable[_Union[Predecessor, _Mapping]]] = ..., never_votes: bool = ...) -> None: ...
 
 class Predecessor(_message.Message):
     __slots__ = ("node", "incarnation")
@@ -203,14 +214,16 @@ class TierCapacity(_message.Message):
     def __init__(self, tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class SetNodeState(_message.Message):
-    __slots__ = ("node", "incarnation", "state")
+    __slots__ = ("node", "incarnation", "state", "stop_phase")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
+    STOP_PHASE_FIELD_NUMBER: _ClassVar[int]
     node: bytes
     incarnation: int
     state: NodeState
-    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[NodeState, str]] = ...) -> None: ...
+    stop_phase: StopPhase
+    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[NodeState, str]] = ..., stop_phase: _Optional[_Union[StopPhase, str]] = ...) -> None: ...
 
 class RemoveNode(_message.Message):
     __slots__ = ("node", "requester", "incarnation")
@@ -700,7 +713,7 @@ class SnapshotHeader(_message.Message):
     def __init__(self, version: _Optional[int] = ..., now_unix_ms: _Optional[int] = ..., applied: _Optional[int] = ..., log_index: _Optional[int] = ..., log_term: _Optional[int] = ..., max_claims: _Optional[int] = ..., closed_epoch: _Optional[int] = ..., purges: _Optional[_Iterable[_Union[PurgeRecord, _Mapping]]] = ...) -> None: ...
 
 class NodeRecord(_message.Message):
-    __slots__ = ("joined", "state", "since_unix_ms", "sequence", "gap", "number", "cordon", "removed", "successor")
+    __slots__ = ("joined", "state", "since_unix_ms", "sequence", "gap", "number", "cordon", "removed", "successor", "stop_phase")
     JOINED_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SINCE_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
@@ -710,6 +723,7 @@ class NodeRecord(_message.Message):
     CORDON_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
     SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
+    STOP_PHASE_FIELD_NUMBER: _ClassVar[int]
     joined: JoinNode
     state: NodeState
     since_unix_ms: int
@@ -719,7 +733,8 @@ class NodeRecord(_message.Message):
     cordon: Cordon
     removed: bool
     successor: bytes
-    def __init__(self, joined: _Optional[_Union[JoinNode, _Mapping]] = ..., state: _Optional[_Union[NodeState, str]] = ..., since_unix_ms: _Optional[int] = ..., sequence: _Optional[int] = ..., gap: bool = ..., number: _Optional[int] = ..., cordon: _Optional[_Union[Cordon, str]] = ..., removed: bool = ..., successor: _Optional[bytes] = ...) -> None: ...
+    stop_phase: StopPhase
+    def __init__(self, joined: _Optional[_Union[JoinNode, _Mapping]] = ..., state: _Optional[_Union[NodeState, str]] = ..., since_unix_ms: _Optional[int] = ..., sequence: _Optional[int] = ..., gap: bool = ..., number: _Optional[int] = ..., cordon: _Optional[_Union[Cordon, str]] = ..., removed: bool = ..., successor: _Optional[bytes] = ..., stop_phase: _Optional[_Union[StopPhase, str]] = ...) -> None: ...
 
 class NamespaceRecord(_message.Message):
     __slots__ = ("namespace", "since_unix_ms", "aliases")
