@@ -63,10 +63,31 @@ func TestChartTemplates(t *testing.T) {
 		}
 	})
 
+	t.Run("the pools share no server, and only one votes", func(t *testing.T) {
+		const term = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms"
+		for affinity, terms := range map[string]int{
+			"": 1,
+			term + "[0].matchExpressions[0].key=own," + term + "[1].matchFields[0].key=own": 2,
+		} {
+			text := mustRun(t, "helm", "template", "kvtier", chart, "--show-only", "templates/daemonset.yaml",
+				"--set", "neverVoting.label=type,neverVoting.values={spot},"+affinity)
+			voting, neverVoting, _ := strings.Cut(text, "name: kvtier-never-voting")
+			for operator, pool := range map[string]string{"NotIn": voting, "In": neverVoting} {
+				isNarrowed := strings.Count(pool, `"operator":"`+operator+`","values":["spot"]`) == terms &&
+					strings.Count(pool, `"spot"`) == terms
+				keepsOwnTerms := strings.Count(pool, `"own"`) == strings.Count(affinity, "=own")
+				if !isNarrowed || !keepsOwnTerms || strings.Contains(pool, "KVTIER_NEVER_VOTE") != (operator == "In") {
+					t.Errorf("wrong DaemonSet for the servers %s spot:\n%s", operator, pool)
+				}
+			}
+		}
+	})
+
 	t.Run("bad values are refused", func(t *testing.T) {
 		for _, value := range []string{
 			"rma=1Gi", "ram=lots", "init.expect=0", "disks.paths={nvme}", "config.bootstrap=true", "gpus.hbm=2Gi",
 			"vllmExample.enabled=true,vllmExample.image=vllm", "disks.size=0", "disks.size=0Gi",
+			"neverVoting.label=type", "neverVoting.values={spot}", "config.never-vote=true",
 			"hostNetwork=true,secondaryNetworks={a}", "rdma=true,hostNetwork=true", "rdma=true,devices.rdma/hca=1",
 		} {
 			if exec.Command("helm", "template", chart, "--set", value).Run() == nil {

@@ -28,6 +28,9 @@ const (
 	joinRetryPerNode = 20 * time.Millisecond
 )
 
+var errFounderNeverVotes = fmt.Errorf("a node with never-vote cannot create a cluster, because it would be "+
+	"the first voter; create the cluster on another node: %w", paging.ErrInvalid)
+
 // formation handles cluster formation for a node that has never been in a cluster.
 //
 // The node serves its local cache in the meantime, and periodically runs a survey: it queries all
@@ -213,6 +216,10 @@ func (f *formation) initCluster(
 			return nil, err
 		}
 		return &kvtierv1.InitClusterResponse{Cluster: f.ref.Node().ID()}, nil
+	}
+
+	if f.joiner.cfg.NeverVote {
+		return nil, errFounderNeverVotes
 	}
 
 	// Choose addresses that the other waiting nodes can reach. Also check ctx: a cancelled survey

@@ -81,7 +81,7 @@ func TestNodeThatMayLackAPurgeWaitsForItsDirectory(t *testing.T) {
 		t.Run(fault, func(t *testing.T) {
 			t.Parallel()
 			voter := startNode(t, clusterConfig(t, ""))
-			node := startNode(t, clusterConfig(t, voter.PeerAddr()))
+			node := startNeverVotingNode(t, "b", voter.PeerAddr())
 			node.awaitReady(t)
 
 			if fault == "lost list" {

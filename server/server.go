@@ -39,6 +39,9 @@ const (
 	// Running calls get a quarter of the shutdown timeout. The rest is for flushing dirty pages.
 	callDrainDivisor = 4
 
+	// Handing over the Raft vote gets at most 1/handoverDivisor of the shutdown timeout.
+	handoverDivisor = 3
+
 	// diskLoadWait is how long Open waits for the disk indexes, so that a small cache is warm from the
 	// first request. Larger ones keep loading while the node serves.
 	diskLoadWait = 2 * time.Second
@@ -266,6 +269,8 @@ func (s *Server) findCluster(ctx context.Context) error {
 			return err
 		}
 		return s.rejoinCluster(ctx)
+	case s.cfg.Bootstrap && s.cfg.NeverVote:
+		return errFounderNeverVotes
 	case s.cfg.Bootstrap:
 		j.record = &datadir.ClusterRecord{Cluster: uuid.NewString()}
 		return s.startClusterMember(ctx, nil)
@@ -687,7 +692,8 @@ func (s *Server) sweep(now time.Time) {
 }
 
 // Close shuts the node down within Config.ShutdownTimeout. It notifies the engines, rejects new
-// work, lets running calls finish and flushes dirty pages, hottest first. It is idempotent.
+// work, lets running calls finish and flushes dirty pages, hottest first. Meanwhile it hands its Raft
+// vote to another node. It is idempotent.
 //
 // If a disk hangs, Close returns paging.ErrIO shortly after the timeout, and the process must exit
 // to release the remaining resources.
@@ -714,9 +720,18 @@ func (s *Server) shutdown(timeout time.Duration) error {
 	// Disk I/O cannot be interrupted, so release on a goroutine that can be abandoned.
 	released := make(chan error, 1)
 	go func() {
+		var handover sync.WaitGroup
+		if node := s.member.ref.Node(); node != nil {
+			handoverCtx, cancelHandover := context.WithTimeout(ctx, timeout/handoverDivisor)
+			defer cancelHandover()
+			handover.Go(func() { node.HandOverVote(handoverCtx) })
+		}
+		s.tiers.hier.BeginFinalFlush()
+
 		drainCtx, cancelDrain := context.WithTimeout(ctx, timeout/callDrainDivisor)
 		s.rpc.Stop(drainCtx)
 		cancelDrain()
+		handover.Wait()
 		released <- s.release(ctx)
 	}()
 

@@ -176,6 +176,15 @@ func (h *Hierarchy) Tick() {
 	}
 }
 
+// BeginFinalFlush starts to flush the dirty blocks in the order of Close, for a caller that has other work to
+// finish before Close. It does not wait, and the Hierarchy keeps serving.
+func (h *Hierarchy) BeginFinalFlush() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.flusher.sortHottestFirstLocked()
+	h.catalog.dirty.changed.notify()
+}
+
 // Close rejects new calls, ends waiting calls with ReasonStopping, and flushes dirty blocks,
 // hottest first, until ctx ends. It joins all goroutines but leaves the tiers open. It is
 // idempotent. An error reports pins or reservations that callers never released.

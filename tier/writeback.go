@@ -603,7 +603,8 @@ func (f *flusher) awaitDurableLocked(ctx context.Context, writes []durableWrite)
 	}
 }
 
-// sortHottestFirstLocked reorders each queue for a shutdown, which may run out of time.
+// sortHottestFirstLocked reorders each queue for a shutdown, which may run out of time. It also makes
+// every queued block due.
 func (f *flusher) sortHottestFirstLocked() {
 	for _, q := range f.catalog.dirty.all() {
 		var blocks []*block

@@ -662,3 +662,20 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		time.Sleep(30 * time.Second)
 	})
 }
+
+func TestFinalFlushBeginsBeforeClose(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := tiertest.NewMap(paging.TierNVMe, 64*mib)
+		cache := openCache(t, singlePartNamespace(4096), 8*mib, tier.Config{FlushDelay: time.Hour}, disk)
+		hashes := promptHashes(1, 100)
+		cache.putPrefix(hashes)
+		synctest.Wait()
+		before := cache.countOnDisk(hashes)
+
+		cache.BeginFinalFlush()
+		synctest.Wait()
+		if after := cache.countOnDisk(hashes); before != 0 || after != len(hashes) {
+			t.Errorf("%d blocks were on disk before and %d after, want 0 and %d", before, after, len(hashes))
+		}
+	})
+}

@@ -58,6 +58,7 @@ type Config struct {
 	Cluster     string // the cluster's UUID
 	Dir         string // holds the Raft log and snapshots
 	Bootstrap   bool   // create a new cluster if Dir is empty
+	NeverVotes  bool   // the node must not be made a voter; Gossip must announce the same
 
 	// OpenStores and Clock are passed on to directory.Config.
 	OpenStores func(dir string) (*directory.Stores, error)
@@ -299,6 +300,7 @@ func (n *Node) registration() *kvtierv1.JoinNode {
 	return &kvtierv1.JoinNode{
 		Node: n.cfg.ID[:], Incarnation: uint64(n.cfg.Incarnation), Name: n.cfg.Name,
 		PeerAddress: n.PeerAddress(), RpcAddress: n.cfg.RPCAddress, Capacity: n.cfg.Capacity,
+		NeverVotes: n.cfg.NeverVotes,
 	}
 }
 
@@ -332,6 +334,21 @@ func (n *Node) ClaimMetrics() directory.ClaimerMetrics { return n.claimer.Load()
 
 // Members returns the gossip layer.
 func (n *Node) Members() Members { return n.members }
+
+// HandOverVote prepares a clean stop: it waits until another node has this one's vote, no node can take it, or
+// ctx ends. The node keeps working until Close.
+func (n *Node) HandOverVote(ctx context.Context) {
+	d := n.Directory()
+	err := d.HandOverVote(ctx, n.cfg.Incarnation)
+	switch {
+	case !d.Status().Voter:
+		n.log.Info("stopping without a vote")
+	case err != nil:
+		n.log.Warn("stopping as a voter: the vote could not be handed over", "error", err)
+	default:
+		n.log.Info("stopping as a voter: no other node can take the vote")
+	}
+}
 
 // Close stops the node. To its peers this looks like a crash, so its claims survive a restart
 // within the grace period. (Claims are the directory's records of the blocks that a node stores.)

@@ -20,7 +20,6 @@ import (
 const (
 	maintenanceInterval   = time.Second
 	proposeTimeout        = 5 * time.Second
-	nodeRecordTTL         = 24 * time.Hour
 	announceInterval      = 6 * time.Hour
 	announceRetryDelay    = 10 * time.Second
 	namespaceScanInterval = time.Minute
@@ -223,7 +222,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 	timeouts := topology.NodeTimeouts{
 		DownAfter:   n.cfg.DownAfter,
 		GracePeriod: n.cfg.GracePeriod,
-		ForgetAfter: nodeRecordTTL,
+		ForgetAfter: topology.AbandonedAfter,
 	}
 
 	// If most voters cannot talk to this leader, the fault is its own, and the others stay up.

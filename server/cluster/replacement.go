@@ -177,11 +177,13 @@ func (n *Node) PendingVoterChange(voters directory.VoterHealth) (change string) 
 
 		// Count the live nodes that could be voters, which determines how many voters to expect.
 		for _, m := range n.members.View().Nodes {
-			if !m.Seen || s.NodeRemoved(m.ID) || slices.Contains(voters.Unhealthy, m.ID) {
+			rec, _ := s.Node(m.ID)
+			hasStopped := rec.StopPhase != dirstate.NotStopping && rec.Incarnation >= m.Incarnation
+			if !m.Seen || m.NeverVotes || hasStopped || rec.Removed || slices.Contains(voters.Unhealthy, m.ID) {
 				continue
 			}
 			running++
-			if _, drained := s.NodeCordoned(m.ID); !drained {
+			if !rec.Drained() {
 				undrained++
 			}
 		}

@@ -157,6 +157,14 @@ tolerations:
 priorityClassName: ""
 podAnnotations: {}
 
+# Servers that may vanish at any time, such as spot instances. A second DaemonSet runs their nodes with
+# never-vote. nodeSelector, affinity and tolerations apply to both; init.expect counts only the others.
+neverVoting:
+  # The label that marks those servers, such as karpenter.sh/capacity-type. Empty for none.
+  label: ""
+  # Its values on those servers, such as [spot].
+  values: []
+
 # An example vLLM server, in the first of engineNamespaces. It uses the node on its own machine.
 vllmExample:
   enabled: false

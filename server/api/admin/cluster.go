@@ -112,13 +112,13 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 }
 
 // addNodeHealth counts the nodes and adds a problem for each one that is not ready. It skips a
-// drained node that does not respond, because such a node is allowed to be stopped.
+// drained or never-voting node that does not respond, because such a node is allowed to be stopped.
 func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtierv1.NodeStatus) {
 	var problems []string
 	for _, n := range nodes {
 		responded := n.GetTraffic() != nil
 		switch {
-		case !responded && n.GetDrained():
+		case !responded && (n.GetDrained() || n.GetNeverVotes()):
 			continue
 		case !responded && !out.GetQuorum(): // removing a node needs a quorum, so do not advise it
 			problems = append(problems, fmt.Sprintf("node %s is not responding", n.GetName()))
@@ -140,6 +140,9 @@ func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtier
 				problems,
 				fmt.Sprintf("node %s is running, but the leader has marked it down", n.GetName()),
 			)
+		case n.GetNeverVotes() && n.GetVoter():
+			problems = append(problems, fmt.Sprintf("node %s has never-vote set, but votes until another node "+
+				"can take over; start a node without that setting", n.GetName()))
 		default:
 			out.ReadyNodes++
 		}

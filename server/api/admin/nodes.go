@@ -116,6 +116,7 @@ func (s *Service) knownNodes() map[ids.NodeID]*kvtierv1.NodeStatus {
 				RpcAddress:  node.RPCAddress,
 				Claims:      uint64(node.Claims),
 				Drained:     node.Drained(),
+				NeverVotes:  node.NeverVotes,
 			}
 		}
 	})
@@ -136,6 +137,7 @@ func (s *Service) knownNodes() map[ids.NodeID]*kvtierv1.NodeStatus {
 		if member.Seen {
 			node.PeerAddress = member.PeerAddress
 			node.RpcAddress = member.RPCAddress
+			node.NeverVotes = member.NeverVotes
 		}
 	}
 

@@ -100,7 +100,7 @@ type ConfigStatus struct {
 type ClusterSnapshot struct {
 	UnclaimedBlocks  int64 // local blocks that do not fit in the directory
 	NodesSeen        int   // live nodes, including this one
-	NodesDown        int   // in the directory and not drained, but not live
+	NodesDown        int   // in the directory and expected to run, but not live
 	FailureTolerance int   // further voters that may fail; negative once the quorum is lost
 	Conflicts        int64 // gossip address conflicts
 	GossipRefused    int64
@@ -171,13 +171,14 @@ func (m *Monitor) clusterSnapshot() *ClusterSnapshot {
 	snapshot.FailureTolerance = healthyVoters - (snapshot.Directory.Voters/2 + 1)
 
 	// Count the nodes that should be running but that gossip does not see or that are cut off from the
-	// leader. A drained node may have been stopped on purpose.
+	// leader. A drained or never-voting node may have been stopped on purpose.
 	view := clusterNode.Members().View()
 	clusterNode.Directory().Read(func(state *dirstate.State) {
 		snapshot.DirectoryClaims, snapshot.MaxClaims = state.Claims(), state.MaxClaims()
 		for _, node := range state.Nodes() {
 			info, _ := view.Find(node.ID)
-			if isDown := !info.Seen || node.State == kvtierv1.NodeState_NODE_STATE_DOWN; isDown && !node.Drained() {
+			mayBeDown := node.Drained() || (node.NeverVotes && !info.Seen)
+			if isDown := !info.Seen || node.State == kvtierv1.NodeState_NODE_STATE_DOWN; isDown && !mayBeDown {
 				snapshot.NodesDown++
 			}
 		}

@@ -120,7 +120,7 @@ var nodeSeries = []series[Snapshot]{
 var clusterSeries = []series[Snapshot]{
 	scalar(
 		"cluster_nodes_down",
-		"Nodes that gossip does not see or that are marked down, except drained and removed ones.",
+		"Nodes that gossip does not see or that are marked down, except drained, removed and absent never-voting ones.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.NodesDown) },
 	),
 	scalar("cluster_nodes_seen", "Live nodes according to gossip, including this one.",

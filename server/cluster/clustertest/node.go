@@ -43,6 +43,7 @@ type Node struct {
 
 	// State that survives a restart. Tests may replace it while the node is down.
 	Incarnation ids.Incarnation
+	NeverVotes  bool
 	Raft        *RaftStorage
 	Disk        *tiertest.Map
 	LoadFault   func(context.Context, tier.Page) error // injected into disk reads from the next start on
@@ -172,6 +173,7 @@ func (n *Node) clusterConfig() cluster.Config {
 		Name:               name,
 		Cluster:            "test",
 		Bootstrap:          n.Index == 0,
+		NeverVotes:         n.NeverVotes,
 		OpenStores:         n.Raft.Open,
 		Clock:              n.Now,
 		PeerListen:         fmt.Sprintf("10.0.0.%d:7441", n.Index+1),
@@ -183,6 +185,7 @@ func (n *Node) clusterConfig() cluster.Config {
 		SpillBandwidth:     n.env.SpillBandwidth,
 		Gossip: func(address string) (cluster.Members, error) {
 			info := topology.NodeInfo{ID: n.ID, Incarnation: n.Incarnation, Name: name, PeerAddress: address}
+			info.NeverVotes = n.NeverVotes
 			return n.env.Gossip.Join(n.Index, info), nil
 		},
 	}
@@ -213,6 +216,17 @@ func (n *Node) Crash() { n.stop(0) }
 
 // Shutdown stops the node after flushing its dirty pages.
 func (n *Node) Shutdown() { n.stop(10 * time.Second) }
+
+// Terminate is like Shutdown, but first hands over the vote, as a server with default settings does at SIGTERM.
+func (n *Node) Terminate() {
+	ctx, cancel := context.WithTimeout(context.Background(), HandoverTimeout)
+	defer cancel()
+	n.Cluster.HandOverVote(ctx)
+	n.Shutdown()
+}
+
+// HandoverTimeout is how long Terminate waits for the leader.
+const HandoverTimeout = 10 * time.Second
 
 // stop closes the node, allowing flushTimeout for flushing dirty pages.
 func (n *Node) stop(flushTimeout time.Duration) {

@@ -56,6 +56,9 @@ type Directory struct {
 	freshness   freshness
 	hadLeaderAt atomic.Pointer[time.Time] // when a leader was last known
 
+	reviewRequests chan struct{} // see requestReview
+	isStopping     atomic.Bool   // HandOverVote has been called
+
 	clock      clock
 	retiring   retiringVoters
 	feed       *SessionFeed
@@ -85,7 +88,7 @@ func Open(ctx context.Context, cfg Config) (*Directory, error) {
 	d.nodeGate = fairslots.Pool{Slots: maxTenantProposals, ContendedSlots: contendedLimitOnNode}
 	d.leaderGate = fairslots.Pool{Slots: maxTenantProposals, ContendedSlots: contendedLimitOnLeader}
 	d.checkpoints = make(chan checkpoint, 1)
-	d.retiring.wake = make(chan struct{}, 1)
+	d.reviewRequests = make(chan struct{}, 1)
 	d.retiring.nodes = map[ids.NodeID]*retirement{}
 	d.ctx, d.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	r, err := d.openWithTimeout(ctx, cfg.Bootstrap)
@@ -284,9 +287,13 @@ const RecoveryAdvice = `stop a node with an intact replica and run "kvtier clust
 
 // NodeName returns a node's display name.
 func (d *Directory) NodeName(id ids.NodeID) string {
-	var node dirstate.Node
+	return cmp.Or(d.nodeRecord(id).Name, id.Short())
+}
+
+// nodeRecord returns a node's record, or the zero value.
+func (d *Directory) nodeRecord(id ids.NodeID) (node dirstate.Node) {
 	d.Read(func(s *dirstate.State) { node, _ = s.Node(id) })
-	return cmp.Or(node.Name, id.Short())
+	return node
 }
 
 // Status describes a replica for operators.

@@ -36,7 +36,7 @@ func (d *Directory) leaderLoop() {
 		case <-d.ctx.Done():
 			return
 		case <-tick.C:
-		case <-d.retiring.wake:
+		case <-d.reviewRequests:
 			wokenEarly = true
 		}
 
@@ -45,14 +45,15 @@ func (d *Directory) leaderLoop() {
 			continue
 		}
 
-		// Only the ticker raises the log index that a follower needs to count as caught up. A
-		// wakeup from RetireVoter can come at any time, and would leave the followers no time to
+		// Within a term, only the ticker raises the log index that a follower needs to count as caught
+		// up. A requested review can come at any time, and would leave the followers no time to
 		// reach it.
 		switch {
 		case !wokenEarly:
 			leader.advance(r.raft)
 		case leader.term != r.raft.CurrentTerm():
-			continue // no follower data for this term yet
+			leader.advance(r.raft)
+			continue // no follower data for this term yet; requests are repeated
 		}
 
 		// Change the configuration only after proving that this leader can commit.
@@ -70,6 +71,14 @@ func (d *Directory) leaderLoop() {
 				break
 			}
 		}
+	}
+}
+
+// requestReview makes leaderLoop review the Raft configuration without waiting for its next tick.
+func (d *Directory) requestReview() {
+	select {
+	case d.reviewRequests <- struct{}{}:
+	default:
 	}
 }
 
@@ -204,7 +213,9 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 
 	// A node can be added only once its Raft ID is known.
 	var members []topology.Member
+	neverVotes := map[ids.NodeID]bool{}
 	for _, m := range d.cfg.Peers.Members() {
+		neverVotes[m.ID] = m.NeverVotes
 		if m.Instance = running[m.ID]; m.Instance != 0 {
 			members = append(members, m)
 		}
@@ -212,21 +223,36 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 
 	leader.caughtUpAt = caughtUpAt
 
-	// The directory's state tells which replicas belong to drained nodes, and which to nodes that
-	// it has no record of.
+	// Add what the directory's state says about each replica's node.
+	var waiting []dirstate.Node
 	d.Read(func(s *dirstate.State) {
 		for i := range replicas {
-			_, drained := s.NodeCordoned(replicas[i].ID)
-			replicas[i].Drained = replicas[i].Drained || drained
-			_, known := s.Node(replicas[i].ID)
-			replicas[i].Unknown = !known
+			follower := &replicas[i]
+			rec, known := s.Node(follower.ID)
+			stateAge := time.Duration(s.NowMillis()-rec.SinceMillis) * time.Millisecond
+			abandoned := rec.State == kvtierv1.NodeState_NODE_STATE_DOWN && stateAge >= topology.AbandonedAfter
+
+			follower.Unknown = !known || abandoned
+			follower.Drained = follower.Drained || rec.Drained()
+			follower.NeverVotes = rec.NeverVotes || neverVotes[follower.ID]
+			follower.Stopping = rec.StopPhase != dirstate.NotStopping
+			follower.Released = rec.StopPhase == dirstate.StopReleased
+			if rec.StopPhase == dirstate.StopRequested {
+				waiting = append(waiting, rec)
+			}
 		}
 	})
 
 	change, needed := topology.NextChange(replicas, members, d.cfg.ID, d.cfg.ReplaceAfter)
 
-	// The configuration is stable, so tell RetireVoter's callers which nodes are now safe to stop.
+	// A leader that has released itself may exit at any moment, and would leave a handover half done.
+	if d.nodeRecord(d.cfg.ID).StopPhase == dirstate.StopReleased && d.isStopping.Load() {
+		needed = false
+	}
+
+	// The configuration is stable, so tell the nodes that wait for it that they are safe to stop.
 	if !needed {
+		d.release(waiting, topology.CanRelease(replicas, members, d.cfg.ID, d.cfg.ReplaceAfter))
 		d.retiring.markRetired(replicas, d.cfg.ID)
 		return false
 	}
@@ -250,7 +276,7 @@ func (d *Directory) confirmFollowers(r *replica, replicas []topology.Replica, c 
 	decidedAt := time.Now()
 	unconfirmed := func(f topology.Replica) bool {
 		lastContact, _ := r.transport.lastContact(replicaID{f.ID, f.Instance}.raftID())
-		reliedOn := f.CaughtUp && (f.Voter || f.ID == c.Node)
+		reliedOn := f.CaughtUp && !f.Released && (f.Voter || f.ID == c.Node)
 		return reliedOn && !lastContact.After(decidedAt)
 	}
 
@@ -307,7 +333,6 @@ const retireTTL = 3 * leaderInterval
 
 // retiringVoters tracks, on the leader, the nodes whose drain is about to finish.
 type retiringVoters struct {
-	wake  chan struct{}
 	mu    sync.Mutex
 	nodes map[ids.NodeID]*retirement
 }
@@ -335,10 +360,7 @@ func (d *Directory) RetireVoter(id ids.NodeID) bool {
 		return true
 	}
 
-	select {
-	case retiring.wake <- struct{}{}:
-	default:
-	}
+	d.requestReview()
 	return false
 }
 

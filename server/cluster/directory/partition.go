@@ -40,7 +40,7 @@ func (d *Directory) handOverIfCutOff(r *replica, leader *leaderState) bool {
 		return false
 	}
 
-	// A successor must be caught up. A drained one would hand the leadership back.
+	// A successor must be caught up. A drained, stopping or never-voting one would hand the leadership back.
 	var voters []ids.NodeID
 	eligible := map[ids.NodeID]replicaID{}
 	servers, index := r.configuration()
@@ -50,9 +50,9 @@ func (d *Directory) handOverIfCutOff(r *replica, leader *leaderState) bool {
 		}
 		voters = append(voters, s.node)
 
-		var drained bool
-		d.Read(func(state *dirstate.State) { _, drained = state.NodeCordoned(s.node) })
-		if !drained && !d.retiring.isRetiring(s.node) && d.followerStatus(r, leader, s.replicaID).CaughtUp {
+		rec := d.nodeRecord(s.node)
+		declines := rec.Drained() || rec.NeverVotes || rec.StopPhase != dirstate.NotStopping
+		if !declines && !d.retiring.isRetiring(s.node) && d.followerStatus(r, leader, s.replicaID).CaughtUp {
 			eligible[s.node] = s.replicaID
 		}
 	}

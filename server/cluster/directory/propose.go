@@ -184,6 +184,9 @@ func (d *Directory) ProposeAsLeader(ctx context.Context, command []byte) (dirsta
 	if err != nil {
 		return dirstate.Invalid, fmt.Errorf("directory command: %w", err)
 	}
+	if c.GetSetNodeState().GetStopPhase() == dirstate.StopRequested {
+		defer d.requestReview() // the node is waiting to exit
+	}
 	return d.commit(ctx, entries)
 }
 

@@ -57,6 +57,7 @@ type Config struct {
 	Advertise   string // advertised IP and port; empty means Bind, and port 0 means Bind's port
 	PeerAddress string
 	RPCAddress  string
+	NeverVotes  bool
 	Seeds       []string // peer addresses, host:port, of nodes to join
 	// Find returns the gossip addresses of the nodes that respond at the given peer addresses. If
 	// it is nil, this node never initiates a join.
@@ -102,6 +103,7 @@ func Open(cfg Config) (*Members, error) {
 		name:        cfg.Name,
 		peer:        cfg.PeerAddress,
 		rpc:         cfg.RPCAddress,
+		neverVotes:  cfg.NeverVotes,
 	}
 
 	// Encode the metadata once to validate it, because NodeMeta cannot return an error later.
@@ -386,6 +388,7 @@ func nextView(old *topology.View, changes map[string]change, now time.Time) *top
 			node.PeerAddress = info.peer
 			node.GossipAddress = update.address
 			node.RPCAddress = info.rpc
+			node.NeverVotes = info.neverVotes
 			left = info.leaving
 		}
 

@@ -22,16 +22,23 @@ type meta struct {
 	peer        string
 	rpc         string
 	leaving     bool // memberlist's callbacks do not distinguish leaving from failing
+	neverVotes  bool
 }
 
-// flagLeaving is a bit of the flags byte.
-const flagLeaving = 1
+// The bits of the flags byte.
+const (
+	flagLeaving = 1 << iota
+	flagNeverVotes
+)
 
 // encode writes the version, flags, ID and incarnation, then three length-prefixed strings.
 func (m *meta) encode() ([]byte, error) {
 	b := []byte{metaVersion, 0}
 	if m.leaving {
-		b[1] = flagLeaving
+		b[1] |= flagLeaving
+	}
+	if m.neverVotes {
+		b[1] |= flagNeverVotes
 	}
 
 	b = append(b, m.id[:]...)
@@ -62,6 +69,7 @@ func decodeMeta(b []byte) (meta, error) {
 	}
 
 	m.leaving = b[1]&flagLeaving != 0
+	m.neverVotes = b[1]&flagNeverVotes != 0
 	copy(m.id[:], b[2:])
 	m.incarnation = ids.Incarnation(binary.LittleEndian.Uint64(b[2+len(m.id):]))
 	rest := b[headerBytes:]

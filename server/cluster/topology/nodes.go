@@ -37,7 +37,7 @@ type NodeTimeouts struct {
 	DownAfter   time.Duration // time unreachable before it is marked down
 	CutOffAfter time.Duration // the same for a live node whose link to the leader is broken; 0 means never
 	GracePeriod time.Duration // time down before its claims are dropped
-	ForgetAfter time.Duration // time down before its record is removed
+	ForgetAfter time.Duration // time down before its record counts towards maxAbsentRecords
 }
 
 // NodeActionKind is the type of a NodeAction.
@@ -87,29 +87,36 @@ func NextNodeActions(
 			out = append(out, NodeAction{kind, r})
 		}
 	}
-	out = keepCordonedRecords(out)
+	out = keepAbsentRecords(out)
 	slices.SortStableFunc(out, func(a, b NodeAction) int { return int(a.Kind) - int(b.Kind) })
 	return out
 }
 
-// maxStoppedCordoned limits the records that are kept of long-stopped cordoned nodes, which must
-// leave room in the directory for new nodes.
-const maxStoppedCordoned = 512
+// maxAbsentRecords limits the records that are kept of long-stopped nodes, which must leave room in the
+// directory for new nodes.
+const maxAbsentRecords = 512
 
-// keepCordonedRecords drops the actions that would forget a cordoned node, which would then return to
-// service when it starts. Beyond maxStoppedCordoned, those stopped longest are forgotten anyway.
-func keepCordonedRecords(actions []NodeAction) (out []NodeAction) {
-	var stopped []NodeAction
+// keepAbsentRecords drops the actions that would forget a node that nobody has removed. A purge would no
+// longer name it, and a cordoned one would return to service when it starts. Beyond maxAbsentRecords, those
+// stopped longest are forgotten anyway, the cordoned ones last.
+func keepAbsentRecords(actions []NodeAction) (out []NodeAction) {
+	var absent, cordoned []NodeAction
 	for _, action := range actions {
-		if action.Kind == Forget && action.Node.Cordoned {
-			stopped = append(stopped, action)
-		} else {
+		switch {
+		case action.Kind != Forget || action.Node.Removed:
 			out = append(out, action)
+		case action.Node.Cordoned:
+			cordoned = append(cordoned, action)
+		default:
+			absent = append(absent, action)
 		}
 	}
 
-	slices.SortStableFunc(stopped, func(a, b NodeAction) int { return cmp.Compare(b.Node.StatusAge, a.Node.StatusAge) })
-	return append(out, stopped[:max(0, len(stopped)-maxStoppedCordoned)]...)
+	oldestFirst := func(a, b NodeAction) int { return cmp.Compare(b.Node.StatusAge, a.Node.StatusAge) }
+	slices.SortStableFunc(absent, oldestFirst)
+	slices.SortStableFunc(cordoned, oldestFirst)
+	absent = append(absent, cordoned...)
+	return append(out, absent[:max(0, len(absent)-maxAbsentRecords)]...)
 }
 
 // nextNodeAction returns the action that is due for one node, or 0 if there is none. r is the

@@ -20,6 +20,7 @@ import (
 //
 //	claims N           the directory lists N blocks on the node
 //	drained            the node has been drained
+//	removed            an operator has removed the node
 //	responsive         the node responds to Raft
 //	absent DURATION    gossip has not seen the node for this long
 //	left               the node has announced its departure
@@ -60,6 +61,8 @@ func TestNodes(t *testing.T) {
 				case "drained":
 					record.Drained = true
 					record.Cordoned = true
+				case "removed":
+					record.Removed = true
 				case "responsive":
 					record.Responsive = true
 				case "claims":
@@ -99,12 +102,12 @@ func TestNodes(t *testing.T) {
 	})
 }
 
-// A drained node stays drained however long it is stopped, unless more than maxStoppedCordoned
+// A drained node stays drained however long it is stopped, unless more than maxAbsentRecords
 // such nodes are recorded. Then the one that has been stopped longest is forgotten.
 func TestStoppedDrainedNodesAreRemembered(t *testing.T) {
 	timeouts := NodeTimeouts{DownAfter: time.Second, GracePeriod: time.Minute, ForgetAfter: time.Hour}
 	var records []NodeRecord
-	for i := range maxStoppedCordoned + 1 {
+	for i := range maxAbsentRecords + 1 {
 		if actions := NextNodeActions(records, nil, ids.NodeID{}, time.Hour, timeouts); len(actions) > 0 {
 			t.Fatalf("with %d drained nodes: got %v, want no actions", i, actions)
 		}
@@ -115,7 +118,7 @@ func TestStoppedDrainedNodesAreRemembered(t *testing.T) {
 	}
 
 	actions := NextNodeActions(records, nil, ids.NodeID{}, time.Hour, timeouts)
-	if len(actions) != 1 || actions[0] != (NodeAction{Forget, records[maxStoppedCordoned]}) {
+	if len(actions) != 1 || actions[0] != (NodeAction{Forget, records[maxAbsentRecords]}) {
 		t.Errorf("got %v, want the oldest node forgotten", actions)
 	}
 }

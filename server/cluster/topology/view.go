@@ -15,6 +15,7 @@ type NodeInfo struct {
 	PeerAddress   string    // host:port of its peer port
 	GossipAddress string    // ip:port of its gossip port
 	RPCAddress    string    // host:port of its gRPC port, if any
+	NeverVotes    bool      // must not be made a voter
 	Seen          bool      // currently alive
 	Left          bool      // announced its departure
 	Since         time.Time // when Seen or Left last changed
@@ -40,7 +41,7 @@ func (v *View) Find(id ids.NodeID) (NodeInfo, bool) {
 func (v *View) Members(now time.Time) []Member {
 	out := make([]Member, len(v.Nodes))
 	for i, n := range v.Nodes {
-		out[i] = Member{ID: n.ID, Seen: n.Seen, Left: n.Left}
+		out[i] = Member{ID: n.ID, Seen: n.Seen, Left: n.Left, NeverVotes: n.NeverVotes}
 		if !n.Seen {
 			out[i].AbsentFor = max(0, now.Sub(n.Since))
 		}

@@ -19,7 +19,8 @@ type Member struct {
 	Left      bool          // announced its departure
 	Link      Link          // the local node's link to it
 
-	Instance uint64 // identifies the replica that the node runs; see Replica
+	Instance   uint64 // identifies the replica that the node runs; see Replica
+	NeverVotes bool   // known before the node has a record in the directory
 }
 
 // Replica is a member of the Raft configuration. A node that loses its Raft state returns as a new
@@ -33,8 +34,18 @@ type Replica struct {
 	CaughtUp  bool          // responsive and caught up
 	BehindFor time.Duration // time since it was last caught up, within the current term
 	Drained   bool          // about to be stopped
-	Unknown   bool          // has no node record: removed, or just joined
+	Unknown   bool          // has no node record (removed, or just joined), or has been down for AbandonedAfter
+
+	NeverVotes bool // is not eligible as a voter
+	Stopping   bool // has been told to stop, and has not restarted since
+	Released   bool // is Stopping, and may have exited; see CanRelease
 }
+
+// AbandonedAfter is the downtime after which a node is no longer expected to return.
+const AbandonedAfter = 24 * time.Hour
+
+// declinesVote reports whether r must not get a vote or the leadership, and should pass on those that it has.
+func (r Replica) declinesVote() bool { return r.NeverVotes || r.Stopping }
 
 // ChangeKind is a kind of configuration change.
 type ChangeKind uint8
@@ -69,22 +80,20 @@ func (r Replica) newChange(kind ChangeKind, reason string) Change {
 // isCurrentOn reports whether r is the replica that a node runs.
 func (r Replica) isCurrentOn(node ids.NodeID) bool { return r.ID == node && !r.Superseded }
 
-// votersFor returns the desired number of voters for n nodes. Two nodes get one voter, because two
-// voters would tolerate no failure either.
+// votersFor returns the desired number of voters for n eligible nodes. Two nodes get one voter,
+// because two voters would tolerate no failure either.
 func votersFor(n int) int {
 	switch {
 	case n >= 7:
 		return 5
 	case n >= 3:
 		return 3
-	case n >= 1:
-		return 1
 	}
-	return 0
+	return 1
 }
 
 // ExpectedVoters returns the minimum number of healthy voters that NextChange converges to, given
-// the number of running nodes and how many of them are not drained.
+// the number of running, eligible nodes and how many of them are not drained.
 func ExpectedVoters(running, undrained int) int {
 	if wantVoters := votersFor(running); undrained >= quorum(wantVoters) {
 		return wantVoters
@@ -104,13 +113,10 @@ func ExpectedVoters(running, undrained int) int {
 //   - A drained node hands over the leadership, then its vote. Without a replacement it keeps the
 //     vote, unless stopping all drained nodes would lose the quorum. Under the same condition, it
 //     is promoted if no other node can fill a vacancy.
+//   - A stopping or never-voting node is not promoted. If it votes, a successor is promoted, which
+//     makes it the surplus voter. A stopping node still counts towards the desired number of voters,
+//     so stops never shrink that number.
 func NextChange(replicas []Replica, members []Member, self ids.NodeID, replaceAfter time.Duration) (Change, bool) {
-	byID := make(map[ids.NodeID]Member, len(members))
-	clusterSize := 0
-	for _, m := range members {
-		byID[m.ID] = m
-	}
-
 	// Sort a copy, so that the choice among equal candidates does not depend on the caller's order.
 	replicas = slices.SortedFunc(slices.Values(replicas),
 		func(a, b Replica) int { return bytes.Compare(a.ID[:], b.ID[:]) })
@@ -124,10 +130,11 @@ func NextChange(replicas []Replica, members []Member, self ids.NodeID, replaceAf
 		return c, true
 	}
 
-	v := voterTally{byID: byID, self: self, replaceAfter: replaceAfter}
+	v := newVoterTally(members, self, replaceAfter)
+	clusterSize := 0
 	for _, r := range replicas {
-		// Nodes that will not come back do not count towards the cluster size.
-		if v.hasLeft(r) || ((r.Drained || r.Unknown) && v.isLost(r)) {
+		// Nodes that never vote or will not come back do not count towards the cluster size.
+		if r.NeverVotes || v.hasLeft(r) || ((r.Drained || r.Unknown) && v.isLost(r)) {
 			continue
 		}
 		clusterSize++
@@ -138,6 +145,17 @@ func NextChange(replicas []Replica, members []Member, self ids.NodeID, replaceAf
 	v.addDrainedCandidates(replicas)
 	c, ok := v.nextChange(replicas)
 	return c, ok && v.keepsQuorum(c, replicas)
+}
+
+// CanRelease reports whether the stopping voters may exit, given that NextChange has no change to make. They
+// wait while Raft and gossip disagree about an eligible node: it may be a successor that lags for a moment,
+// or a voter whose lag holds up a change.
+func CanRelease(replicas []Replica, members []Member, self ids.NodeID, replaceAfter time.Duration) bool {
+	v := newVoterTally(members, self, replaceAfter)
+	return !slices.ContainsFunc(replicas, func(r Replica) bool {
+		matters := !r.Released && (r.Voter || (!r.declinesVote() && !r.Drained))
+		return matters && !v.isLost(r) && v.isFollowing(r) != v.byID[r.ID].Seen
+	})
 }
 
 // addNewMember adds the first live member that is not a replica yet.
@@ -163,17 +181,27 @@ type voterTally struct {
 	voters          int // all voters in the configuration
 	lostVoters      int // see isLost
 	drainedVoters   int // drained voters that are not lost
+	decliningVoters int // healthy voters that are stopping or should never vote
 	followingVoters int // voters that follow the log, including the leader
 	leaderDrained   bool
+	leaderDeclines  bool
 	candidates      []Replica // non-voters eligible for promotion
+}
+
+func newVoterTally(members []Member, self ids.NodeID, replaceAfter time.Duration) *voterTally {
+	byID := make(map[ids.NodeID]Member, len(members))
+	for _, m := range members {
+		byID[m.ID] = m
+	}
+	return &voterTally{byID: byID, self: self, replaceAfter: replaceAfter}
 }
 
 // hasLeft reports whether a replica is permanently gone.
 func (v *voterTally) hasLeft(r Replica) bool { return r.Superseded || v.byID[r.ID].Left }
 
-// isFollowing reports whether a replica is currently following the log.
+// isFollowing reports whether a replica is following the log, and can be expected to continue.
 func (v *voterTally) isFollowing(r Replica) bool {
-	return r.isCurrentOn(v.self) || (r.CaughtUp && !v.hasLeft(r))
+	return r.isCurrentOn(v.self) || (r.CaughtUp && !r.Released && !v.hasLeft(r))
 }
 
 // isLost reports whether a replica has left or has been away for too long.
@@ -181,18 +209,25 @@ func (v *voterTally) isLost(r Replica) bool {
 	return !v.isFollowing(r) && (v.hasLeft(r) || r.BehindFor >= v.replaceAfter)
 }
 
+// canPromote reports whether a replica could become a voter now.
+func (v *voterTally) canPromote(r Replica) bool {
+	return !r.Voter && !r.declinesVote() && v.isFollowing(r) && v.byID[r.ID].Seen
+}
+
 // countReplicas tallies the voters and collects the candidates for promotion.
 func (v *voterTally) countReplicas(replicas []Replica) {
 	for _, r := range replicas {
 		if !r.Voter {
-			if v.isFollowing(r) && v.byID[r.ID].Seen && !r.Drained {
+			if v.canPromote(r) && !r.Drained {
 				v.candidates = append(v.candidates, r)
 			}
 			continue
 		}
 
 		v.voters++
-		v.leaderDrained = v.leaderDrained || (r.isCurrentOn(v.self) && r.Drained)
+		if r.isCurrentOn(v.self) {
+			v.leaderDrained, v.leaderDeclines = r.Drained, r.declinesVote()
+		}
 		if v.isFollowing(r) {
 			v.followingVoters++
 		}
@@ -202,6 +237,8 @@ func (v *voterTally) countReplicas(replicas []Replica) {
 			v.lostVoters++
 		case r.Drained:
 			v.drainedVoters++
+		case r.declinesVote():
+			v.decliningVoters++
 		}
 	}
 }
@@ -216,7 +253,7 @@ func (v *voterTally) addDrainedCandidates(replicas []Replica) {
 
 	for _, r := range replicas {
 		vacant := v.voters-v.lostVoters+len(v.candidates) < v.wantVoters
-		if vacant && !r.Voter && r.Drained && v.isFollowing(r) && v.byID[r.ID].Seen {
+		if vacant && r.Drained && v.canPromote(r) {
 			v.candidates = append(v.candidates, r)
 		}
 	}
@@ -251,7 +288,7 @@ func CanStopDrained(replicas []Replica, self ids.NodeID) bool {
 		}
 		if r.Voter {
 			voters++
-			if !r.Drained && (r.CaughtUp || r.isCurrentOn(self)) {
+			if !r.Drained && !r.Stopping && (r.CaughtUp || r.isCurrentOn(self)) {
 				remaining++
 			}
 		}
@@ -264,12 +301,13 @@ func CanStopDrained(replicas []Replica, self ids.NodeID) bool {
 // quorum.
 func (v *voterTally) nextChange(replicas []Replica) (Change, bool) {
 	healthy := v.voters - v.lostVoters - v.drainedVoters
+	staying := healthy - v.decliningVoters
 	isEven := v.voters%2 == 0
 
 	// Promote first. A single candidate is promoted only if the number of voters can end up odd:
 	// it is even now, or another voter is about to be demoted.
-	canEndOdd := len(v.candidates) > 1 || (len(v.candidates) == 1 && (isEven || v.lostVoters+v.drainedVoters > 0))
-	if healthy < v.wantVoters && canEndOdd {
+	canEndOdd := len(v.candidates) > 1 || (len(v.candidates) == 1 && (isEven || staying < v.voters))
+	if staying < v.wantVoters && canEndOdd {
 		return v.candidates[0].newChange(Promote, "more responsive voters are needed"), true
 	}
 
@@ -280,13 +318,18 @@ func (v *voterTally) nextChange(replicas []Replica) (Change, bool) {
 		}
 	}
 
+	// A leader never demotes itself. Even if it must keep its vote, a transfer saves an election.
+	if to, ok := v.nextLeader(replicas); ok && v.leaderDeclines {
+		return to.newChange(TransferLeadership, "the leader is stopping, or should never vote"), true
+	}
+
 	if c, ok := v.retireDrained(replicas, healthy); ok {
 		return c, true
 	}
 
 	// Demote a surplus voter. An even count is left alone if the leader is drained, because the
 	// leader will transfer its leadership and then lose its own vote.
-	if healthy > v.wantVoters || (isEven && (healthy == 0 || !v.leaderDrained)) {
+	if healthy > v.wantVoters || (isEven && (staying == 0 || !v.leaderDrained)) {
 		if c, ok := v.demoteSurplus(replicas); ok {
 			return c, true
 		}
@@ -302,8 +345,8 @@ func (v *voterTally) nextChange(replicas []Replica) (Change, bool) {
 	return Change{}, false
 }
 
-// demoteSurplus demotes the least useful voter: an unresponsive one, else a drained one, else the
-// highest ID.
+// demoteSurplus demotes the least useful voter: an unresponsive one, else one that declines its vote,
+// else a drained one, else the highest ID.
 func (v *voterTally) demoteSurplus(replicas []Replica) (Change, bool) {
 	otherVoters := slices.DeleteFunc(
 		slices.Clone(replicas),
@@ -317,10 +360,12 @@ func (v *voterTally) demoteSurplus(replicas []Replica) (Change, bool) {
 		switch {
 		case !v.isFollowing(r):
 			return 0
-		case r.Drained:
+		case r.declinesVote():
 			return 1
+		case r.Drained:
+			return 2
 		}
-		return 2
+		return 3
 	}
 
 	leastUseful := slices.MinFunc(otherVoters, func(a, b Replica) int {
@@ -329,17 +374,24 @@ func (v *voterTally) demoteSurplus(replicas []Replica) (Change, bool) {
 	return leastUseful.newChange(Demote, "fewer voters are enough"), true
 }
 
+// nextLeader returns a voter that can take the leadership and keep it.
+func (v *voterTally) nextLeader(replicas []Replica) (Replica, bool) {
+	for _, r := range replicas {
+		if r.Voter && !r.Drained && !r.declinesVote() && v.isFollowing(r) {
+			return r, true
+		}
+	}
+	return Replica{}, false
+}
+
 // retireDrained moves the leadership off a drained leader, or demotes a drained voter.
 func (v *voterTally) retireDrained(replicas []Replica, healthy int) (Change, bool) {
 	if healthy == 0 {
 		return Change{}, false
 	}
 	if v.leaderDrained {
-		i := slices.IndexFunc(replicas, func(to Replica) bool { return to.Voter && !to.Drained && v.isFollowing(to) })
-		if i < 0 {
-			return Change{}, false
-		}
-		return replicas[i].newChange(TransferLeadership, "the leader is drained"), true
+		to, ok := v.nextLeader(replicas)
+		return to.newChange(TransferLeadership, "the leader is drained"), ok
 	}
 
 	// A drained voter keeps its vote if it has no replacement and the healthy voters form a quorum

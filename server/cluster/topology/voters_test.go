@@ -205,6 +205,55 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 	}
 }
 
+// Whichever nodes stop or never vote, the changes end, and no such node keeps a vote that another could take.
+// Stops alone never reduce the number of voters.
+func TestVotesMoveToEligibleNodes(t *testing.T) {
+	rng := rand.New(rand.NewPCG(3, 4))
+	for range 20_000 {
+		var replicas []Replica
+		var members []Member
+		size, eligible, successors := 1+rng.IntN(9), 0, 0
+		hasDrains := rng.IntN(3) == 0
+		for i := range size {
+			r := Replica{ID: ids.NodeID{byte(i + 1)}, Voter: i < votersFor(size), CaughtUp: true}
+			r.Stopping, r.NeverVotes, r.Drained = rng.IntN(3) == 0, rng.IntN(5) == 0, hasDrains && rng.IntN(3) == 0
+			replicas, members = append(replicas, r), append(members, Member{ID: r.ID, Seen: true})
+			if !r.NeverVotes {
+				eligible++
+			}
+			if !r.NeverVotes && !r.Stopping {
+				successors++
+			}
+		}
+
+		initial, self, want := replicas, ids.NodeID{1}, votersFor(eligible)
+		voters := func() []Replica {
+			return slices.DeleteFunc(slices.Clone(replicas), func(r Replica) bool { return !r.Voter })
+		}
+		for step := 0; ; step++ {
+			change, ok := NextChange(replicas, members, self, 10*time.Second)
+			if !ok {
+				break
+			}
+			if change.Kind == TransferLeadership {
+				self = change.Node
+			}
+
+			replicas = applyChange(replicas, change)
+			target := replicas[change.Node[0]-1]
+			isUnfit := target.Voter && (target.Stopping || target.NeverVotes)
+			if step > 40 || isUnfit || (!hasDrains && len(voters()) < want) {
+				t.Fatalf("step %d is %s %d: %+v", step, change.Kind, change.Node[0], initial)
+			}
+		}
+
+		total, staying := len(voters()), len(slices.DeleteFunc(voters(), Replica.declinesVote))
+		if total%2 == 0 || (!hasDrains && (total != want || staying != min(want, successors))) {
+			t.Fatalf("%+v becomes %s", initial, describeReplicas(replicas))
+		}
+	}
+}
+
 // runToCompletion applies changes, as a leader does, until none is needed, and returns a transcript.
 func runToCompletion(replicas []Replica, members []Member, self ids.NodeID) string {
 	var out strings.Builder

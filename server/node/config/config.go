@@ -83,6 +83,7 @@ type Config struct {
 	// Cluster. The node is standalone unless Bootstrap or Join is set or Dir records a cluster.
 	Name               string        `yaml:"name"`
 	Bootstrap          bool          `yaml:"bootstrap"`
+	NeverVote          bool          `yaml:"never-vote"`
 	Join               string        `yaml:"join"` // comma-separated peer addresses
 	PeerListen         string        `yaml:"peer-listen"`
 	PeerAdvertise      string        `yaml:"peer-advertise"`

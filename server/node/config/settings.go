@@ -116,6 +116,8 @@ func (c *Config) Settings() (all []Setting) {
 		"create a loopback cluster without kvtier cluster init; ignored if the node is a member of one")
 	f.StringVar(&c.Join, "join", c.Join,
 		"peer addresses (`host:port,...`) of the cluster's nodes; a DNS name may stand for several, including this one")
+	f.BoolVar(&c.NeverVote, "never-vote", c.NeverVote,
+		"keep this node from becoming a Raft voter, because it may vanish at any time, like a spot instance")
 	f.StringVar(&c.PeerListen, "peer-listen", c.PeerListen, "`host:port` for connections from other nodes")
 	f.StringVar(&c.PeerAdvertise, "peer-advertise", c.PeerAdvertise,
 		"peer `host:port` advertised to other nodes (default: --peer-listen, with a wildcard host resolved)")

@@ -103,7 +103,7 @@ func printNodes(out *cli.Output, nodes []*kvtierv1.NodeStatus) error {
 			shortHex(n.Node, 8),
 			state,
 			since,
-			yesNo(n.Voter),
+			voterCell(n),
 			cmp.Or(n.Version, "-"),
 			reachability(n),
 			tierUsage(n, "hbm"),
@@ -222,4 +222,12 @@ func clusterRows(c *kvtierv1.ClusterStatus) [][]string {
 				c.Claims, c.MaxClaims, c.PendingClaims, c.UnclaimedBlocks),
 		},
 	}
+}
+
+// voterCell says whether a node votes: yes, no or never.
+func voterCell(n *kvtierv1.NodeStatus) string {
+	if n.NeverVotes && !n.Voter {
+		return "never"
+	}
+	return yesNo(n.Voter)
 }

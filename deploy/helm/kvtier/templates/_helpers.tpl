@@ -2,7 +2,7 @@
 {{- ternary .Release.Name (printf "%s-kvtier" .Release.Name) (contains "kvtier" .Release.Name) | trunc 50 | trimSuffix "-" -}}
 {{- end }}
 
-{{/* The DNS name of the headless Service, which lists every node. */}}
+{{/* The DNS name of the headless Service, which lists every node that may vote. */}}
 {{- define "kvtier.host" -}}
 {{ include "kvtier.name" . }}.{{ .Release.Namespace }}.svc
 {{- end }}
@@ -21,9 +21,28 @@ app.kubernetes.io/name: kvtier
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{/* Here and in kvtier.affinity, .neverVotes is set only for the second DaemonSet. */}}
 {{- define "kvtier.nodeLabels" -}}
 {{ include "kvtier.labels" . }}
-app.kubernetes.io/component: node
+app.kubernetes.io/component: {{ if .neverVotes }}never-voting-{{ end }}node
+{{- end }}
+
+{{/* The affinity, with each alternative narrowed to one pool, so that no server gets two nodes. */}}
+{{- define "kvtier.affinity" -}}
+{{- $affinity := deepCopy (.Values.affinity | default dict) }}
+{{- $pool := .Values.neverVoting }}
+{{- if ne (empty $pool.label) (empty $pool.values) }}
+{{- fail "neverVoting needs both label and values" }}
+{{- else if $pool.label }}
+{{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $inPool := dict "key" $pool.label "operator" (ternary "NotIn" "In" (empty .neverVotes)) "values" $pool.values }}
+{{- $terms := dig "nodeAffinity" $required "nodeSelectorTerms" (list dict) $affinity }}
+{{- range $terms }}
+{{- $_ := set . "matchExpressions" (append (.matchExpressions | default list) $inPool) }}
+{{- end }}
+{{- $_ := mergeOverwrite $affinity (dict "nodeAffinity" (dict $required (dict "nodeSelectorTerms" $terms))) }}
+{{- end }}
+{{- toJson $affinity }}
 {{- end }}
 
 {{- define "kvtier.podSecurity" -}}

@@ -1,9 +1,16 @@
+{{- include "kvtier.daemonSet" . }}
+{{- if .Values.neverVoting.label }}
+---
+{{- include "kvtier.daemonSet" (dict "neverVotes" true "Values" .Values "Release" .Release "Chart" .Chart) }}
+{{- end }}
+
+{{- define "kvtier.daemonSet" }}
 {{- $ip := ternary "[$(POD_IP)]" "$(POD_IP)" .Values.ipv6 }}
 {{- $restartTriggers := list (include "kvtier.settings" .) .Values.config (empty .Values.tenants) }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: {{ include "kvtier.name" . }}
+  name: {{ include "kvtier.name" . }}{{ if .neverVotes }}-never-voting{{ end }}
   labels: {{- include "kvtier.nodeLabels" . | nindent 4 }}
 spec:
   selector:
@@ -41,7 +48,7 @@ spec:
         supplementalGroups: [{{ .Values.socket.group | int64 }}]
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
-      affinity: {{ toJson .Values.affinity }}
+      affinity: {{ include "kvtier.affinity" . }}
       tolerations: {{ toJson .Values.tolerations }}
       priorityClassName: {{ .Values.priorityClassName | quote }}
       {{- if and .Values.gpus.enabled .Values.gpus.runtimeClassName }}
@@ -94,6 +101,9 @@ spec:
             # A pod chooses its own UID, so a UID grants rights only on this socket, which no other
             # pod can mount. "kubectl exec" uses it too.
             - {name: KVTIER_ADMIN_SOCKET, value: /run/kvtier-admin/admin.sock}
+            {{- if .neverVotes }}
+            - {name: KVTIER_NEVER_VOTE, value: "true"}
+            {{- end }}
             {{- if .Values.gpus.enabled }}
             # Requesting nvidia.com/gpu instead would take the GPUs away from the engines.
             - {name: NVIDIA_VISIBLE_DEVICES, value: all}
@@ -183,3 +193,4 @@ spec:
         - name: tokens
           secret: {secretName: {{ . }}, defaultMode: 0440, optional: true}
         {{- end }}
+{{- end }}

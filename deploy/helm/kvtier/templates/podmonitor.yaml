@@ -8,7 +8,9 @@ metadata:
     {{- with .Values.podMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
   selector:
-    matchLabels: {{- include "kvtier.nodeLabels" . | nindent 6 }}
+    matchLabels: {{- include "kvtier.labels" . | nindent 6 }}
+    matchExpressions:
+      - {key: app.kubernetes.io/component, operator: In, values: [node, never-voting-node]}
   podMetricsEndpoints:
     - port: metrics
       interval: {{ .Values.podMonitor.interval }}

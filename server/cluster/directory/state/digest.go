@@ -8,7 +8,7 @@ import (
 
 // DigestVersion identifies what a digest covers and how it is encoded. Raise it with every change
 // to the snapshot records, or replicas of different versions would consider each other damaged.
-const DigestVersion = 1
+const DigestVersion = 2
 
 // Checkpoint is a point-in-time view of a State, for comparing replicas.
 //

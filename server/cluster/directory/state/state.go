@@ -31,6 +31,13 @@ const (
 	Invalid = kvtierv1.DirectoryResult_DIRECTORY_RESULT_INVALID
 )
 
+// The phases of a clean stop.
+const (
+	NotStopping   = kvtierv1.StopPhase_STOP_PHASE_UNSPECIFIED
+	StopRequested = kvtierv1.StopPhase_STOP_PHASE_REQUESTED
+	StopReleased  = kvtierv1.StopPhase_STOP_PHASE_RELEASED
+)
+
 // Node is the directory's record of a node.
 type Node struct {
 	ID          ids.NodeID
@@ -47,6 +54,9 @@ type Node struct {
 	Cordon      kvtierv1.Cordon // set while the node is draining or drained
 	Removed     bool            // permanently gone; see removal.go
 	Successor   ids.NodeID      // the node that replaced it, if any
+
+	NeverVotes bool
+	StopPhase  kvtierv1.StopPhase
 
 	number  uint16               // a compact stand-in for ID in the claim table
 	digests *[BucketCount]uint64 // hash of the node's claims in each bucket
@@ -209,6 +219,8 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 	n.Name = c.GetName()
 	n.PeerAddress = c.GetPeerAddress()
 	n.RPCAddress = c.GetRpcAddress()
+	n.NeverVotes = c.GetNeverVotes()
+	n.StopPhase = NotStopping
 	n.Capacity = n.Capacity[:0:0]
 	for _, t := range c.GetCapacity() {
 		n.Capacity = append(n.Capacity, TierBytes{t.GetTier(), t.GetBytes()})
@@ -269,12 +281,17 @@ func (s *State) lookupIncarnation(node []byte, incarnation uint64) (*Node, Resul
 	return n, OK
 }
 
-// setNodeState applies the leader's report of a node's state.
+// setNodeState applies the leader's report of a node's state, or advances the node's clean stop.
 func (s *State) setNodeState(c *kvtierv1.SetNodeState) Result {
 	n, r := s.lookupIncarnation(c.GetNode(), c.GetIncarnation())
 	if n == nil {
 		return r
 	}
+	if phase := c.GetStopPhase(); phase == StopRequested || phase == StopReleased {
+		n.StopPhase = max(n.StopPhase, phase) // a request may be repeated after the release
+		return OK
+	}
+
 	if _, known := kvtierv1.NodeState_name[int32(c.GetState())]; !known ||
 		c.GetState() == kvtierv1.NodeState_NODE_STATE_UNSPECIFIED {
 		return Invalid

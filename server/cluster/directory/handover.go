@@ -1,0 +1,99 @@
+package directory
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+)
+
+// A clean stop is a handshake in the log. The node commits a request, the leader changes the voters, and then
+// the leader commits a release. Only the leader chooses successors, so nodes that stop together cannot choose
+// the same one or each other. A node that has applied its release has also stored every change before it.
+//
+// Non-voters take part too, because the leader may be about to promote them.
+
+const (
+	stopPollInterval = 50 * time.Millisecond
+
+	// stopRequestTimeout limits one request, so that a node soon notices when the other voters have exited.
+	stopRequestTimeout = 500 * time.Millisecond
+)
+
+// HandOverVote announces that this incarnation of the node is stopping, and waits until the leader has moved
+// its vote or has found no successor. It returns paging.ErrUnavailable if there is no quorum or ctx ends.
+// The node can stop in any case.
+func (d *Directory) HandOverVote(ctx context.Context, incarnation ids.Incarnation) error {
+	d.isStopping.Store(true)
+	for {
+		rec, status := d.nodeRecord(d.cfg.ID), d.Status()
+		isSafe := rec.StopPhase == dirstate.StopReleased || (rec.NeverVotes && !status.Voter)
+		switch {
+		case status.Replicas <= 1 || (rec.Incarnation == incarnation && isSafe):
+			return nil
+		case d.Err() != nil || status.StallReason != "":
+			return fmt.Errorf("the directory replica is not working: %w", paging.ErrUnavailable)
+		case ctx.Err() != nil:
+			return fmt.Errorf("timed out waiting for the leader: %w", paging.ErrUnavailable)
+		case d.isQuorumGone(ctx, status.VoterIDs):
+			return fmt.Errorf("most voters have stopped or are unreachable: %w", paging.ErrUnavailable)
+		}
+
+		// Repeat the request whatever its result, because each one wakes the current leader.
+		requestCtx, cancel := context.WithTimeout(ctx, stopRequestTimeout)
+		_, _ = d.proposeOnce(requestCtx, stopCommand(d.cfg.ID, incarnation, dirstate.StopRequested))
+		cancel()
+
+		select {
+		case <-time.After(stopPollInterval):
+		case <-ctx.Done():
+		}
+	}
+}
+
+// isQuorumGone reports whether waiting for a release is pointless, as it is for the last nodes of a cluster
+// that is shutting down. It polls the voters only if that is likely.
+func (d *Directory) isQuorumGone(ctx context.Context, voters []ids.NodeID) bool {
+	stopping := 0
+	for _, id := range voters {
+		if id != d.cfg.ID && d.nodeRecord(id).StopPhase != dirstate.NotStopping {
+			stopping++
+		}
+	}
+
+	_, hasLeader := d.Leader()
+	ledAt := d.hadLeaderAt.Load()
+	isLeaderless := !hasLeader && (ledAt == nil || time.Since(*ledAt) > d.cfg.ElectionTimeout)
+	return (isLeaderless || 2*stopping >= len(voters)) && d.CheckVoters(ctx).Tolerance() < 0
+}
+
+// release lets the waiting non-voters exit, and with includeVoters the others too. It must not forward the
+// commands, because another leader may have other plans for those nodes.
+func (d *Directory) release(waiting []dirstate.Node, includeVoters bool) {
+	ctx, cancel := context.WithTimeout(d.ctx, d.cfg.StallTimeout)
+	defer cancel()
+
+	for _, node := range waiting {
+		if !includeVoters && slices.Contains(d.Status().VoterIDs, node.ID) {
+			continue
+		}
+		if _, err := d.ProposeAsLeader(ctx, stopCommand(node.ID, node.Incarnation, dirstate.StopReleased)); err != nil {
+			return // the next review tries again
+		}
+	}
+}
+
+// stopCommand returns an encoded, idempotent command that advances a node's stop.
+func stopCommand(node ids.NodeID, incarnation ids.Incarnation, phase kvtierv1.StopPhase) []byte {
+	change := &kvtierv1.SetNodeState{Node: node[:], Incarnation: uint64(incarnation), StopPhase: phase}
+	command := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: change}}
+	encoded, _ := proto.Marshal(command) // never fails
+	return encoded
+}
