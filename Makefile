@@ -58,7 +58,7 @@ demo-engine: build $(ENGINES)/ready ## Measure TTFT with a small model in transf
 demo-migration: build $(ENGINES)/ready $(NGINX) ## Drain a node mid-conversation, with two vLLM servers and nginx
 	$(ENGINE_PYTHON) examples/migration_demo.py --kvtier bin/kvtier
 
-demo-failover: build $(ENGINES)/ready ## Kill a vLLM server and its node mid-reply, and continue on another
+demo-failover: build $(ENGINES)/ready $(NGINX) ## Kill a vLLM server and its node mid-reply, and continue on another
 	$(ENGINE_PYTHON) examples/failover_demo.py --kvtier bin/kvtier
 
 bench: build ## Run the single-node benchmarks ("kvtier-bench --help" lists the others)

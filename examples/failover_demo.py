@@ -1,18 +1,19 @@
-"""Kill an engine and its node in the middle of a reply, and continue the reply on another server.
+"""Kill an engine and its node in the middle of three replies, and finish them on another server.
 
     make demo-failover
 
-The demo starts three nodes, and a CPU vLLM server on two of them. Two replies stream from the first server,
-of which only one session is mirrored. It exits with an error if a token differs from an uninterrupted run,
-if the mirrored reply recomputes more than its tail, or if the other one finds anything in the cache.
+The demo starts three nodes, nginx, and two CPU vLLM servers that mirror their sessions. After the crash, a chat
+client repeats its request, and two clients that keep token IDs continue theirs. One of those has turned its
+mirror off. The demo exits with an error if a reply changes, if the chat's prompt or the mirrored reply's
+generated blocks miss the cache, or if the client without a mirror hits it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
-import subprocess
 import sys
 import tempfile
 import urllib.parse
@@ -20,96 +21,154 @@ import urllib.request
 from collections.abc import Generator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
+import transformers
 from demo import WAIT_SECONDS, Node, wait_until
 from migration_demo import Engine, complete, parse_arguments
 from model import checkpoint, long_prompt
+from proxy import Proxy, site_config
+from vllm_demo import BLOCK_TOKENS
 
-PROMPT_TOKENS = 2048
-REPLY_TOKENS = 96
-TOKENS_BEFORE_CRASH = 48
-MAX_RECOMPUTED_TOKENS = 512
+import kvtier
+from kvtier.session import session_info
+
+PROMPT_TOKENS = 1024
+SAVE_LAG_TOKENS = 256  # the connector saves generated blocks in batches of this size
+LONG_REPLY_TOKENS = SAVE_LAG_TOKENS + 2 * BLOCK_TOKENS  # received before the crash
+SHORT_REPLY_TOKENS = 8
+RESUMED_TOKENS = 24
+CHAT_REPLY_TOKENS = 64
+MAX_TOKENS = 2048
+
+Events = Generator[dict[str, Any], None, None]
+
+
+def stream(url: str, session: str, body: dict[str, Any]) -> Events:
+    """Yield the events of a greedy reply."""
+    body = body | {"temperature": 0, "ignore_eos": True, "stream": True, "stream_options": {"include_usage": True}}
+    headers = {"Content-Type": "application/json", "X-Session-ID": session}
+    with urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers), timeout=600) as lines:
+        yield from (json.loads(line.removeprefix(b"data:")) for line in lines if line.startswith(b"data: {"))
 
 
 @dataclass
-class Reply:
-    """A streamed reply. The client keeps the token IDs, so that it can continue on any engine."""
+class Outcome:
+    """The request that a client sent after the crash."""
 
+    sent: int  # prompt tokens
+    cached: int
+    is_same: bool  # the reply is that of an uninterrupted run
+
+
+@dataclass
+class ChatClient:
+    """Knows nothing about kvtier. It names its conversation in a header, and repeats a request that fails."""
+
+    url: str
     session: str
-    mirror: bool
+    question: str
+    received: str = ""
+
+    def _send(self) -> Events:
+        body = {"messages": [{"role": "user", "content": self.question}], "max_tokens": CHAT_REPLY_TOKENS}
+        return stream(f"{self.url}/v1/chat/completions", self.session, body)
+
+    @staticmethod
+    def _text(events: list[dict[str, Any]]) -> str:
+        return "".join(choice["delta"].get("content") or "" for event in events for choice in event["choices"])
+
+    def start(self) -> Events:
+        """Read the beginning of the reply, and return the open stream."""
+        events = self._send()
+        self.received = self._text(list(itertools.islice(events, SHORT_REPLY_TOKENS)))
+        return events
+
+    def repeat(self) -> Outcome:
+        events = list(self._send())
+        usage = events[-1]["usage"]
+        cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0)
+        is_same = usage["completion_tokens"] == CHAT_REPLY_TOKENS and self._text(events).startswith(self.received)
+        return Outcome(usage["prompt_tokens"], cached, is_same)
+
+
+@dataclass
+class TokenClient:
+    """Keeps the token IDs of its reply, so that it can continue where the stream broke."""
+
+    url: str
+    session: str
     prompt: list[int]
-    salt: str = field(default_factory=lambda: os.urandom(16).hex())  # keeps the two replies' blocks apart
+    fields: dict[str, Any]  # of each request
     tokens: list[int] = field(default_factory=list)
 
-    def stream(self, url: str) -> Generator[None, None, None]:
-        """Start the reply, and yield after each event."""
-        body = {
-            "prompt": self.prompt,
-            "cache_salt": self.salt,
-            "max_tokens": 4 * REPLY_TOKENS,  # still running at the crash
-            "kv_transfer_params": {"kvtier": {"mirror": self.mirror}},
-        } | {"temperature": 0, "ignore_eos": True, "return_token_ids": True, "stream": True}
-        headers = {"Content-Type": "application/json", "X-Session-ID": self.session}
-        request = urllib.request.Request(f"{url}/v1/completions", json.dumps(body).encode(), headers)
-        with urllib.request.urlopen(request, timeout=600) as response:
-            for line in response:
-                if line.startswith(b"data: {"):
-                    self.tokens += json.loads(line.removeprefix(b"data:"))["choices"][0]["token_ids"]
-                    yield
+    def start(self, tokens: int) -> Events:
+        """Read that many tokens of the reply, and return the open stream."""
+        body = {"prompt": self.prompt, "max_tokens": MAX_TOKENS - PROMPT_TOKENS, "return_token_ids": True}
+        events = stream(f"{self.url}/v1/completions", self.session, body | self.fields)
+        while len(self.tokens) < tokens:
+            self.tokens += next(events)["choices"][0]["token_ids"]
+        return events
 
-    def resume(self, url: str) -> int:
-        """Get the rest of the reply. Returns the number of tokens that the engine had to recompute."""
+    def resume(self) -> Outcome:
         known = self.prompt + self.tokens
-        rest, cached = complete(
-            url,
-            self.session,
-            prompt=known,
-            cache_salt=self.salt,
-            max_tokens=REPLY_TOKENS - len(self.tokens),
-            kv_transfer_params={"kvtier": {"mirror": self.mirror}},
-        )
-        self.tokens += rest
-        return len(known) - cached
+        rest, cached = complete(self.url, self.session, prompt=known, max_tokens=RESUMED_TOKENS, **self.fields)
+        reply = self.tokens + rest
+        want, _ = complete(self.url, "", prompt=self.prompt, max_tokens=len(reply), cache_salt=os.urandom(16).hex())
+        return Outcome(len(known), cached, reply == want)
 
 
-def route(node: Node, model: str, session: str) -> str:
-    """Ask a node which engine should serve a session."""
-    query = urllib.parse.urlencode({"model": model, "session": session})
-    with urllib.request.urlopen(f"http://{node.http}/route?{query}", timeout=WAIT_SECONDS) as response:
-        return str(json.load(response)["url"])
+def sessions_on(engine: Engine, model: str) -> Generator[str, None, None]:
+    """Yield names of new sessions that the proxy will send to an engine."""
+    for number in range(1000):
+        session = f"session-{number}"
+        query = urllib.parse.urlencode({"model": model, "session": session})
+        with urllib.request.urlopen(f"http://{engine.node.http}/route?{query}", timeout=WAIT_SECONDS) as response:
+            url = json.load(response)["url"]
+        if url == f"http://{engine.address}":
+            yield session
 
 
-def describe(binary: str, node: Node, session: str) -> str:
-    """Return the length of a session and the state of its backup."""
-    command = [binary, "sessions", "show", session, f"--socket={node.socket}"]
-    lines = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS).stdout.splitlines()
-    return next((line.removeprefix("chain").strip() for line in lines if line.startswith("chain")), "unknown")
+def wait_for_mirror(owner: Node, session: str, tokens: int) -> None:
+    """Wait until a session has that many tokens, and its backup node has all of their pages."""
+    with kvtier.Client(owner.socket) as client:
+
+        def is_mirrored() -> bool:
+            try:
+                info = session_info(client, session)
+            except kvtier.NotFoundError:
+                return False
+            return info.blocks >= tokens // BLOCK_TOKENS and info.mirror_lag_blocks == 0
+
+        wait_until(f"the mirror of {session}", is_mirrored)
 
 
-def report(replies: list[Reply], survivor: Node, model: str) -> None:
-    """Finish each reply, print a table, and exit with an error on any problem."""
-    recomputed = [reply.resume(route(survivor, model, reply.session)) for reply in replies]
-    url = route(survivor, model, "")
-    want, _ = complete(url, "", prompt=replies[0].prompt, max_tokens=REPLY_TOKENS, cache_salt=os.urandom(16).hex())
-
-    print(f"\n{'session':10} {'tokens recomputed':>18}  same tokens")
+def report(chat: Outcome, mirrored: Outcome, plain: Outcome) -> None:
+    """Print a table, and exit with an error on any problem."""
+    print(f"\n{'client':32} {'tokens sent':>11} {'cached':>7} {'recomputed':>11}  same reply")
     problems: list[str] = []
-    for reply, count in zip(replies, recomputed, strict=True):
-        print(f"{reply.session:10} {count:18}  {'yes' if reply.tokens == want else 'NO'}", flush=True)
-        if reply.tokens != want:
-            problems.append(f"{reply.session}: the tokens differ from those of an uninterrupted run")
-        if count > MAX_RECOMPUTED_TOKENS if reply.mirror else count < PROMPT_TOKENS:
-            problems.append(f"{reply.session}: {count} tokens were recomputed")
+    for name, outcome, is_expected in (
+        ("repeats its chat request", chat, chat.sent - chat.cached <= BLOCK_TOKENS),
+        ("continues with token IDs", mirrored, mirrored.cached >= PROMPT_TOKENS + SAVE_LAG_TOKENS),
+        ("continues, without a mirror", plain, plain.cached == 0),
+    ):
+        counts = f"{outcome.sent:11} {outcome.cached:7} {outcome.sent - outcome.cached:11}"
+        print(f"{name:32} {counts}  {'yes' if outcome.is_same else 'NO'}")
+        if not outcome.is_same:
+            problems.append(f"{name}: the reply has changed")
+        if not is_expected:
+            problems.append(f"{name}: {outcome.cached} of {outcome.sent} tokens were cached")
 
     if problems:
         sys.exit("\n".join(problems))
+    print(f"\n{mirrored.cached - PROMPT_TOKENS} of the second client's cached tokens were generated before the crash.")
 
 
 def main() -> None:
     args = parse_arguments(__doc__)
     weights = checkpoint(args.model)
 
-    print("starting three nodes and two vLLM servers", flush=True)
+    print("starting three nodes, two vLLM servers and nginx", flush=True)
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvt")))
         nodes: list[Node] = []
@@ -118,24 +177,33 @@ def main() -> None:
             stack.callback(nodes[-1].stop)
             nodes[-1].start()
 
-        max_tokens = PROMPT_TOKENS + 4 * REPLY_TOKENS
-        engines = [Engine(weights, node, directory / f"{node.name}.log", max_tokens) for node in nodes[:2]]
+        engines = [Engine(weights, node, directory / f"{node.name}.log", MAX_TOKENS, mirror=True) for node in nodes[:2]]
         for engine in engines:
             stack.callback(engine.stop)
+        site = site_config(weights, [node.http for node in nodes], [engine.address for engine in engines])
+        url = stack.enter_context(contextlib.closing(Proxy(directory, site))).url
+        prompt = long_prompt(weights, PROMPT_TOKENS)
+        question = str(transformers.AutoTokenizer.from_pretrained(weights).decode(prompt))
         wait_until("vLLM", lambda: all(engine.is_ready() for engine in engines), 900)
 
-        prompt = long_prompt(weights, PROMPT_TOKENS)
-        replies = [Reply("plain", False, prompt), Reply("mirrored", True, prompt)]
-        for reply in replies:
-            stream = stack.enter_context(contextlib.closing(reply.stream(f"http://{engines[0].address}")))
-            while len(reply.tokens) < TOKENS_BEFORE_CRASH:
-                next(stream)
-            print(f"{reply.session}: {describe(args.kvtier, nodes[0], reply.session)}", flush=True)
+        # The salts keep the clients' blocks apart.
+        sessions = sessions_on(engines[0], weights)
+        no_mirror = {"kv_transfer_params": {"kvtier": {"mirror": False}}}
+        mirrored = TokenClient(url, next(sessions), prompt, {"cache_salt": "mirrored"})
+        plain = TokenClient(url, next(sessions), prompt, {"cache_salt": "plain"} | no_mirror)
+        chat = ChatClient(url, next(sessions), question)
+
+        print("streaming three replies from the first server", flush=True)
+        stack.callback(mirrored.start(LONG_REPLY_TOKENS).close)
+        wait_for_mirror(nodes[0], mirrored.session, PROMPT_TOKENS + SAVE_LAG_TOKENS)
+        stack.callback(plain.start(SHORT_REPLY_TOKENS).close)
+        stack.callback(chat.start().close)
+        wait_for_mirror(nodes[0], chat.session, PROMPT_TOKENS)
 
         print("killing the first server and its node", flush=True)
         engines[0].kill()
         nodes[0].kill()
-        report(replies, nodes[1], weights)
+        report(chat.repeat(), mirrored.resume(), plain.resume())
 
 
 if __name__ == "__main__":

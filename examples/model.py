@@ -94,5 +94,6 @@ def save_random_model(directory: Path) -> None:
     tokenizer = Tokenizer(models.BPE({letter: i for i, letter in enumerate(alphabet)}, []))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
-    transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(directory)
+    template = "{% for message in messages %}{{ message.content }}{% endfor %}"
+    transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, chat_template=template).save_pretrained(directory)
     small_model(vocab_size=256, num_hidden_layers=4, bos_token_id=None, eos_token_id=None).save_pretrained(directory)

@@ -261,6 +261,13 @@ def test_weight_update_hides_old_pages(engines: Any, node: Node, model: str) -> 
     assert engine.restore(tokens) == 2 * PAGE
 
 
+def test_engine_setting_mirrors_sessions(engines: Any, nodes: Nodes) -> None:
+    first, _ = start_two_nodes(nodes)
+    engines(first, "gqa", (0, 1), mirror_sessions=True).compute(prompt(3), session="talk")
+    with local_client(first) as client:
+        eventually("the mirror", lambda: getattr(find_session(client, "talk"), "mirror_lag_blocks", None) == 0)
+
+
 def test_one_session_covers_all_ranks_and_follows_its_requests(engines: Any, nodes: Nodes, failures: Any) -> None:
     first, second = start_two_nodes(nodes)
     tokens = prompt(7)

@@ -102,9 +102,10 @@ def may_store(value: Any) -> bool:
     return not (isinstance(value, dict) and value.get("store") is False)
 
 
-def wants_mirror(value: Any) -> bool:
-    """Return whether a request's "kvtier" field asks to mirror its session."""
-    return isinstance(value, dict) and value.get("mirror") is True
+def wants_mirror(value: Any, default: bool) -> bool:
+    """Return whether a request's "kvtier" field asks to mirror its session, or default if it does not say."""
+    mirror = value.get("mirror") if isinstance(value, dict) else None
+    return mirror if isinstance(mirror, bool) else default
 
 
 def low_value_retention(value: Any) -> Retention | None:

@@ -77,6 +77,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         pinning = PinSettings.parse(options)
         engine_url = options.engine_url()
         session_ttl = options.number("session_ttl", 3600)
+        self._mirror_sessions = options.choice("mirror_sessions", (False, True))
         options.reject_unknown()
 
         self.forward_stream = forward_stream
@@ -219,7 +220,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         return save.result()
 
     def _session_of(self, chain: callers.Chain) -> SessionParams:
-        return SessionParams(chain.session, self._session_retention, mirror=wants_mirror(chain.fields))
+        mirror = wants_mirror(chain.fields, default=self._mirror_sessions)
+        return SessionParams(chain.session, self._session_retention, mirror=mirror)
 
     def _record(self, params: SessionParams, stored: bytes, prompt: bytes = b"") -> None:
         """Extend a session to the stored chain, and prefetch its prompt, in the background.

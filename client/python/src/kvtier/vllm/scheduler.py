@@ -122,7 +122,8 @@ class Scheduler:
                 aliases=identity.aliases(vllm_config.model_config),
             )
             log.info("registering %s for route lookups of model %s", instance.url, instance.model)
-        self._is_routed = instance is not None
+        self._opens_header_sessions = instance is not None or settings.mirror_sessions
+        self._mirror_sessions = settings.mirror_sessions
         self._session_ttl = settings.session_ttl
 
         self.link = connect(settings, vllm_config.kv_transfer_config.engine_id, staging_bytes=4096, instance=instance)
@@ -215,8 +216,10 @@ class Scheduler:
 
         # The proxy routes by X-Session-ID, which vLLM passes on. Clients never close such sessions.
         fields = params.get("kvtier")
-        if self._is_routed and state.request.session_id and isinstance(fields, dict | None):
+        if self._opens_header_sessions and state.request.session_id and isinstance(fields, dict | None):
             fields = {"session": state.request.session_id, "ttl": self._session_ttl} | (fields or {})
+        if self._mirror_sessions and isinstance(fields, dict):
+            fields = {"mirror": True} | fields
 
         state.store = may_store(fields)
         state.hands_over = self._role == "kv_producer" or bool(params.get("do_remote_decode"))

@@ -27,6 +27,7 @@ class Settings:
     fail_on_untested_version: bool
     engine_url: str  # empty if the engine does not register for routing
     session_ttl: float
+    mirror_sessions: bool
 
     @classmethod
     def from_config(cls, vllm_config: Any) -> Settings:
@@ -49,6 +50,7 @@ class Settings:
             fail_on_untested_version=options.choice("fail_on_untested_version", (False, True)),
             engine_url=options.engine_url(),
             session_ttl=options.number("session_ttl", 3600),
+            mirror_sessions=options.choice("mirror_sessions", (False, True)),
         )
         options.reject_unknown()
         return settings
