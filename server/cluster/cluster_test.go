@@ -406,7 +406,12 @@ func TestRemovedNodeRejoins(t *testing.T) {
 	for _, scenario := range []struct {
 		name      string
 		clockJump time.Duration // how far the clocks advance, twice
-	}{{"claims dropped", 2 * time.Minute}, {"record removed", 25 * time.Hour}} {
+		isRemoved bool
+	}{
+		{"claims dropped", 2 * time.Minute, false},
+		{"absent for days", 25 * time.Hour, false},
+		{"record removed", 25 * time.Hour, true},
+	} {
 		t.Run(scenario.name, func(t *testing.T) {
 			configure := func(tc *testCluster) { tc.GracePeriod = time.Minute }
 			withCluster(t, 3, configure, func(t *testing.T, tc *testCluster) {
@@ -416,6 +421,11 @@ func TestRemovedNodeRejoins(t *testing.T) {
 				tc.waitForClaims()
 				tc.Net.Isolate(lost.Index, 3, true)
 				time.Sleep(15 * time.Second)
+				if scenario.isRemoved {
+					if err := tc.Nodes[0].Cluster.RemoveNode(t.Context(), lost.ID, "test"); err != nil {
+						t.Fatal(err)
+					}
+				}
 				for range 2 { // the first jump drops the claims; the second may remove the record
 					for _, node := range tc.Nodes {
 						node.SetSkew(time.Until(node.Now()) + scenario.clockJump)
@@ -423,9 +433,9 @@ func TestRemovedNodeRejoins(t *testing.T) {
 					time.Sleep(15 * time.Second)
 				}
 
-				if scenario.clockJump > 24*time.Hour {
+				if scenario.isRemoved {
 					tc.Nodes[0].Cluster.Directory().Read(func(s *dirstate.State) {
-						if n := len(s.Nodes()); n != 2 {
+						if n := len(s.AllNodes()); n != 2 {
 							t.Errorf("got %d nodes in the directory, want 2", n)
 						}
 					})
@@ -442,15 +452,15 @@ func TestRemovedNodeRejoins(t *testing.T) {
 	}
 }
 
-// A permanently lost node is removed from the directory and from Raft.
-func TestLostNodeIsRemoved(t *testing.T) {
+// Raft stops replicating to a node that has been down for a day. Its record stays, so that purges name it.
+func TestLostNodeKeepsItsRecord(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(tc *testCluster) { tc.GracePeriod = time.Minute }, func(t *testing.T, tc *testCluster) {
 		tc.waitForClaims()
 		i := slices.IndexFunc(tc.Nodes, func(node *testNode) bool { return !node.Cluster.Directory().Status().Voter })
 		tc.Nodes[i].Crash()
 		time.Sleep(15 * time.Second)
-		for range 2 { // the first jump drops the node's claims, and the second removes its record
+		for range 2 { // the first jump drops the node's claims, and the second must not remove its record
 			for _, node := range tc.Running() {
 				node.SetSkew(time.Until(node.Now()) + 25*time.Hour)
 			}
@@ -460,8 +470,8 @@ func TestLostNodeIsRemoved(t *testing.T) {
 		nodeCount := 0
 		leader := tc.Leader()
 		leader.Cluster.Directory().Read(func(s *dirstate.State) { nodeCount = len(s.Nodes()) })
-		if st := leader.Cluster.Directory().Status(); nodeCount != 3 || st.Replicas != 3 || st.Voters != 3 {
-			t.Errorf("%d nodes are known, %d replicas, %d voters, want 3 of each", nodeCount, st.Replicas, st.Voters)
+		if st := leader.Cluster.Directory().Status(); nodeCount != 4 || st.Replicas != 3 || st.Voters != 3 {
+			t.Errorf("%d nodes are known, %d replicas, %d voters, want 4, 3 and 3", nodeCount, st.Replicas, st.Voters)
 		}
 	})
 }

@@ -157,6 +157,21 @@ func TestSuccessorStopsDuringItsPromotion(t *testing.T) {
 	})
 }
 
+// A node is told to stop before it knows that it is replacing a crashed voter. That change needs its vote.
+func TestNodeStopsBeforeItLearnsOfItsVote(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, nil, func(_ *testing.T, tc *testCluster) {
+		leader, successor := tc.Leader(), tc.Running(tc.voters()...)[0]
+		tc.Net.SetDelay(leader.Index, successor.Index, 80*time.Millisecond)
+		tc.Running(leader, successor)[0].Crash()
+		tc.Eventually(time.Minute, "the promotion to begin",
+			func() bool { return leader.Cluster.Directory().Status().Voters == 4 })
+
+		tc.terminate(0, successor)
+		tc.expectVoters(2, 3)
+	})
+}
+
 func TestStoppingVoterWaitsForALaggingSuccessor(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(_ *testing.T, tc *testCluster) {
