@@ -44,7 +44,9 @@ func testStoreCountsItsHitsApart(t *testing.T, s *testStore) {
 	first.register(t, "m", 4096)
 	second.store(t, ns, inStore)
 	write(t, second.c, ns, onPeer)
-	testutil.Eventually(t, "a hit on the peer", func() bool { return fetchPrefix(t, first.c, ns, onPeer, twoParts) == 1 })
+	testutil.Eventually(t, "a hit on the peer", func() bool {
+		return fetchPrefix(t, first.c, ns, onPeer, twoParts) == 1
+	})
 
 	// The peer still claims these blocks, but the store delivers them.
 	first.awaitStored(t, ns, inStore)

@@ -199,9 +199,9 @@ func (p *packID) tag(hash paging.BlockHash, part int, offset int64, checksum uin
 		copy(dst, sum[:])
 	}
 
-	key := paging.StorageKey(p.namespace, hash, part)
+	key, unique := paging.StorageKey(p.namespace, hash, part), binary.LittleEndian.Uint64(p.salt[:])
 	digest(tag[:identityBytes], key[:], p.generation, checksum)
-	digest(tag[identityBytes:], p.anchor[:], p.generation, checksum, uint64(offset), binary.LittleEndian.Uint64(p.salt[:]))
+	digest(tag[identityBytes:], p.anchor[:], p.generation, checksum, uint64(offset), unique)
 	return tag
 }
 

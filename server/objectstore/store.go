@@ -538,7 +538,7 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 		BadPacks:      uint64(s.badPacks.Load()),
 		Errors:        uint64(s.failures.Load()),
 	}
-	if s.node.Hierarchy != nil {
+	if s.writer.Load() != nil { // which implies that Connect has returned
 		backlog := s.node.Hierarchy.UploadBacklog()
 		status.QueuedBlocks = uint64(backlog.Blocks + s.uploader.takenBlocks.Load())
 		status.SkippedBlocks = uint64(backlog.SkippedBlocks + s.uploader.skippedBlocks.Load())

@@ -83,7 +83,7 @@ func (c *Config) Settings() (all []Setting) {
 	f.StringVar(&c.ObjectStoreUpload, "object-store-upload", c.ObjectStoreUpload,
 		"which blocks go to the object store: reused (after a hit), or written (all, which extends the capacity)")
 	f.StringVar(&c.ObjectStoreKey, "object-store-key", c.ObjectStoreKey,
-		"`file` with the keys that encrypt the object store, one per line, the current one first (default: unencrypted)")
+		"`file` with the object store's encryption keys, one per line, the current one first (default: unencrypted)")
 	f.IntVar(&c.ObjectStoreRequests, "object-store-requests", c.ObjectStoreRequests,
 		"concurrent reads from the object store")
 	f.DurationVar(&c.ObjectStorePoll, "object-store-poll", c.ObjectStorePoll,
