@@ -62,6 +62,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/metrics.md
+      - reference/compatibility.md
       - reference/formats.md
       - reference/object-store.md
       - reference/limits.md

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/client/internal/shmmap"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/proto/kvstatus"
@@ -79,12 +80,13 @@ func (t *shmTransport) handshake(ctx context.Context) error {
 	}
 
 	welcome := msg.GetWelcome()
+	version := release.Version(welcome.GetProtocolVersion())
 	switch {
 	case welcome == nil || len(welcome.GetAttachment()) != wire.AttachmentBytes || welcome.GetFdSocket() == "":
 		return fmt.Errorf("attach: the node's welcome is malformed: %w", paging.ErrIncompatible)
-	case welcome.GetProtocolVersion() != wire.ProtocolVersion:
-		return fmt.Errorf("attach: the node speaks protocol %d, this client %d: %w",
-			welcome.GetProtocolVersion(), wire.ProtocolVersion, paging.ErrIncompatible)
+	case version < release.Previous || version > release.Current:
+		return fmt.Errorf("attach: the node runs kvtier %v, this client %v: %w",
+			version, release.Current, paging.ErrIncompatible)
 	}
 
 	if err := t.openFDSocket(ctx, welcome); err != nil {

@@ -115,6 +115,7 @@ var allowedCallers = map[string]roles{
 	"AdminService.ListNodes":       administrators,
 	"AdminService.InitCluster":     operators,
 	"AdminService.RemoveNode":      operators,
+	"AdminService.FinalizeUpgrade": operators,
 	"AdminService.GetHealth":       administrators,
 	"AdminService.Explain":         administrators,
 	"AdminService.ListMisses":      administrators,

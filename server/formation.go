@@ -72,6 +72,7 @@ func openFormation(
 		TLS:      j.tls,
 		Insecure: j.cfg.AllowsInsecure(config.PeerListener),
 		Reserve:  finder.Reserve,
+		Versions: j.gate.Range,
 		Logger:   j.log,
 	})
 	if err != nil {

@@ -14,6 +14,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -40,6 +41,7 @@ type joiner struct {
 	log       *slog.Logger
 	dir       *datadir.Dir
 	identity  datadir.Identity
+	gate      *release.Gate
 	tls       *peer.TLS // nil for plaintext
 	gossipKey []byte    // nil for plaintext
 	addresses config.Addresses
@@ -118,10 +120,10 @@ func (j *joiner) findOwnName(ctx context.Context, names []string, ip string) str
 	return ""
 }
 
-// checkRestart runs the startup checks for a node that is already a cluster member. It fails if a
-// running node has the same ID, and warns if the directory replica is missing.
+// checkRestart runs the startup checks for a node that is already a cluster member. It fails like
+// checkPeers, and warns if the directory replica is missing.
 func (j *joiner) checkRestart(ctx context.Context) error {
-	if err := j.checkDuplicateID(ctx); err != nil {
+	if err := j.checkPeers(ctx); err != nil {
 		return err
 	}
 	if !j.dir.Has(datadir.RaftDir) && len(j.record.Peers) > 0 {
@@ -134,18 +136,31 @@ func (j *joiner) checkRestart(ctx context.Context) error {
 // knownPeers returns the configured join addresses and the peer addresses in the cluster record.
 func (j *joiner) knownPeers() []string { return slices.Concat(j.cfg.Seeds(), j.record.Peers) }
 
-// checkDuplicateID fails if a known peer has this node's ID. It is best effort, because a node must
-// be able to restart while its peers are down.
-func (j *joiner) checkDuplicateID(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, duplicateCheckTimeout)
+// checkPeers fails if a known peer has this node's ID, or if the cluster has moved to a version that this
+// program lacks. It is best effort, because a node must be able to restart while its peers are down.
+func (j *joiner) checkPeers(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, max(duplicateCheckTimeout, j.cfg.PeerTimeout/2))
 	defer cancel()
+
+	var tooOld error
+	var isAccepted bool
 	for _, result := range j.probeAll(ctx, j.knownPeers()) {
-		var refused *peer.RefusedError
-		if errors.As(result.err, &refused) && refused.Reason == peer.SameNode {
+		refused, ok := errors.AsType[*peer.RefusedError](result.err)
+		switch {
+		case !ok:
+			isAccepted = isAccepted || result.Cluster == j.record.Cluster
+		case refused.Reason == peer.SameNode:
 			return j.explainDuplicateID(&cluster.DuplicateNodeIDError{Address: result.address})
+		case refused.Reason == peer.WrongVersion && refused.Remote.Oldest > release.Current:
+			tooOld = result.err
 		}
 	}
-	return nil
+
+	// One peer that is too new for the others must not keep them from starting.
+	if isAccepted {
+		return nil
+	}
+	return tooOld
 }
 
 // explainDuplicateID wraps a duplicate node ID error with its likely cause and the fix.

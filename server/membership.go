@@ -168,6 +168,7 @@ func (m *membership) newClusterNode(
 		Dir:                j.dir.Path(datadir.RaftDir),
 		Bootstrap:          bootstrap,
 		NeverVotes:         gossip.NeverVotes,
+		Gate:               j.gate,
 		Mux:                port,
 		PeerListen:         j.cfg.PeerListen,
 		PeerAdvertise:      j.addresses.Peer,

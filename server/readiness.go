@@ -69,10 +69,17 @@ func (r *readiness) run(ctx context.Context, node *cluster.Node, service *sessio
 
 // findNotReadyReason returns why the node is not ready, or "" if it is.
 func (r *readiness) findNotReadyReason(ctx context.Context, node *cluster.Node, service *sessions.Service) string {
+	if err := node.VersionConflict(); err != nil {
+		return err.Error()
+	}
+
 	// The checks below read this node's replica of the directory (the cluster's Raft state). A
 	// replica that lags would not show, for example, that this node has replaced an earlier one.
 	if !node.CaughtUp() {
 		return reasonReplicaBehind
+	}
+	if err := node.FollowVersion(); err != nil {
+		return err.Error()
 	}
 	if change := node.PendingVoterChange(node.Directory().CheckVoters(ctx)); change != "" {
 		return change

@@ -14,6 +14,7 @@ import (
 
 	"github.com/google/uuid"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/api/admin"
 	"github.com/kvtier/kvtier/server/api/locate"
@@ -145,6 +146,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		return err
 	}
 	s.dir.RepairRecords(s.log)
+	s.tiers.gate = s.dir.Gate()
 
 	record, err := datadir.ReadCluster(s.cfg.Dir)
 	if err != nil {
@@ -204,6 +206,13 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		diskOwner = s.identity.Node.String()
 	}
 
+	// A new standalone node has nothing to roll back to. A new member takes the version of its cluster.
+	if !clustered && s.tiers.gate.Saved() == 0 {
+		if err := s.tiers.gate.Raise(release.Current); err != nil {
+			s.log.Warn("the node stays at the oldest version that it supports", "error", err)
+		}
+	}
+
 	// Load the certificates and start tracing.
 	if files := s.cfg.TLS; files.Cert != "" {
 		s.certs, err = auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, s.log)
@@ -239,7 +248,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	if clustered {
 		j := &joiner{
 			cfg: s.cfg, log: s.log, dir: s.dir, identity: s.identity, record: record,
-			addresses: addresses, links: links,
+			addresses: addresses, links: links, gate: s.tiers.gate,
 		}
 		if err := j.loadSecrets(s.certs, membership); err != nil {
 			return err
@@ -478,6 +487,8 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Plans:       s.member.plans,
 		Namespaces:  locator.Namespaces,
 		ObjectStore: s.tiers.store,
+
+		ClusterVersion: s.tiers.gate,
 	}
 
 	adminService := &admin.Service{

@@ -11,6 +11,7 @@ import (
 	"syscall"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
@@ -57,6 +58,7 @@ type Drivers struct {
 type tierSet struct {
 	cfg  config.Config
 	opts Options
+	gate *release.Gate // selects the formats of the disks and the object store
 
 	hier    *tier.Hierarchy
 	ram     attach.RAM

@@ -27,6 +27,12 @@ func (c *Client) RemoveNode(ctx context.Context, node string) (*kvtierv1.RemoveN
 	return callUnary(ctx, c, "remove "+node, c.service.RemoveNode, &kvtierv1.RemoveNodeRequest{Node: node})
 }
 
+// FinalizeUpgrade raises the cluster version to the release that the nodes run, after which they cannot be
+// rolled back. It returns ErrIncompatible if their releases differ, and ErrUnavailable without a quorum.
+func (c *Client) FinalizeUpgrade(ctx context.Context) (*kvtierv1.FinalizeUpgradeResponse, error) {
+	return callUnary(ctx, c, "cluster finalize", c.service.FinalizeUpgrade, &kvtierv1.FinalizeUpgradeRequest{})
+}
+
 // Health checks the cluster. An unhealthy cluster is reported in the result, not as an error.
 func (c *Client) Health(ctx context.Context) (*kvtierv1.GetHealthResponse, error) {
 	return callUnary(ctx, c, "health", c.service.GetHealth, &kvtierv1.GetHealthRequest{})

@@ -17,7 +17,7 @@ import (
 	"github.com/kvtier/kvtier/server"
 )
 
-// newCluster returns the "cluster" command, which groups init and recover.
+// newCluster returns the "cluster" command, which groups init, finalize and recover.
 func newCluster(out *cli.Output, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cluster",
@@ -25,7 +25,7 @@ func newCluster(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Args:  cli.NoArgs,
 		RunE:  cli.ShowHelp,
 	}
-	cmd.AddCommand(newClusterInit(out, stderr), newClusterRecover(out))
+	cmd.AddCommand(newClusterInit(out, stderr), newClusterFinalize(out), newClusterRecover(out))
 	return cmd
 }
 

@@ -6,10 +6,12 @@ import (
 	"time"
 
 	"google.golang.org/grpc/keepalive"
+
+	"github.com/kvtier/kvtier/internal/release"
 )
 
-// ProtocolVersion is the current wire protocol version.
-const ProtocolVersion = 1
+// ProtocolVersion is the newest version of the client protocol.
+const ProtocolVersion = uint32(release.Current)
 
 // Limits on messages and their fields.
 const (

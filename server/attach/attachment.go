@@ -58,6 +58,7 @@ type Attachment struct {
 	caller     auth.Caller
 	engine     string
 	version    string
+	protocol   uint32 // see Welcome.protocol_version
 	ranks      []uint32
 	group      *group // nil if not in a group
 	attachedAt time.Time

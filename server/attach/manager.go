@@ -150,6 +150,7 @@ func (m *Manager) Attach(
 		caller:        caller,
 		engine:        hello.GetEngine(),
 		version:       hello.GetEngineVersion(),
+		protocol:      min(hello.GetProtocolVersion(), wire.ProtocolVersion),
 		ranks:         ranks,
 		wantsPresence: hello.GetPresence(),
 		attachedAt:    time.Now(),
@@ -204,7 +205,7 @@ func (m *Manager) Attach(
 func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 	w := &kvtierv1.Welcome{
 		Attachment:      a.id[:],
-		ProtocolVersion: wire.ProtocolVersion,
+		ProtocolVersion: a.protocol,
 		FdSocket:        m.cfg.FDSocket,
 		Tenant:          a.caller.Tenant,
 		Arenas:          a.describeArenas(),

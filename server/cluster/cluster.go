@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
@@ -59,6 +60,9 @@ type Config struct {
 	Dir         string // holds the Raft log and snapshots
 	Bootstrap   bool   // create a new cluster if Dir is empty
 	NeverVotes  bool   // the node must not be made a voter; Gossip must announce the same
+
+	// Gate is raised to the cluster version.
+	Gate *release.Gate
 
 	// OpenStores and Clock are passed on to directory.Config.
 	OpenStores func(dir string) (*directory.Stores, error)
@@ -122,6 +126,7 @@ type Config struct {
 func (c Config) withDefaults() Config {
 	c.DownAfter = cmp.Or(c.DownAfter, 5*time.Second)
 	c.GracePeriod = cmp.Or(c.GracePeriod, 10*time.Minute)
+	c.Gate = cmp.Or(c.Gate, new(release.Gate))
 	if c.PeerService == nil {
 		c.PeerService = kvtierv1.UnimplementedPeerServiceServer{}
 	}
@@ -200,6 +205,7 @@ func New(cfg Config) (_ *Node, err error) {
 	} else if n.mux, err = peer.OpenMux(peer.MuxConfig{
 		ID: cfg.ID, Cluster: cfg.Cluster, Listen: cfg.PeerListen, TLS: cfg.TLS, Insecure: cfg.Insecure,
 		Resolve: n.resolve, Gossip: n.gossipAddress, Network: cfg.Network, Links: cfg.PeerLinks, Logger: cfg.Logger,
+		Versions: cfg.Gate.Range,
 	}); err != nil {
 		return nil, err
 	}
@@ -298,6 +304,7 @@ func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 // registration returns this node's record for the directory.
 func (n *Node) registration() *kvtierv1.JoinNode {
 	return &kvtierv1.JoinNode{
+		Release: uint32(release.Current), SavedVersion: uint32(n.cfg.Gate.Saved()),
 		Node: n.cfg.ID[:], Incarnation: uint64(n.cfg.Incarnation), Name: n.cfg.Name,
 		PeerAddress: n.PeerAddress(), RpcAddress: n.cfg.RPCAddress, Capacity: n.cfg.Capacity,
 		NeverVotes: n.cfg.NeverVotes,

@@ -147,6 +147,9 @@ func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (peerFailures in
 	defer cancel()
 
 	conn, err := m.mux.DialKind(ctx, id, peer.Probe)
+	if refused, ok := errors.AsType[*peer.RefusedError](err); ok && refused.Reason == peer.WrongVersion {
+		return 0, refused
+	}
 	if err != nil {
 		return 0, errNoConnection
 	}

@@ -107,18 +107,25 @@ func (n *Node) announceLoop() {
 	}
 }
 
-// maintenanceLoop runs until Close. It rejoins the cluster if this node was removed, and runs the
-// leader's periodic work while this node is the leader.
+// maintenanceLoop runs until Close. It rejoins the cluster if this node was removed, follows the
+// cluster version, and runs the leader's periodic work while this node is the leader.
 func (n *Node) maintenanceLoop() {
 	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
 
+	var versionErr error
 	for {
 		select {
 		case <-n.ctx.Done():
 			return
 		case now := <-tick.C:
 			n.rejoinIfRemoved()
+			err := n.FollowVersion()
+			if err != nil && versionErr == nil {
+				n.log.Warn("this node keeps writing the formats of its previous version; retrying", "error", err)
+			}
+			versionErr = err
+
 			if leader, ok := n.Directory().Leader(); ok && leader == n.cfg.ID {
 				n.runLeaderTasks(now)
 			}

@@ -20,7 +20,7 @@ from test_session import CLUSTER
 import kvtier
 from kvtier import check, client
 from kvtier._memory import extents
-from kvtier._transport import connection
+from kvtier._transport import connection, target
 
 PAGE = LAYOUT.parts[0].page_bytes
 
@@ -90,13 +90,14 @@ def test_world_writable_socket_directory_is_rejected(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize(
     ("module", "version", "advice"),
-    [(client, 0, "update the client"), (connection, 99, "install the same release")],
+    [(client, 0, "upgrade the client"), (target, 99, "upgrade the node"), (connection, 99, "install the same release")],
 )
 def test_protocol_version_mismatch(
     shared_node: Node, monkeypatch: pytest.MonkeyPatch, module: object, version: int, advice: str
 ) -> None:
     """Both the node and the client reject an unsupported protocol version."""
     monkeypatch.setattr(module, "PROTOCOL_VERSION", version)
+    monkeypatch.setattr(module, "PREVIOUS_PROTOCOL_VERSION", version, raising=False)
     with pytest.raises(kvtier.IncompatibleError, match=f"{version}.*{advice}"):
         local_client(shared_node)
 

@@ -177,6 +177,8 @@ type GetStatusResponse struct {
 	Incarnation uint64 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// Version of the program.
 	Version string `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
+	// The release whose formats the node writes, such as "0.1".
+	ClusterVersion string `protobuf:"bytes,22,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
 	// When it started.
 	Started *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=started,proto3" json:"started,omitempty"`
 	// Bytes of the Go heap that were live at the last garbage collection. Pages are not on the heap.
@@ -262,6 +264,13 @@ func (x *GetStatusResponse) GetIncarnation() uint64 {
 func (x *GetStatusResponse) GetVersion() string {
 	if x != nil {
 		return x.Version
+	}
+	return ""
+}
+
+func (x *GetStatusResponse) GetClusterVersion() string {
+	if x != nil {
+		return x.ClusterVersion
 	}
 	return ""
 }
@@ -2177,6 +2186,98 @@ func (x *InitClusterResponse) GetNodes() uint32 {
 	return 0
 }
 
+// FinalizeUpgradeRequest is the request for FinalizeUpgrade.
+type FinalizeUpgradeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinalizeUpgradeRequest) Reset() {
+	*x = FinalizeUpgradeRequest{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeUpgradeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeUpgradeRequest) ProtoMessage() {}
+
+func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
+func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
+}
+
+// FinalizeUpgradeResponse is the response of FinalizeUpgrade.
+type FinalizeUpgradeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cluster version now, such as "0.2".
+	Version string `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
+	// The version at which the responding node was before the call.
+	PreviousVersion string `protobuf:"bytes,2,opt,name=previous_version,json=previousVersion,proto3" json:"previous_version,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *FinalizeUpgradeResponse) Reset() {
+	*x = FinalizeUpgradeResponse{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeUpgradeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeUpgradeResponse) ProtoMessage() {}
+
+func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
+func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *FinalizeUpgradeResponse) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
+func (x *FinalizeUpgradeResponse) GetPreviousVersion() string {
+	if x != nil {
+		return x.PreviousVersion
+	}
+	return ""
+}
+
 // RemoveNodeRequest is the request for RemoveNode.
 type RemoveNodeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2188,7 +2289,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2200,7 +2301,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2213,7 +2314,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RemoveNodeRequest) GetNode() string {
@@ -2236,7 +2337,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2248,7 +2349,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2261,7 +2362,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RemoveNodeResponse) GetNode() []byte {
@@ -2287,7 +2388,7 @@ type GetHealthRequest struct {
 
 func (x *GetHealthRequest) Reset() {
 	*x = GetHealthRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2299,7 +2400,7 @@ func (x *GetHealthRequest) String() string {
 func (*GetHealthRequest) ProtoMessage() {}
 
 func (x *GetHealthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,7 +2413,7 @@ func (x *GetHealthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHealthRequest.ProtoReflect.Descriptor instead.
 func (*GetHealthRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 // GetHealthResponse is the response of GetHealth.
@@ -2340,7 +2441,7 @@ type GetHealthResponse struct {
 
 func (x *GetHealthResponse) Reset() {
 	*x = GetHealthResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2352,7 +2453,7 @@ func (x *GetHealthResponse) String() string {
 func (*GetHealthResponse) ProtoMessage() {}
 
 func (x *GetHealthResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2365,7 +2466,7 @@ func (x *GetHealthResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHealthResponse.ProtoReflect.Descriptor instead.
 func (*GetHealthResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetHealthResponse) GetProblems() []string {
@@ -2433,7 +2534,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2445,7 +2546,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2458,7 +2559,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 // ListNodesResponse is the response of ListNodes.
@@ -2472,7 +2573,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2484,7 +2585,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2497,7 +2598,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -2564,7 +2665,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2576,7 +2677,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2589,7 +2690,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *NodeStatus) GetNode() []byte {
@@ -2788,7 +2889,7 @@ type NodeTraffic struct {
 
 func (x *NodeTraffic) Reset() {
 	*x = NodeTraffic{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2800,7 +2901,7 @@ func (x *NodeTraffic) String() string {
 func (*NodeTraffic) ProtoMessage() {}
 
 func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2813,7 +2914,7 @@ func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeTraffic.ProtoReflect.Descriptor instead.
 func (*NodeTraffic) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *NodeTraffic) GetAttachments() uint32 {
@@ -2892,7 +2993,7 @@ type LatencyBucket struct {
 
 func (x *LatencyBucket) Reset() {
 	*x = LatencyBucket{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2904,7 +3005,7 @@ func (x *LatencyBucket) String() string {
 func (*LatencyBucket) ProtoMessage() {}
 
 func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2917,7 +3018,7 @@ func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyBucket.ProtoReflect.Descriptor instead.
 func (*LatencyBucket) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LatencyBucket) GetMaxSeconds() float64 {
@@ -2949,7 +3050,7 @@ type ModelUsage struct {
 
 func (x *ModelUsage) Reset() {
 	*x = ModelUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2961,7 +3062,7 @@ func (x *ModelUsage) String() string {
 func (*ModelUsage) ProtoMessage() {}
 
 func (x *ModelUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2974,7 +3075,7 @@ func (x *ModelUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelUsage.ProtoReflect.Descriptor instead.
 func (*ModelUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ModelUsage) GetTenant() string {
@@ -3032,7 +3133,7 @@ type CacheUsage struct {
 
 func (x *CacheUsage) Reset() {
 	*x = CacheUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3044,7 +3145,7 @@ func (x *CacheUsage) String() string {
 func (*CacheUsage) ProtoMessage() {}
 
 func (x *CacheUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3057,7 +3158,7 @@ func (x *CacheUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheUsage.ProtoReflect.Descriptor instead.
 func (*CacheUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CacheUsage) GetRequestedTokens() uint64 {
@@ -3161,7 +3262,7 @@ type WaitTimes struct {
 
 func (x *WaitTimes) Reset() {
 	*x = WaitTimes{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3173,7 +3274,7 @@ func (x *WaitTimes) String() string {
 func (*WaitTimes) ProtoMessage() {}
 
 func (x *WaitTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3186,7 +3287,7 @@ func (x *WaitTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitTimes.ProtoReflect.Descriptor instead.
 func (*WaitTimes) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *WaitTimes) GetQueue() *durationpb.Duration {
@@ -3241,7 +3342,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3253,7 +3354,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3266,7 +3367,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ExplainRequest) GetNamespaceId() []byte {
@@ -3330,7 +3431,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3342,7 +3443,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3355,7 +3456,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ExplainResponse) GetNamespaceId() []byte {
@@ -3412,7 +3513,7 @@ type BlockExplanation struct {
 
 func (x *BlockExplanation) Reset() {
 	*x = BlockExplanation{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3424,7 +3525,7 @@ func (x *BlockExplanation) String() string {
 func (*BlockExplanation) ProtoMessage() {}
 
 func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3437,7 +3538,7 @@ func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockExplanation.ProtoReflect.Descriptor instead.
 func (*BlockExplanation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *BlockExplanation) GetBlockHash() []byte {
@@ -3486,7 +3587,7 @@ type ListMissesRequest struct {
 
 func (x *ListMissesRequest) Reset() {
 	*x = ListMissesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3498,7 +3599,7 @@ func (x *ListMissesRequest) String() string {
 func (*ListMissesRequest) ProtoMessage() {}
 
 func (x *ListMissesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3511,7 +3612,7 @@ func (x *ListMissesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMissesRequest.ProtoReflect.Descriptor instead.
 func (*ListMissesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListMissesRequest) GetSelector() *NamespaceSelector {
@@ -3534,7 +3635,7 @@ type ListMissesResponse struct {
 
 func (x *ListMissesResponse) Reset() {
 	*x = ListMissesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3546,7 +3647,7 @@ func (x *ListMissesResponse) String() string {
 func (*ListMissesResponse) ProtoMessage() {}
 
 func (x *ListMissesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3559,7 +3660,7 @@ func (x *ListMissesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMissesResponse.ProtoReflect.Descriptor instead.
 func (*ListMissesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListMissesResponse) GetMisses() []*PromptMiss {
@@ -3603,7 +3704,7 @@ type PromptMiss struct {
 
 func (x *PromptMiss) Reset() {
 	*x = PromptMiss{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3615,7 +3716,7 @@ func (x *PromptMiss) String() string {
 func (*PromptMiss) ProtoMessage() {}
 
 func (x *PromptMiss) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3628,7 +3729,7 @@ func (x *PromptMiss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromptMiss.ProtoReflect.Descriptor instead.
 func (*PromptMiss) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PromptMiss) GetAt() *timestamppb.Timestamp {
@@ -3703,7 +3804,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3715,7 +3816,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3728,7 +3829,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 // SaveSnapshotResponse is one chunk of a snapshot.
@@ -3742,7 +3843,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3754,7 +3855,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3767,7 +3868,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -3788,7 +3889,7 @@ type RestoreSnapshotRequest struct {
 
 func (x *RestoreSnapshotRequest) Reset() {
 	*x = RestoreSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3800,7 +3901,7 @@ func (x *RestoreSnapshotRequest) String() string {
 func (*RestoreSnapshotRequest) ProtoMessage() {}
 
 func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3813,7 +3914,7 @@ func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RestoreSnapshotRequest) GetData() []byte {
@@ -3836,7 +3937,7 @@ type RestoreSnapshotResponse struct {
 
 func (x *RestoreSnapshotResponse) Reset() {
 	*x = RestoreSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3848,7 +3949,7 @@ func (x *RestoreSnapshotResponse) String() string {
 func (*RestoreSnapshotResponse) ProtoMessage() {}
 
 func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3861,7 +3962,7 @@ func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RestoreSnapshotResponse) GetNodes() uint32 {
@@ -3895,7 +3996,7 @@ type PlannedStep struct {
 
 func (x *PlannedStep) Reset() {
 	*x = PlannedStep{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3907,7 +4008,7 @@ func (x *PlannedStep) String() string {
 func (*PlannedStep) ProtoMessage() {}
 
 func (x *PlannedStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3920,7 +4021,7 @@ func (x *PlannedStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedStep.ProtoReflect.Descriptor instead.
 func (*PlannedStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PlannedStep) GetStep() *PlanStep {
@@ -3971,7 +4072,7 @@ type UnplacedData struct {
 
 func (x *UnplacedData) Reset() {
 	*x = UnplacedData{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3983,7 +4084,7 @@ func (x *UnplacedData) String() string {
 func (*UnplacedData) ProtoMessage() {}
 
 func (x *UnplacedData) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3996,7 +4097,7 @@ func (x *UnplacedData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnplacedData.ProtoReflect.Descriptor instead.
 func (*UnplacedData) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *UnplacedData) GetSession() string {
@@ -4053,7 +4154,7 @@ type PlanProposal struct {
 
 func (x *PlanProposal) Reset() {
 	*x = PlanProposal{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4065,7 +4166,7 @@ func (x *PlanProposal) String() string {
 func (*PlanProposal) ProtoMessage() {}
 
 func (x *PlanProposal) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4078,7 +4179,7 @@ func (x *PlanProposal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProposal.ProtoReflect.Descriptor instead.
 func (*PlanProposal) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PlanProposal) GetSteps() []*PlannedStep {
@@ -4135,7 +4236,7 @@ type PlanProgress struct {
 
 func (x *PlanProgress) Reset() {
 	*x = PlanProgress{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4147,7 +4248,7 @@ func (x *PlanProgress) String() string {
 func (*PlanProgress) ProtoMessage() {}
 
 func (x *PlanProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4160,7 +4261,7 @@ func (x *PlanProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProgress.ProtoReflect.Descriptor instead.
 func (*PlanProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *PlanProgress) GetBytes() uint64 {
@@ -4215,7 +4316,7 @@ type PlanStatus struct {
 
 func (x *PlanStatus) Reset() {
 	*x = PlanStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4227,7 +4328,7 @@ func (x *PlanStatus) String() string {
 func (*PlanStatus) ProtoMessage() {}
 
 func (x *PlanStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4240,7 +4341,7 @@ func (x *PlanStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStatus.ProtoReflect.Descriptor instead.
 func (*PlanStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PlanStatus) GetRecord() *PlanRecord {
@@ -4286,7 +4387,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4298,7 +4399,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4311,7 +4412,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *DrainNodeRequest) GetNode() string {
@@ -4351,7 +4452,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4363,7 +4464,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4376,7 +4477,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *DrainNodeResponse) GetMessage() isDrainNodeResponse_Message {
@@ -4433,7 +4534,7 @@ type UndrainNodeRequest struct {
 
 func (x *UndrainNodeRequest) Reset() {
 	*x = UndrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4445,7 +4546,7 @@ func (x *UndrainNodeRequest) String() string {
 func (*UndrainNodeRequest) ProtoMessage() {}
 
 func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4458,7 +4559,7 @@ func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*UndrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *UndrainNodeRequest) GetNode() string {
@@ -4483,7 +4584,7 @@ type UndrainNodeResponse struct {
 
 func (x *UndrainNodeResponse) Reset() {
 	*x = UndrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4495,7 +4596,7 @@ func (x *UndrainNodeResponse) String() string {
 func (*UndrainNodeResponse) ProtoMessage() {}
 
 func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4508,7 +4609,7 @@ func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*UndrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *UndrainNodeResponse) GetNode() []byte {
@@ -4555,7 +4656,7 @@ type PlanRebalanceRequest struct {
 
 func (x *PlanRebalanceRequest) Reset() {
 	*x = PlanRebalanceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4567,7 +4668,7 @@ func (x *PlanRebalanceRequest) String() string {
 func (*PlanRebalanceRequest) ProtoMessage() {}
 
 func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4580,7 +4681,7 @@ func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceRequest.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PlanRebalanceRequest) GetWeightBytes() float64 {
@@ -4643,7 +4744,7 @@ type PlanRebalanceResponse struct {
 
 func (x *PlanRebalanceResponse) Reset() {
 	*x = PlanRebalanceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4655,7 +4756,7 @@ func (x *PlanRebalanceResponse) String() string {
 func (*PlanRebalanceResponse) ProtoMessage() {}
 
 func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4668,7 +4769,7 @@ func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceResponse.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PlanRebalanceResponse) GetProposal() *PlanProposal {
@@ -4691,7 +4792,7 @@ type ApplyPlanRequest struct {
 
 func (x *ApplyPlanRequest) Reset() {
 	*x = ApplyPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4703,7 +4804,7 @@ func (x *ApplyPlanRequest) String() string {
 func (*ApplyPlanRequest) ProtoMessage() {}
 
 func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4716,7 +4817,7 @@ func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ApplyPlanRequest) GetSteps() []*PlanStep {
@@ -4744,7 +4845,7 @@ type ApplyPlanResponse struct {
 
 func (x *ApplyPlanResponse) Reset() {
 	*x = ApplyPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4756,7 +4857,7 @@ func (x *ApplyPlanResponse) String() string {
 func (*ApplyPlanResponse) ProtoMessage() {}
 
 func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4769,7 +4870,7 @@ func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ApplyPlanResponse) GetPlan() []byte {
@@ -4792,7 +4893,7 @@ type GetPlanRequest struct {
 
 func (x *GetPlanRequest) Reset() {
 	*x = GetPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4804,7 +4905,7 @@ func (x *GetPlanRequest) String() string {
 func (*GetPlanRequest) ProtoMessage() {}
 
 func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4817,7 +4918,7 @@ func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *GetPlanRequest) GetPlan() []byte {
@@ -4845,7 +4946,7 @@ type GetPlanResponse struct {
 
 func (x *GetPlanResponse) Reset() {
 	*x = GetPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4857,7 +4958,7 @@ func (x *GetPlanResponse) String() string {
 func (*GetPlanResponse) ProtoMessage() {}
 
 func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4870,7 +4971,7 @@ func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanResponse.ProtoReflect.Descriptor instead.
 func (*GetPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *GetPlanResponse) GetStatus() *PlanStatus {
@@ -4891,7 +4992,7 @@ type ListPlansRequest struct {
 
 func (x *ListPlansRequest) Reset() {
 	*x = ListPlansRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4903,7 +5004,7 @@ func (x *ListPlansRequest) String() string {
 func (*ListPlansRequest) ProtoMessage() {}
 
 func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4916,7 +5017,7 @@ func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansRequest.ProtoReflect.Descriptor instead.
 func (*ListPlansRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListPlansRequest) GetIncludeEnded() bool {
@@ -4937,7 +5038,7 @@ type ListPlansResponse struct {
 
 func (x *ListPlansResponse) Reset() {
 	*x = ListPlansResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4949,7 +5050,7 @@ func (x *ListPlansResponse) String() string {
 func (*ListPlansResponse) ProtoMessage() {}
 
 func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4962,7 +5063,7 @@ func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansResponse.ProtoReflect.Descriptor instead.
 func (*ListPlansResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListPlansResponse) GetPlans() []*PlanStatus {
@@ -4983,7 +5084,7 @@ type CancelPlanRequest struct {
 
 func (x *CancelPlanRequest) Reset() {
 	*x = CancelPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4995,7 +5096,7 @@ func (x *CancelPlanRequest) String() string {
 func (*CancelPlanRequest) ProtoMessage() {}
 
 func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5008,7 +5109,7 @@ func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanRequest.ProtoReflect.Descriptor instead.
 func (*CancelPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *CancelPlanRequest) GetPlan() []byte {
@@ -5029,7 +5130,7 @@ type CancelPlanResponse struct {
 
 func (x *CancelPlanResponse) Reset() {
 	*x = CancelPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5041,7 +5142,7 @@ func (x *CancelPlanResponse) String() string {
 func (*CancelPlanResponse) ProtoMessage() {}
 
 func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5054,7 +5155,7 @@ func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanResponse.ProtoReflect.Descriptor instead.
 func (*CancelPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *CancelPlanResponse) GetStatus() *PlanStatus {
@@ -5077,7 +5178,7 @@ type ListAuditRequest struct {
 
 func (x *ListAuditRequest) Reset() {
 	*x = ListAuditRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5089,7 +5190,7 @@ func (x *ListAuditRequest) String() string {
 func (*ListAuditRequest) ProtoMessage() {}
 
 func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5102,7 +5203,7 @@ func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditRequest.ProtoReflect.Descriptor instead.
 func (*ListAuditRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ListAuditRequest) GetSince() *timestamppb.Timestamp {
@@ -5130,7 +5231,7 @@ type ListAuditResponse struct {
 
 func (x *ListAuditResponse) Reset() {
 	*x = ListAuditResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5142,7 +5243,7 @@ func (x *ListAuditResponse) String() string {
 func (*ListAuditResponse) ProtoMessage() {}
 
 func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5155,7 +5256,7 @@ func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditResponse.ProtoReflect.Descriptor instead.
 func (*ListAuditResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ListAuditResponse) GetRecords() []*AuditRecord {
@@ -5180,7 +5281,7 @@ type RecordTraceRequest struct {
 
 func (x *RecordTraceRequest) Reset() {
 	*x = RecordTraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5192,7 +5293,7 @@ func (x *RecordTraceRequest) String() string {
 func (*RecordTraceRequest) ProtoMessage() {}
 
 func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5205,7 +5306,7 @@ func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceRequest.ProtoReflect.Descriptor instead.
 func (*RecordTraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *RecordTraceRequest) GetSelector() *NamespaceSelector {
@@ -5244,7 +5345,7 @@ type RecordTraceResponse struct {
 
 func (x *RecordTraceResponse) Reset() {
 	*x = RecordTraceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5256,7 +5357,7 @@ func (x *RecordTraceResponse) String() string {
 func (*RecordTraceResponse) ProtoMessage() {}
 
 func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5269,7 +5370,7 @@ func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceResponse.ProtoReflect.Descriptor instead.
 func (*RecordTraceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RecordTraceResponse) GetRequest() *TraceRequest {
@@ -5310,7 +5411,7 @@ type TraceRequest struct {
 
 func (x *TraceRequest) Reset() {
 	*x = TraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5322,7 +5423,7 @@ func (x *TraceRequest) String() string {
 func (*TraceRequest) ProtoMessage() {}
 
 func (x *TraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5335,7 +5436,7 @@ func (x *TraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRequest.ProtoReflect.Descriptor instead.
 func (*TraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *TraceRequest) GetTimestampMs() uint32 {
@@ -5379,7 +5480,7 @@ type VerifyClaimsRequest struct {
 
 func (x *VerifyClaimsRequest) Reset() {
 	*x = VerifyClaimsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5391,7 +5492,7 @@ func (x *VerifyClaimsRequest) String() string {
 func (*VerifyClaimsRequest) ProtoMessage() {}
 
 func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5404,7 +5505,7 @@ func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *VerifyClaimsRequest) GetNode() []byte {
@@ -5440,7 +5541,7 @@ type VerifyClaimsResponse struct {
 
 func (x *VerifyClaimsResponse) Reset() {
 	*x = VerifyClaimsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5452,7 +5553,7 @@ func (x *VerifyClaimsResponse) String() string {
 func (*VerifyClaimsResponse) ProtoMessage() {}
 
 func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5465,7 +5566,7 @@ func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsResponse.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *VerifyClaimsResponse) GetBlocks() uint64 {
@@ -5521,7 +5622,7 @@ type ScrubPagesRequest struct {
 
 func (x *ScrubPagesRequest) Reset() {
 	*x = ScrubPagesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5533,7 +5634,7 @@ func (x *ScrubPagesRequest) String() string {
 func (*ScrubPagesRequest) ProtoMessage() {}
 
 func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5546,7 +5647,7 @@ func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesRequest.ProtoReflect.Descriptor instead.
 func (*ScrubPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ScrubPagesRequest) GetNode() []byte {
@@ -5598,7 +5699,7 @@ type ScrubPagesResponse struct {
 
 func (x *ScrubPagesResponse) Reset() {
 	*x = ScrubPagesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5610,7 +5711,7 @@ func (x *ScrubPagesResponse) String() string {
 func (*ScrubPagesResponse) ProtoMessage() {}
 
 func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5623,7 +5724,7 @@ func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesResponse.ProtoReflect.Descriptor instead.
 func (*ScrubPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ScrubPagesResponse) GetNextCursor() uint64 {
@@ -5679,7 +5780,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5691,7 +5792,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5704,7 +5805,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ListNamespacesRequest) GetSelector() *NamespaceSelector {
@@ -5736,7 +5837,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5748,7 +5849,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5761,7 +5862,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceStatus {
@@ -5825,7 +5926,7 @@ type StorageUsage struct {
 
 func (x *StorageUsage) Reset() {
 	*x = StorageUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5837,7 +5938,7 @@ func (x *StorageUsage) String() string {
 func (*StorageUsage) ProtoMessage() {}
 
 func (x *StorageUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5850,7 +5951,7 @@ func (x *StorageUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageUsage.ProtoReflect.Descriptor instead.
 func (*StorageUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *StorageUsage) GetBlocks() uint64 {
@@ -5913,7 +6014,7 @@ type NamespaceStatus struct {
 
 func (x *NamespaceStatus) Reset() {
 	*x = NamespaceStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5925,7 +6026,7 @@ func (x *NamespaceStatus) String() string {
 func (*NamespaceStatus) ProtoMessage() {}
 
 func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5938,7 +6039,7 @@ func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceStatus.ProtoReflect.Descriptor instead.
 func (*NamespaceStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *NamespaceStatus) GetNamespaceId() []byte {
@@ -6006,7 +6107,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6018,7 +6119,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6031,7 +6132,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 // ListTenantsResponse is the response of ListTenants.
@@ -6049,7 +6150,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6061,7 +6162,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6074,7 +6175,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*TenantStatus {
@@ -6119,7 +6220,7 @@ type EngineURL struct {
 
 func (x *EngineURL) Reset() {
 	*x = EngineURL{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6131,7 +6232,7 @@ func (x *EngineURL) String() string {
 func (*EngineURL) ProtoMessage() {}
 
 func (x *EngineURL) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6144,7 +6245,7 @@ func (x *EngineURL) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EngineURL.ProtoReflect.Descriptor instead.
 func (*EngineURL) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *EngineURL) GetTenant() string {
@@ -6211,7 +6312,7 @@ type TenantStatus struct {
 
 func (x *TenantStatus) Reset() {
 	*x = TenantStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6223,7 +6324,7 @@ func (x *TenantStatus) String() string {
 func (*TenantStatus) ProtoMessage() {}
 
 func (x *TenantStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6236,7 +6337,7 @@ func (x *TenantStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStatus.ProtoReflect.Descriptor instead.
 func (*TenantStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *TenantStatus) GetName() string {
@@ -6294,7 +6395,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6306,7 +6407,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6319,7 +6420,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *PurgeRequest) GetSelector() *NamespaceSelector {
@@ -6347,7 +6448,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6359,7 +6460,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[78]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6372,7 +6473,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *PurgeResponse) GetGeneration() uint64 {
@@ -6393,7 +6494,7 @@ type GetPurgeStatusRequest struct {
 
 func (x *GetPurgeStatusRequest) Reset() {
 	*x = GetPurgeStatusRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6405,7 +6506,7 @@ func (x *GetPurgeStatusRequest) String() string {
 func (*GetPurgeStatusRequest) ProtoMessage() {}
 
 func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[79]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6418,7 +6519,7 @@ func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *GetPurgeStatusRequest) GetGeneration() uint64 {
@@ -6441,7 +6542,7 @@ type GetPurgeStatusResponse struct {
 
 func (x *GetPurgeStatusResponse) Reset() {
 	*x = GetPurgeStatusResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6453,7 +6554,7 @@ func (x *GetPurgeStatusResponse) String() string {
 func (*GetPurgeStatusResponse) ProtoMessage() {}
 
 func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[80]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6466,7 +6567,7 @@ func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *GetPurgeStatusResponse) GetGeneration() uint64 {
@@ -6509,7 +6610,7 @@ type NodePurgeStatus struct {
 
 func (x *NodePurgeStatus) Reset() {
 	*x = NodePurgeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6521,7 +6622,7 @@ func (x *NodePurgeStatus) String() string {
 func (*NodePurgeStatus) ProtoMessage() {}
 
 func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[81]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6534,7 +6635,7 @@ func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodePurgeStatus.ProtoReflect.Descriptor instead.
 func (*NodePurgeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *NodePurgeStatus) GetNode() []byte {
@@ -6598,11 +6699,12 @@ var File_kvtier_v1_admin_proto protoreflect.FileDescriptor
 const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x15kvtier/v1/admin.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x12\n" +
-	"\x10GetStatusRequest\"\xe2\x06\n" +
+	"\x10GetStatusRequest\"\x8b\a\n" +
 	"\x11GetStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\tR\aversion\x124\n" +
+	"\aversion\x18\x03 \x01(\tR\aversion\x12'\n" +
+	"\x0fcluster_version\x18\x16 \x01(\tR\x0eclusterVersion\x124\n" +
 	"\astarted\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\astarted\x12\x1d\n" +
 	"\n" +
 	"heap_bytes\x18\x14 \x01(\x04R\theapBytes\x12\x1e\n" +
@@ -6793,7 +6895,11 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x13InitClusterResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12\x14\n" +
-	"\x05nodes\x18\x03 \x01(\rR\x05nodes\"'\n" +
+	"\x05nodes\x18\x03 \x01(\rR\x05nodes\"\x18\n" +
+	"\x16FinalizeUpgradeRequest\"^\n" +
+	"\x17FinalizeUpgradeResponse\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\tR\aversion\x12)\n" +
+	"\x10previous_version\x18\x02 \x01(\tR\x0fpreviousVersion\"'\n" +
 	"\x11RemoveNodeRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\"<\n" +
 	"\x12RemoveNodeResponse\x12\x12\n" +
@@ -7140,7 +7246,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x11VERDICT_IN_FLIGHT\x10\f\x12\x13\n" +
 	"\x0fVERDICT_UNKNOWN\x10\r\x12\x16\n" +
 	"\x12VERDICT_LEASE_LOST\x10\x0e\x12\x17\n" +
-	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\x88\x10\n" +
+	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\xe2\x10\n" +
 	"\fAdminService\x12F\n" +
 	"\tGetStatus\x12\x1b.kvtier.v1.GetStatusRequest\x1a\x1c.kvtier.v1.GetStatusResponse\x12F\n" +
 	"\tListTiers\x12\x1b.kvtier.v1.ListTiersRequest\x1a\x1c.kvtier.v1.ListTiersResponse\x12I\n" +
@@ -7150,7 +7256,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\tListNodes\x12\x1b.kvtier.v1.ListNodesRequest\x1a\x1c.kvtier.v1.ListNodesResponse\x12L\n" +
 	"\vInitCluster\x12\x1d.kvtier.v1.InitClusterRequest\x1a\x1e.kvtier.v1.InitClusterResponse\x12I\n" +
 	"\n" +
-	"RemoveNode\x12\x1c.kvtier.v1.RemoveNodeRequest\x1a\x1d.kvtier.v1.RemoveNodeResponse\x12F\n" +
+	"RemoveNode\x12\x1c.kvtier.v1.RemoveNodeRequest\x1a\x1d.kvtier.v1.RemoveNodeResponse\x12X\n" +
+	"\x0fFinalizeUpgrade\x12!.kvtier.v1.FinalizeUpgradeRequest\x1a\".kvtier.v1.FinalizeUpgradeResponse\x12F\n" +
 	"\tGetHealth\x12\x1b.kvtier.v1.GetHealthRequest\x1a\x1c.kvtier.v1.GetHealthResponse\x12@\n" +
 	"\aExplain\x12\x19.kvtier.v1.ExplainRequest\x1a\x1a.kvtier.v1.ExplainResponse\x12I\n" +
 	"\n" +
@@ -7188,7 +7295,7 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 84)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 86)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Verdict)(0),                    // 0: kvtier.v1.Verdict
 	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
@@ -7210,216 +7317,220 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*AttachmentInfo)(nil),          // 17: kvtier.v1.AttachmentInfo
 	(*InitClusterRequest)(nil),      // 18: kvtier.v1.InitClusterRequest
 	(*InitClusterResponse)(nil),     // 19: kvtier.v1.InitClusterResponse
-	(*RemoveNodeRequest)(nil),       // 20: kvtier.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),      // 21: kvtier.v1.RemoveNodeResponse
-	(*GetHealthRequest)(nil),        // 22: kvtier.v1.GetHealthRequest
-	(*GetHealthResponse)(nil),       // 23: kvtier.v1.GetHealthResponse
-	(*ListNodesRequest)(nil),        // 24: kvtier.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 25: kvtier.v1.ListNodesResponse
-	(*NodeStatus)(nil),              // 26: kvtier.v1.NodeStatus
-	(*NodeTraffic)(nil),             // 27: kvtier.v1.NodeTraffic
-	(*LatencyBucket)(nil),           // 28: kvtier.v1.LatencyBucket
-	(*ModelUsage)(nil),              // 29: kvtier.v1.ModelUsage
-	(*CacheUsage)(nil),              // 30: kvtier.v1.CacheUsage
-	(*WaitTimes)(nil),               // 31: kvtier.v1.WaitTimes
-	(*ExplainRequest)(nil),          // 32: kvtier.v1.ExplainRequest
-	(*ExplainResponse)(nil),         // 33: kvtier.v1.ExplainResponse
-	(*BlockExplanation)(nil),        // 34: kvtier.v1.BlockExplanation
-	(*ListMissesRequest)(nil),       // 35: kvtier.v1.ListMissesRequest
-	(*ListMissesResponse)(nil),      // 36: kvtier.v1.ListMissesResponse
-	(*PromptMiss)(nil),              // 37: kvtier.v1.PromptMiss
-	(*SaveSnapshotRequest)(nil),     // 38: kvtier.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),    // 39: kvtier.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),  // 40: kvtier.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil), // 41: kvtier.v1.RestoreSnapshotResponse
-	(*PlannedStep)(nil),             // 42: kvtier.v1.PlannedStep
-	(*UnplacedData)(nil),            // 43: kvtier.v1.UnplacedData
-	(*PlanProposal)(nil),            // 44: kvtier.v1.PlanProposal
-	(*PlanProgress)(nil),            // 45: kvtier.v1.PlanProgress
-	(*PlanStatus)(nil),              // 46: kvtier.v1.PlanStatus
-	(*DrainNodeRequest)(nil),        // 47: kvtier.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),       // 48: kvtier.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),      // 49: kvtier.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),     // 50: kvtier.v1.UndrainNodeResponse
-	(*PlanRebalanceRequest)(nil),    // 51: kvtier.v1.PlanRebalanceRequest
-	(*PlanRebalanceResponse)(nil),   // 52: kvtier.v1.PlanRebalanceResponse
-	(*ApplyPlanRequest)(nil),        // 53: kvtier.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),       // 54: kvtier.v1.ApplyPlanResponse
-	(*GetPlanRequest)(nil),          // 55: kvtier.v1.GetPlanRequest
-	(*GetPlanResponse)(nil),         // 56: kvtier.v1.GetPlanResponse
-	(*ListPlansRequest)(nil),        // 57: kvtier.v1.ListPlansRequest
-	(*ListPlansResponse)(nil),       // 58: kvtier.v1.ListPlansResponse
-	(*CancelPlanRequest)(nil),       // 59: kvtier.v1.CancelPlanRequest
-	(*CancelPlanResponse)(nil),      // 60: kvtier.v1.CancelPlanResponse
-	(*ListAuditRequest)(nil),        // 61: kvtier.v1.ListAuditRequest
-	(*ListAuditResponse)(nil),       // 62: kvtier.v1.ListAuditResponse
-	(*RecordTraceRequest)(nil),      // 63: kvtier.v1.RecordTraceRequest
-	(*RecordTraceResponse)(nil),     // 64: kvtier.v1.RecordTraceResponse
-	(*TraceRequest)(nil),            // 65: kvtier.v1.TraceRequest
-	(*VerifyClaimsRequest)(nil),     // 66: kvtier.v1.VerifyClaimsRequest
-	(*VerifyClaimsResponse)(nil),    // 67: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesRequest)(nil),       // 68: kvtier.v1.ScrubPagesRequest
-	(*ScrubPagesResponse)(nil),      // 69: kvtier.v1.ScrubPagesResponse
-	(*ListNamespacesRequest)(nil),   // 70: kvtier.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 71: kvtier.v1.ListNamespacesResponse
-	(*StorageUsage)(nil),            // 72: kvtier.v1.StorageUsage
-	(*NamespaceStatus)(nil),         // 73: kvtier.v1.NamespaceStatus
-	(*ListTenantsRequest)(nil),      // 74: kvtier.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),     // 75: kvtier.v1.ListTenantsResponse
-	(*EngineURL)(nil),               // 76: kvtier.v1.EngineURL
-	(*TenantStatus)(nil),            // 77: kvtier.v1.TenantStatus
-	(*PurgeRequest)(nil),            // 78: kvtier.v1.PurgeRequest
-	(*PurgeResponse)(nil),           // 79: kvtier.v1.PurgeResponse
-	(*GetPurgeStatusRequest)(nil),   // 80: kvtier.v1.GetPurgeStatusRequest
-	(*GetPurgeStatusResponse)(nil),  // 81: kvtier.v1.GetPurgeStatusResponse
-	(*NodePurgeStatus)(nil),         // 82: kvtier.v1.NodePurgeStatus
-	nil,                             // 83: kvtier.v1.GetStatusResponse.CountersEntry
-	nil,                             // 84: kvtier.v1.CacheUsage.MissedTokensEntry
-	(*timestamppb.Timestamp)(nil),   // 85: google.protobuf.Timestamp
-	(Tier)(0),                       // 86: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 87: google.protobuf.Duration
-	(*NamespaceSelector)(nil),       // 88: kvtier.v1.NamespaceSelector
-	(Reason)(0),                     // 89: kvtier.v1.Reason
-	(*PlanStep)(nil),                // 90: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 91: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 92: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 93: kvtier.v1.AuditRecord
+	(*FinalizeUpgradeRequest)(nil),  // 20: kvtier.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil), // 21: kvtier.v1.FinalizeUpgradeResponse
+	(*RemoveNodeRequest)(nil),       // 22: kvtier.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),      // 23: kvtier.v1.RemoveNodeResponse
+	(*GetHealthRequest)(nil),        // 24: kvtier.v1.GetHealthRequest
+	(*GetHealthResponse)(nil),       // 25: kvtier.v1.GetHealthResponse
+	(*ListNodesRequest)(nil),        // 26: kvtier.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 27: kvtier.v1.ListNodesResponse
+	(*NodeStatus)(nil),              // 28: kvtier.v1.NodeStatus
+	(*NodeTraffic)(nil),             // 29: kvtier.v1.NodeTraffic
+	(*LatencyBucket)(nil),           // 30: kvtier.v1.LatencyBucket
+	(*ModelUsage)(nil),              // 31: kvtier.v1.ModelUsage
+	(*CacheUsage)(nil),              // 32: kvtier.v1.CacheUsage
+	(*WaitTimes)(nil),               // 33: kvtier.v1.WaitTimes
+	(*ExplainRequest)(nil),          // 34: kvtier.v1.ExplainRequest
+	(*ExplainResponse)(nil),         // 35: kvtier.v1.ExplainResponse
+	(*BlockExplanation)(nil),        // 36: kvtier.v1.BlockExplanation
+	(*ListMissesRequest)(nil),       // 37: kvtier.v1.ListMissesRequest
+	(*ListMissesResponse)(nil),      // 38: kvtier.v1.ListMissesResponse
+	(*PromptMiss)(nil),              // 39: kvtier.v1.PromptMiss
+	(*SaveSnapshotRequest)(nil),     // 40: kvtier.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),    // 41: kvtier.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),  // 42: kvtier.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil), // 43: kvtier.v1.RestoreSnapshotResponse
+	(*PlannedStep)(nil),             // 44: kvtier.v1.PlannedStep
+	(*UnplacedData)(nil),            // 45: kvtier.v1.UnplacedData
+	(*PlanProposal)(nil),            // 46: kvtier.v1.PlanProposal
+	(*PlanProgress)(nil),            // 47: kvtier.v1.PlanProgress
+	(*PlanStatus)(nil),              // 48: kvtier.v1.PlanStatus
+	(*DrainNodeRequest)(nil),        // 49: kvtier.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),       // 50: kvtier.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),      // 51: kvtier.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),     // 52: kvtier.v1.UndrainNodeResponse
+	(*PlanRebalanceRequest)(nil),    // 53: kvtier.v1.PlanRebalanceRequest
+	(*PlanRebalanceResponse)(nil),   // 54: kvtier.v1.PlanRebalanceResponse
+	(*ApplyPlanRequest)(nil),        // 55: kvtier.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),       // 56: kvtier.v1.ApplyPlanResponse
+	(*GetPlanRequest)(nil),          // 57: kvtier.v1.GetPlanRequest
+	(*GetPlanResponse)(nil),         // 58: kvtier.v1.GetPlanResponse
+	(*ListPlansRequest)(nil),        // 59: kvtier.v1.ListPlansRequest
+	(*ListPlansResponse)(nil),       // 60: kvtier.v1.ListPlansResponse
+	(*CancelPlanRequest)(nil),       // 61: kvtier.v1.CancelPlanRequest
+	(*CancelPlanResponse)(nil),      // 62: kvtier.v1.CancelPlanResponse
+	(*ListAuditRequest)(nil),        // 63: kvtier.v1.ListAuditRequest
+	(*ListAuditResponse)(nil),       // 64: kvtier.v1.ListAuditResponse
+	(*RecordTraceRequest)(nil),      // 65: kvtier.v1.RecordTraceRequest
+	(*RecordTraceResponse)(nil),     // 66: kvtier.v1.RecordTraceResponse
+	(*TraceRequest)(nil),            // 67: kvtier.v1.TraceRequest
+	(*VerifyClaimsRequest)(nil),     // 68: kvtier.v1.VerifyClaimsRequest
+	(*VerifyClaimsResponse)(nil),    // 69: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesRequest)(nil),       // 70: kvtier.v1.ScrubPagesRequest
+	(*ScrubPagesResponse)(nil),      // 71: kvtier.v1.ScrubPagesResponse
+	(*ListNamespacesRequest)(nil),   // 72: kvtier.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 73: kvtier.v1.ListNamespacesResponse
+	(*StorageUsage)(nil),            // 74: kvtier.v1.StorageUsage
+	(*NamespaceStatus)(nil),         // 75: kvtier.v1.NamespaceStatus
+	(*ListTenantsRequest)(nil),      // 76: kvtier.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),     // 77: kvtier.v1.ListTenantsResponse
+	(*EngineURL)(nil),               // 78: kvtier.v1.EngineURL
+	(*TenantStatus)(nil),            // 79: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 80: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 81: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 82: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 83: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 84: kvtier.v1.NodePurgeStatus
+	nil,                             // 85: kvtier.v1.GetStatusResponse.CountersEntry
+	nil,                             // 86: kvtier.v1.CacheUsage.MissedTokensEntry
+	(*timestamppb.Timestamp)(nil),   // 87: google.protobuf.Timestamp
+	(Tier)(0),                       // 88: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 89: google.protobuf.Duration
+	(*NamespaceSelector)(nil),       // 90: kvtier.v1.NamespaceSelector
+	(Reason)(0),                     // 91: kvtier.v1.Reason
+	(*PlanStep)(nil),                // 92: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 93: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 94: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 95: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	85,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	83,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	87,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	85,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
 	5,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
 	8,   // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
 	4,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
 	17,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
 	3,   // 6: kvtier.v1.GetStatusResponse.object_store:type_name -> kvtier.v1.ObjectStoreStatus
 	8,   // 7: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	86,  // 8: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	88,  // 8: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
 	10,  // 9: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
 	8,   // 10: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
 	9,   // 11: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
-	86,  // 12: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	88,  // 12: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	15,  // 13: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
 	15,  // 14: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
 	16,  // 15: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	86,  // 16: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	87,  // 17: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	87,  // 18: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	86,  // 19: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	87,  // 20: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	87,  // 21: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	26,  // 22: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	85,  // 23: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	88,  // 16: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	89,  // 17: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	89,  // 18: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	88,  // 19: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	89,  // 20: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	89,  // 21: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	28,  // 22: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	87,  // 23: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
 	8,   // 24: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	87,  // 25: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
-	27,  // 26: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	89,  // 25: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
+	29,  // 26: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
 	3,   // 27: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
-	30,  // 28: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
-	29,  // 29: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
-	28,  // 30: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
-	30,  // 31: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
-	84,  // 32: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
-	31,  // 33: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
-	31,  // 34: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
-	87,  // 35: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
-	87,  // 36: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
-	87,  // 37: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
-	87,  // 38: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
-	85,  // 39: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
-	34,  // 40: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	32,  // 28: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
+	31,  // 29: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
+	30,  // 30: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
+	32,  // 31: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
+	86,  // 32: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	33,  // 33: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
+	33,  // 34: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
+	89,  // 35: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	89,  // 36: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	89,  // 37: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	89,  // 38: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	87,  // 39: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
+	36,  // 40: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
 	0,   // 41: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	34,  // 42: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
-	88,  // 43: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	37,  // 44: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
-	85,  // 45: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
-	89,  // 46: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
-	90,  // 47: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	42,  // 48: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	43,  // 49: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
-	87,  // 50: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	87,  // 51: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	91,  // 52: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	45,  // 53: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	92,  // 54: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	44,  // 55: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	46,  // 56: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	92,  // 57: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	44,  // 58: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	90,  // 59: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	92,  // 60: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	46,  // 61: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	46,  // 62: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	46,  // 63: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	85,  // 64: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	93,  // 65: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	88,  // 66: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	87,  // 67: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
-	65,  // 68: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	88,  // 69: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	73,  // 70: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	72,  // 71: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	77,  // 72: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	76,  // 73: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
-	85,  // 74: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
-	72,  // 75: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	88,  // 76: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	82,  // 77: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	36,  // 42: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
+	90,  // 43: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	39,  // 44: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
+	87,  // 45: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
+	91,  // 46: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
+	92,  // 47: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	44,  // 48: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	45,  // 49: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
+	89,  // 50: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	89,  // 51: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	93,  // 52: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	47,  // 53: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	94,  // 54: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	46,  // 55: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	48,  // 56: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	94,  // 57: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	46,  // 58: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	92,  // 59: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	94,  // 60: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	48,  // 61: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	48,  // 62: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	48,  // 63: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	87,  // 64: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	95,  // 65: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	90,  // 66: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	89,  // 67: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	67,  // 68: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	90,  // 69: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	75,  // 70: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	74,  // 71: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	79,  // 72: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	78,  // 73: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
+	87,  // 74: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
+	74,  // 75: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	90,  // 76: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	84,  // 77: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
 	1,   // 78: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
 	6,   // 79: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
 	11,  // 80: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
 	13,  // 81: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	24,  // 82: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	26,  // 82: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
 	18,  // 83: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	20,  // 84: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	22,  // 85: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	32,  // 86: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	35,  // 87: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
-	38,  // 88: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	40,  // 89: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	47,  // 90: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	49,  // 91: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	51,  // 92: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	53,  // 93: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	55,  // 94: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	57,  // 95: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	59,  // 96: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	61,  // 97: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	70,  // 98: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	74,  // 99: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	78,  // 100: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	80,  // 101: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	63,  // 102: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	66,  // 103: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	68,  // 104: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	2,   // 105: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	7,   // 106: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	12,  // 107: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	14,  // 108: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	25,  // 109: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	19,  // 110: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	21,  // 111: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	23,  // 112: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	33,  // 113: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	36,  // 114: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
-	39,  // 115: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	41,  // 116: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	48,  // 117: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	50,  // 118: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	52,  // 119: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	54,  // 120: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	56,  // 121: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	58,  // 122: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	60,  // 123: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	62,  // 124: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	71,  // 125: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	75,  // 126: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	79,  // 127: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	81,  // 128: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	64,  // 129: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	67,  // 130: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	69,  // 131: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	105, // [105:132] is the sub-list for method output_type
-	78,  // [78:105] is the sub-list for method input_type
+	22,  // 84: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	20,  // 85: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
+	24,  // 86: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	34,  // 87: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	37,  // 88: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
+	40,  // 89: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	42,  // 90: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	49,  // 91: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	51,  // 92: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	53,  // 93: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	55,  // 94: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	57,  // 95: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	59,  // 96: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	61,  // 97: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	63,  // 98: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	72,  // 99: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	76,  // 100: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	80,  // 101: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	82,  // 102: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	65,  // 103: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	68,  // 104: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	70,  // 105: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	2,   // 106: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	7,   // 107: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	12,  // 108: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	14,  // 109: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	27,  // 110: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	19,  // 111: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	23,  // 112: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	21,  // 113: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
+	25,  // 114: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	35,  // 115: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	38,  // 116: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
+	41,  // 117: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	43,  // 118: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	50,  // 119: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	52,  // 120: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	54,  // 121: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	56,  // 122: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	58,  // 123: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	60,  // 124: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	62,  // 125: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	64,  // 126: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	73,  // 127: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	77,  // 128: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	81,  // 129: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	83,  // 130: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	66,  // 131: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	69,  // 132: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	71,  // 133: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	106, // [106:134] is the sub-list for method output_type
+	78,  // [78:106] is the sub-list for method input_type
 	78,  // [78:78] is the sub-list for extension type_name
 	78,  // [78:78] is the sub-list for extension extendee
 	0,   // [0:78] is the sub-list for field type_name
@@ -7432,7 +7543,7 @@ func file_kvtier_v1_admin_proto_init() {
 	}
 	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_types_proto_init()
-	file_kvtier_v1_admin_proto_msgTypes[47].OneofWrappers = []any{
+	file_kvtier_v1_admin_proto_msgTypes[49].OneofWrappers = []any{
 		(*DrainNodeResponse_Proposal)(nil),
 		(*DrainNodeResponse_Status)(nil),
 	}
@@ -7442,7 +7553,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   84,
+			NumMessages:   86,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -29,6 +29,7 @@ const (
 	AdminService_ListNodes_FullMethodName       = "/kvtier.v1.AdminService/ListNodes"
 	AdminService_InitCluster_FullMethodName     = "/kvtier.v1.AdminService/InitCluster"
 	AdminService_RemoveNode_FullMethodName      = "/kvtier.v1.AdminService/RemoveNode"
+	AdminService_FinalizeUpgrade_FullMethodName = "/kvtier.v1.AdminService/FinalizeUpgrade"
 	AdminService_GetHealth_FullMethodName       = "/kvtier.v1.AdminService/GetHealth"
 	AdminService_Explain_FullMethodName         = "/kvtier.v1.AdminService/Explain"
 	AdminService_ListMisses_FullMethodName      = "/kvtier.v1.AdminService/ListMisses"
@@ -76,6 +77,9 @@ type AdminServiceClient interface {
 	// RemoveNode removes a stopped node permanently. It fails with INVALID_ARGUMENT if the node is running
 	// or needed for the quorum.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
+	// FinalizeUpgrade raises the cluster version to the release that the nodes run. Idempotent. It
+	// changes nothing and fails unless all nodes have the same minor release.
+	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
 	// GetHealth checks the whole cluster.
 	GetHealth(ctx context.Context, in *GetHealthRequest, opts ...grpc.CallOption) (*GetHealthResponse, error)
 	// Explain reports why blocks hit or miss the cache.
@@ -197,6 +201,16 @@ func (c *adminServiceClient) RemoveNode(ctx context.Context, in *RemoveNodeReque
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RemoveNodeResponse)
 	err := c.cc.Invoke(ctx, AdminService_RemoveNode_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FinalizeUpgradeResponse)
+	err := c.cc.Invoke(ctx, AdminService_FinalizeUpgrade_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -458,6 +472,9 @@ type AdminServiceServer interface {
 	// RemoveNode removes a stopped node permanently. It fails with INVALID_ARGUMENT if the node is running
 	// or needed for the quorum.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
+	// FinalizeUpgrade raises the cluster version to the release that the nodes run. Idempotent. It
+	// changes nothing and fails unless all nodes have the same minor release.
+	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
 	// GetHealth checks the whole cluster.
 	GetHealth(context.Context, *GetHealthRequest) (*GetHealthResponse, error)
 	// Explain reports why blocks hit or miss the cache.
@@ -535,6 +552,9 @@ func (UnimplementedAdminServiceServer) InitCluster(context.Context, *InitCluster
 }
 func (UnimplementedAdminServiceServer) RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveNode not implemented")
+}
+func (UnimplementedAdminServiceServer) FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FinalizeUpgrade not implemented")
 }
 func (UnimplementedAdminServiceServer) GetHealth(context.Context, *GetHealthRequest) (*GetHealthResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetHealth not implemented")
@@ -739,6 +759,24 @@ func _AdminService_RemoveNode_Handler(srv interface{}, ctx context.Context, dec 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).RemoveNode(ctx, req.(*RemoveNodeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_FinalizeUpgrade_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FinalizeUpgradeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).FinalizeUpgrade(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_FinalizeUpgrade_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).FinalizeUpgrade(ctx, req.(*FinalizeUpgradeRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1105,6 +1143,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RemoveNode",
 			Handler:    _AdminService_RemoveNode_Handler,
+		},
+		{
+			MethodName: "FinalizeUpgrade",
+			Handler:    _AdminService_FinalizeUpgrade_Handler,
 		},
 		{
 			MethodName: "GetHealth",

@@ -741,7 +741,7 @@ func (x *CpuCopies) GetCause() CpuCopyCause {
 // Hello identifies the attaching engine.
 type Hello struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Highest protocol version that the client supports, currently 1. Required.
+	// The client's release: 256 times the major number plus the minor number. Required.
 	ProtocolVersion uint32 `protobuf:"varint,1,opt,name=protocol_version,json=protocolVersion,proto3" json:"protocol_version,omitempty"`
 	// Name of the engine, at most 64 bytes. Empty: unnamed.
 	Engine string `protobuf:"bytes,2,opt,name=engine,proto3" json:"engine,omitempty"`
@@ -1189,7 +1189,7 @@ type Welcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Attachment id, 16 random bytes. Used in unary calls and on the fd socket.
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
-	// Protocol version in use.
+	// Protocol version in use: the lower of the client's release and the node's.
 	ProtocolVersion uint32 `protobuf:"varint,2,opt,name=protocol_version,json=protocolVersion,proto3" json:"protocol_version,omitempty"`
 	// Node id, 16 bytes. Stable across restarts.
 	Node []byte `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`

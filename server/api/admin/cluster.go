@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -52,6 +53,25 @@ func (s *Service) RemoveNode(
 
 	resp := &kvtierv1.RemoveNodeResponse{Node: id[:], Name: node.Directory().NodeName(id)}
 	return resp, node.RemoveNode(ctx, id, auth.CallerFrom(ctx).String())
+}
+
+// FinalizeUpgrade raises the cluster version, or that of a standalone node, to this node's release.
+func (s *Service) FinalizeUpgrade(
+	ctx context.Context,
+	_ *kvtierv1.FinalizeUpgradeRequest,
+) (*kvtierv1.FinalizeUpgradeResponse, error) {
+	gate := s.Monitor.ClusterVersion
+	resp := &kvtierv1.FinalizeUpgradeResponse{Version: release.Current.String(), PreviousVersion: gate.Active().String()}
+	if s.Cluster != nil {
+		node, err := s.Cluster.Require()
+		if err != nil {
+			return nil, err
+		}
+		if err := node.Finalize(ctx, auth.CallerFrom(ctx).String()); err != nil {
+			return nil, err
+		}
+	}
+	return resp, gate.Raise(release.Current)
 }
 
 // healthTimeout is the minimum time that nodes and the quorum get to respond to a health check.

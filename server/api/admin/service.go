@@ -62,6 +62,7 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 		Node:            s.Identity.Node[:],
 		Incarnation:     s.Identity.Incarnation,
 		Version:         s.Monitor.Version,
+		ClusterVersion:  s.Monitor.ClusterVersion.Active().String(),
 		Started:         timestamppb.New(s.Monitor.Started),
 		HeapBytes:       liveHeap[0].Value.Uint64(),
 		Goroutines:      uint64(runtime.NumGoroutine()),

@@ -199,7 +199,8 @@ func collectTier(emit emitFunc, name string, u *tier.Usage, evicted int64) {
 
 var (
 	nodeInfo = newFamily("node_info",
-		"Always 1. cluster_id is empty unless the node is in a cluster.", "version", "name", "cluster_id")
+		"Always 1. cluster_id is empty unless the node is in a cluster.",
+		"version", "cluster_version", "name", "cluster_id")
 	nodeReady = newFamily("node_ready", "1 if /readyz succeeds.")
 	nodeState = newFamily("node_state",
 		"1 for the current state: joining, ready, degraded, draining, drained or stopping.", "state")
@@ -221,7 +222,7 @@ func (m *Monitor) collectHealth(emit emitFunc) {
 	if node := m.Cluster.Node(); node != nil {
 		clusterID = node.ID()
 	}
-	emit(nodeInfo, 1, m.Version, m.Name, clusterID)
+	emit(nodeInfo, 1, m.Version, m.ClusterVersion.Active().String(), m.Name, clusterID)
 
 	current, problems := m.Health()
 	emit(nodeReady, boolValue(current != stateStopping && m.NotReady() == ""))

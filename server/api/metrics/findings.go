@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
@@ -58,6 +59,10 @@ func (m *Monitor) Tick(now time.Time) {
 // Warnings returns the engines' reports and the findings as text, and a warning for each tenant that
 // has too many models.
 func (m *Monitor) Warnings() (warnings []string) {
+	if v := m.ClusterVersion.Saved(); v != 0 && v < release.Current {
+		warnings = append(warnings, fmt.Sprintf("the upgrade from %v to %v is not finalized; once all nodes run it "+
+			"and you will not roll back, run kvtier cluster finalize", v, release.Current))
+	}
 	for _, failed := range m.Attachments.FailedAudits() {
 		warnings = append(warnings, failed.String())
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/api/rpc"
@@ -52,6 +53,8 @@ type Monitor struct {
 	Config      func() ConfigStatus
 	NotReady    func() string                                   // why the node is not ready yet, or ""
 	Namespaces  func() map[paging.NamespaceID]*paging.Namespace // of all nodes
+
+	ClusterVersion *release.Gate
 
 	// These are nil if the node does not have them.
 	Devices     attach.Devices

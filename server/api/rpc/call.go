@@ -5,6 +5,9 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/grpc/metadata"
+
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
@@ -72,6 +75,9 @@ func (c *call) start(ctx context.Context) error {
 	if isCompressed(stream) {
 		c.refuseLocked(fmt.Errorf("compressed requests are not supported: %w", paging.ErrIncompatible))
 	}
+	if err := checkUserAgent(ctx); err != nil {
+		c.refuseLocked(err)
+	}
 	switch {
 	case c.refusal != nil:
 		return c.refusal
@@ -86,6 +92,16 @@ func (c *call) start(ctx context.Context) error {
 	c.firstMessageTimer = time.AfterFunc(requestTimeout, func() {
 		c.abort(fmt.Errorf("the request did not arrive within %v: %w", requestTimeout, paging.ErrExpired))
 	})
+	return nil
+}
+
+// checkUserAgent checks the versions that kvtier's clients state with each call. Other clients state none.
+func checkUserAgent(ctx context.Context) error {
+	for _, agent := range metadata.ValueFromIncomingContext(ctx, "user-agent") {
+		if versions, ok := release.ParseUserAgent(agent); ok {
+			return checkClientVersions(versions)
+		}
+	}
 	return nil
 }
 

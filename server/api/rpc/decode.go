@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
@@ -221,14 +222,22 @@ func decodeLayout(l *kvtierv1.Layout) paging.Layout {
 	return out
 }
 
+// checkClientVersions returns paging.ErrIncompatible unless the client's release is this one or an adjacent one.
+func checkClientVersions(client release.Range) error {
+	if _, ok := release.Supported().Negotiate(client); ok {
+		return nil
+	}
+	mismatch := release.Mismatch("the client", client, "the node", release.Supported())
+	return fmt.Errorf("%s: %w", mismatch, paging.ErrIncompatible)
+}
+
 // validateHello checks the first message of an Attach stream. h is nil if that was not a hello.
 func validateHello(h *kvtierv1.Hello) error {
 	if h == nil {
 		return invalid("the attach stream must start with a hello")
 	}
-	if h.GetProtocolVersion() < wire.ProtocolVersion {
-		return fmt.Errorf("client uses protocol version %d, this node requires %d; update the client: %w",
-			h.GetProtocolVersion(), wire.ProtocolVersion, paging.ErrIncompatible)
+	if newest := h.GetProtocolVersion(); newest < uint32(release.Previous) {
+		return checkClientVersions(release.Range{Newest: release.Version(newest)})
 	}
 
 	for _, f := range [...]struct{ name, value string }{

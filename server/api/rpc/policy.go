@@ -65,6 +65,7 @@ var rules = map[string]rule{
 	"/kvtier.v1.AdminService/ListNodes":       {permission: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/InitCluster":     {permission: auth.WriteAdmin},
 	"/kvtier.v1.AdminService/RemoveNode":      {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/FinalizeUpgrade": {permission: auth.WriteAdmin},
 	"/kvtier.v1.AdminService/GetHealth":       {permission: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/Explain":         {permission: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/ListMisses":      {permission: auth.ReadAdmin},

@@ -175,6 +175,11 @@ func (d *Directory) ProposeAsLeader(ctx context.Context, command []byte) (dirsta
 		return dirstate.Invalid, raftError(raft.ErrNotLeader)
 	}
 
+	r.fsm.read(func(s *dirstate.State) { err = s.Admit(&c) })
+	if err != nil {
+		return dirstate.Invalid, err
+	}
+
 	// The state machine must be deterministic, so it reads neither a clock nor local
 	// settings. The leader writes the current time and its limit on claims into the command.
 	d.syncClock(r)

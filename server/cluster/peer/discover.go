@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -102,7 +103,7 @@ type DiscoverConfig struct {
 func Discover(ctx context.Context, cfg DiscoverConfig) (Introduction, error) {
 	// This Mux only dials: it has no listener and needs no Close.
 	m := &Mux{
-		cfg: MuxConfig{ID: cfg.ID, TLS: cfg.TLS, Network: cfg.Network, Versions: Versions{oldestVersion, Version}},
+		cfg: MuxConfig{ID: cfg.ID, TLS: cfg.TLS, Network: cfg.Network, Versions: release.Supported},
 	}
 
 	if m.cfg.Network == nil {
@@ -173,7 +174,7 @@ func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) 
 		}
 	}
 
-	h := hello{kind: discover, versions: m.cfg.Versions, from: m.cfg.ID}
+	h := hello{kind: discover, versions: m.cfg.Versions(), from: m.cfg.ID}
 	if _, err := conn.Write(h.encode()); err != nil {
 		return intro, m.diagnoseHandshake(err)
 	}
@@ -183,7 +184,7 @@ func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) 
 	case err != nil:
 		return intro, m.diagnoseHandshake(err)
 	case reply.refusal != NotRefused:
-		return intro, &RefusedError{Reason: reply.refusal, Node: reply.node}
+		return intro, &RefusedError{Reason: reply.refusal, Node: reply.node, Local: h.versions, Remote: reply.versions}
 	}
 
 	// The handshake succeeded. The node ID comes from the welcome, because an Introduction does not

@@ -9,18 +9,13 @@ import (
 	"net"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 )
 
 // This file defines the handshake that starts every peer connection, after TLS. The dialer sends a
 // hello, and the listener replies with a welcome, which either accepts the connection or carries a
 // Refusal.
-
-// Peer protocol versions. A node supports its own version and the previous one.
-const (
-	Version       = 1
-	oldestVersion = 1
-)
 
 // Kind is the purpose of a connection.
 type Kind uint8
@@ -101,12 +96,17 @@ func (r Refusal) String() string {
 type RefusedError struct {
 	Reason Refusal
 	Node   ids.NodeID // the refusing node; for SameNode, its random Mux.processID
+
+	Local, Remote release.Range // the versions that each side has offered
 }
 
 // Error implements error.
 func (e *RefusedError) Error() string {
 	if e.Reason == SameNode {
 		return "the remote node has the same node ID as this one"
+	}
+	if e.Reason == WrongVersion {
+		return release.Mismatch("this node", e.Local, "node "+e.Node.Short(), e.Remote)
 	}
 	return fmt.Sprintf("node %s refused the connection: %s", e.Node.Short(), e.Reason)
 }
@@ -120,15 +120,6 @@ func (e *RefusedError) Unwrap() error {
 		return paging.ErrUnavailable
 	}
 	return paging.ErrDenied
-}
-
-// Versions is an inclusive range of protocol versions.
-type Versions struct{ Oldest, Newest uint16 }
-
-// negotiate returns the newest version in both ranges.
-func (v Versions) negotiate(w Versions) (uint16, bool) {
-	n := min(v.Newest, w.Newest)
-	return n, n >= v.Oldest && n >= w.Oldest && n > 0
 }
 
 // hello is the dialer's first message. Its layout is the same in all protocol versions:
@@ -145,7 +136,7 @@ func (v Versions) negotiate(w Versions) (uint16, bool) {
 //	56  cluster ID
 type hello struct {
 	kind     Kind
-	versions Versions
+	versions release.Range
 	from, to ids.NodeID
 	cluster  string
 }
@@ -162,13 +153,24 @@ func (h *hello) encode() []byte {
 	b := make([]byte, helloBytes, helloBytes+len(h.cluster))
 	copy(b, helloMagic)
 	b[4], b[5] = byte(h.kind), byte(len(h.cluster))
-	binary.LittleEndian.PutUint16(b[6:], h.versions.Oldest)
-	binary.LittleEndian.PutUint16(b[8:], h.versions.Newest)
+	putRange(b[6:], h.versions)
 	copy(b[16:], h.from[:])
 	copy(b[32:], h.to[:])
 	b = append(b, h.cluster...)
 	binary.LittleEndian.PutUint64(b[48:], helloChecksum(b))
 	return b
+}
+
+func putRange(b []byte, r release.Range) {
+	binary.LittleEndian.PutUint16(b, uint16(r.Oldest))
+	binary.LittleEndian.PutUint16(b[2:], uint16(r.Newest))
+}
+
+func readRange(b []byte) release.Range {
+	return release.Range{
+		Oldest: release.Version(binary.LittleEndian.Uint16(b)),
+		Newest: release.Version(binary.LittleEndian.Uint16(b[2:])),
+	}
 }
 
 // helloChecksum returns the checksum of an encoded hello. It skips the checksum field itself.
@@ -206,7 +208,7 @@ func readHello(r io.Reader) (hello, error) {
 
 	h := hello{
 		kind:     Kind(b[4]),
-		versions: Versions{binary.LittleEndian.Uint16(b[6:]), binary.LittleEndian.Uint16(b[8:])},
+		versions: readRange(b[6:]),
 		cluster:  string(b[helloBytes:]),
 	}
 
@@ -220,21 +222,22 @@ func readHello(r io.Reader) (hello, error) {
 //	0   magic
 //	4   refusal
 //	5   zero
-//	6   negotiated version
-//	8   zeros
+//	6   oldest version
+//	8   newest version
+//	10  zeros
 //	16  listener's node ID
 //	32  checksum of bytes 0-31
 type welcome struct {
-	refusal Refusal
-	version uint16
-	node    ids.NodeID
+	refusal  Refusal
+	versions release.Range
+	node     ids.NodeID
 }
 
 func (w *welcome) encode() []byte {
 	b := make([]byte, welcomeBytes)
 	copy(b, welcomeMagic)
 	b[4] = byte(w.refusal)
-	binary.LittleEndian.PutUint16(b[6:], w.version)
+	putRange(b[6:], w.versions)
 	copy(b[16:], w.node[:])
 	binary.LittleEndian.PutUint64(b[32:], paging.Checksum(b[:32]))
 	return b
@@ -249,14 +252,14 @@ func readWelcome(r io.Reader) (welcome, error) {
 	if !bytes.Equal(b[:4], []byte(welcomeMagic)) || binary.LittleEndian.Uint64(b[32:]) != paging.Checksum(b[:32]) {
 		return welcome{}, errBadHandshake
 	}
-	return welcome{Refusal(b[4]), binary.LittleEndian.Uint16(b[6:]), ids.NodeID(b[16:32])}, nil
+	return welcome{Refusal(b[4]), readRange(b[6:]), ids.NodeID(b[16:32])}, nil
 }
 
 // validateHello returns the reply to a hello. certMatches reports whether the dialer's certificate
 // is valid for a node ID.
 func (m *Mux) validateHello(h *hello, certMatches func(ids.NodeID) bool) welcome {
-	w := welcome{node: m.cfg.ID}
-	version, compatible := m.cfg.Versions.negotiate(h.versions)
+	w := welcome{node: m.cfg.ID, versions: m.cfg.Versions()}
+	_, compatible := w.versions.Negotiate(h.versions)
 
 	// A joining node does not know the cluster ID or this node's ID yet.
 	joining := h.kind == discover && h.cluster == ""
@@ -277,29 +280,28 @@ func (m *Mux) validateHello(h *hello, certMatches func(ids.NodeID) bool) welcome
 		w.refusal = WrongName
 	case !m.acceptsKind(h.kind):
 		w.refusal = WrongKind
-	default:
-		w.version = version
 	}
 	return w
 }
 
 // clientHandshake sends a hello and checks the welcome.
-func (m *Mux) clientHandshake(c net.Conn, kind Kind, to ids.NodeID) (version uint16, err error) {
-	h := hello{kind: kind, versions: m.cfg.Versions, from: m.cfg.ID, to: to, cluster: m.membership().Cluster}
+func (m *Mux) clientHandshake(c net.Conn, kind Kind, to ids.NodeID) (release.Version, error) {
+	h := hello{kind: kind, versions: m.cfg.Versions(), from: m.cfg.ID, to: to, cluster: m.membership().Cluster}
 	if _, err := c.Write(h.encode()); err != nil {
 		return 0, err
 	}
 
 	w, err := readWelcome(c)
+	version, compatible := h.versions.Negotiate(w.versions)
 	switch {
 	case err != nil:
 		return 0, err
 	case w.refusal != NotRefused:
-		return 0, &RefusedError{Reason: w.refusal, Node: to}
+		return 0, &RefusedError{Reason: w.refusal, Node: to, Local: h.versions, Remote: w.versions}
 	case w.node != to:
 		return 0, fmt.Errorf("reached node %s instead: %w", w.node.Short(), paging.ErrDenied)
-	case w.version < m.cfg.Versions.Oldest || w.version > m.cfg.Versions.Newest:
-		return 0, fmt.Errorf("node %s chose version %d: %w", w.node.Short(), w.version, paging.ErrIncompatible)
+	case !compatible:
+		return 0, errBadHandshake
 	}
-	return w.version, nil
+	return version, nil
 }

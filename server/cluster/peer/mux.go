@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -56,7 +57,8 @@ type MuxConfig struct {
 	Network          Network      // nil means TCP
 	Logger           *slog.Logger // nil disables logging
 
-	Versions Versions // protocol versions to offer; the default is all supported ones
+	// Versions returns the protocol versions to offer. The default is release.Supported.
+	Versions func() release.Range
 }
 
 // withDefaults validates c and fills in its zero fields.
@@ -94,8 +96,8 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
-	if c.Versions == (Versions{}) {
-		c.Versions = Versions{oldestVersion, Version}
+	if c.Versions == nil {
+		c.Versions = release.Supported
 	}
 	return c, nil
 }
@@ -154,8 +156,8 @@ type Mux struct {
 // Conn is a connection that has completed the handshake.
 type Conn struct {
 	net.Conn
-	Node    ids.NodeID // the node at the other end
-	Version uint16     // negotiated protocol version
+	Node    ids.NodeID      // the node at the other end
+	Version release.Version // negotiated protocol version
 
 	raw net.Conn // the connection below TLS, whose Close never blocks
 }
@@ -557,7 +559,7 @@ func (m *Mux) serverHandshake(ctx context.Context, raw net.Conn) (*Conn, Kind, R
 	}
 
 	conn.Node = h.from
-	conn.Version = w.version
+	conn.Version, _ = w.versions.Negotiate(h.versions)
 	return conn, h.kind, NotRefused
 }
 

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
@@ -114,7 +115,7 @@ func TestClosedMux(t *testing.T) {
 func TestRefusals(t *testing.T) {
 	valid := hello{
 		kind:     Raft,
-		versions: Versions{oldestVersion, Version},
+		versions: release.Supported(),
 		from:     ids.NodeID{2},
 		to:       ids.NodeID{1},
 		cluster:  "test",
@@ -127,8 +128,8 @@ func TestRefusals(t *testing.T) {
 	}{
 		{WrongCluster, func(h *hello) { h.cluster = "another" }, paging.ErrDenied},
 		{WrongCluster, func(h *hello) { h.cluster = "" }, paging.ErrDenied},
-		{WrongVersion, func(h *hello) { h.versions = Versions{Version + 1, Version + 2} }, paging.ErrIncompatible},
-		{WrongVersion, func(h *hello) { h.versions = Versions{} }, paging.ErrIncompatible},
+		{WrongVersion, func(h *hello) { h.versions = newerVersions() }, paging.ErrIncompatible},
+		{WrongVersion, func(h *hello) { h.versions = release.Range{} }, paging.ErrIncompatible},
 		{WrongNode, func(h *hello) { h.to = ids.NodeID{3} }, paging.ErrDenied},
 		{WrongName, func(h *hello) { h.from = ids.NodeID{} }, paging.ErrDenied},
 		{SameNode, func(h *hello) { h.from = ids.NodeID{1} }, paging.ErrDenied},
@@ -171,12 +172,16 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
+func newerVersions() release.Range {
+	return release.Range{Oldest: release.Current + 1, Newest: release.Current + 2}
+}
+
 // Dial returns the reason for which the other node refused the handshake.
 func TestDialerSeesRefusals(t *testing.T) {
 	c := newCluster(t, new(peertest.Pipes))
 	a := c.addNode(1, nil)
 	otherCluster := c.addNode(2, func(m *MuxConfig) { m.Cluster = "another" })
-	newer := c.addNode(3, func(m *MuxConfig) { m.Versions = Versions{Version + 1, Version + 2} })
+	newer := c.addNode(3, func(m *MuxConfig) { m.Versions = newerVersions })
 	c.setAddress(ids.NodeID{4}, a.mux.Addr().String()) // node 1 now has node 4's address
 	b := c.addNode(5, nil)
 	var refused *RefusedError
@@ -285,7 +290,7 @@ func TestTooManyConnections(t *testing.T) {
 		c := newCluster(t, new(peertest.Pipes))
 		n := c.addNode(1, func(m *MuxConfig) { m.MaxConns = maxHandshakes + 40 })
 		helloFor := func(kind Kind) []byte {
-			h := hello{kind: kind, versions: Versions{1, 1}, from: ids.NodeID{2}, to: n.id, cluster: "test"}
+			h := hello{kind: kind, versions: release.Supported(), from: ids.NodeID{2}, to: n.id, cluster: "test"}
 			return h.encode()
 		}
 
@@ -355,7 +360,7 @@ func TestTooManyConnections(t *testing.T) {
 func TestHelloIsStable(t *testing.T) {
 	h := hello{
 		kind:     Bulk,
-		versions: Versions{1, 2},
+		versions: release.Range{Oldest: 1, Newest: 2},
 		from:     ids.NodeID{0xaa},
 		to:       ids.NodeID{0xbb},
 		cluster:  "c1",
@@ -368,33 +373,10 @@ func TestHelloIsStable(t *testing.T) {
 		t.Errorf("hello encodes to %x, want %x", b, want)
 	}
 
-	w := welcome{refusal: WrongNode, version: 2, node: ids.NodeID{0xcc}}
-	if b := w.encode(); string(b[:17]) != "kvtw\x03\x00\x02\x00\x00\x00\x00\x00\x00\x00\x00\x00\xcc" ||
+	w := welcome{refusal: WrongNode, versions: release.Range{Oldest: 2, Newest: 3}, node: ids.NodeID{0xcc}}
+	if b := w.encode(); string(b[:17]) != "kvtw\x03\x00\x02\x00\x03\x00\x00\x00\x00\x00\x00\x00\xcc" ||
 		len(b) != welcomeBytes {
 		t.Errorf("the encoding of a welcome has changed to %x", b)
-	}
-}
-
-// TestVersionNegotiation checks that both sides choose the newest version that they share.
-func TestVersionNegotiation(t *testing.T) {
-	for _, c := range []struct {
-		a, b Versions
-		want uint16 // 0 means incompatible
-	}{
-		{Versions{1, 1}, Versions{1, 1}, 1},
-		{Versions{1, 2}, Versions{2, 3}, 2},
-		{Versions{1, 2}, Versions{1, 2}, 2},
-		{Versions{1, 2}, Versions{3, 4}, 0},
-		{Versions{4, 5}, Versions{1, 9}, 5},
-		{Versions{0, 0}, Versions{0, 1}, 0},
-		{Versions{2, 1}, Versions{1, 2}, 0},
-	} {
-		for _, pair := range [][2]Versions{{c.a, c.b}, {c.b, c.a}} {
-			got, ok := pair[0].negotiate(pair[1])
-			if ok != (c.want > 0) || (ok && got != c.want) {
-				t.Errorf("%v.negotiate(%v) = %d, %v; want %d", pair[0], pair[1], got, ok, c.want)
-			}
-		}
 	}
 }
 
@@ -402,10 +384,10 @@ func TestVersionNegotiation(t *testing.T) {
 func FuzzHandshake(f *testing.F) {
 	f.Add(
 		(&hello{
-			kind: Bulk, versions: Versions{1, 1}, from: ids.NodeID{1}, to: ids.NodeID{2}, cluster: "c",
+			kind: Bulk, versions: release.Supported(), from: ids.NodeID{1}, to: ids.NodeID{2}, cluster: "c",
 		}).encode(),
 	)
-	f.Add((&welcome{version: 1, node: ids.NodeID{2}}).encode())
+	f.Add((&welcome{versions: release.Supported(), node: ids.NodeID{2}}).encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if h, err := readHello(bytes.NewReader(b)); err == nil && !bytes.HasPrefix(b, h.encode()[:4]) {
 			t.Errorf("hello %x encodes to %x", b, h.encode())

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -124,7 +125,7 @@ func TestLostConnectionFailsPendingCalls(t *testing.T) {
 func TestNextVersion(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	withNextVersion := func(m *peer.MuxConfig, _ *Config) {
-		m.Versions = peer.Versions{Oldest: peer.Version, Newest: peer.Version + 1}
+		m.Versions = func() release.Range { return release.Range{Oldest: release.Current, Newest: release.Current + 1} }
 	}
 
 	a, b := c.add(1, withNextVersion), c.add(2, nil)
@@ -144,8 +145,8 @@ func TestNextVersion(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if conn.Version != peer.Version {
-			t.Errorf("negotiated version %d, want %d", conn.Version, peer.Version)
+		if conn.Version != release.Current {
+			t.Errorf("negotiated version %d, want %d", conn.Version, release.Current)
 		}
 		closeQuietly(conn)
 	}

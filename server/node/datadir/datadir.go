@@ -13,12 +13,13 @@ import (
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 )
 
 // Entries of the data directory.
 const (
-	IdentityFile    = "node.json"         // node ID and incarnation
+	IdentityFile    = "node.json"         // node ID, incarnation and cluster version
 	ClusterFile     = "cluster.json"      // cluster ID and peer addresses
 	PurgeFile       = "purges.json"       // the purges that the node has applied
 	WriteBudgetFile = "write-budget.json" // recent writes to each disk
@@ -42,6 +43,8 @@ const identityFormat = 1
 type Identity struct {
 	Node        ids.NodeID // stable across restarts
 	Incarnation uint64     // incremented at every start
+
+	version release.Version // as saved; see Dir.Gate
 }
 
 // identityRecord is the JSON form of IdentityFile.
@@ -49,6 +52,8 @@ type identityRecord struct {
 	Format      int    `json:"format"`
 	Node        string `json:"node"`
 	Incarnation uint64 `json:"incarnation"`
+
+	ClusterVersion release.Version `json:"cluster_version,omitempty"`
 }
 
 // NewIdentity returns the first incarnation of a random node ID.
@@ -109,6 +114,11 @@ func checkContents(path string) error {
 		return fmt.Errorf("data directory: %w", err)
 	}
 
+	// Check the version first, because a later release may have more files. A new node has no identity.
+	if _, err := readIdentity(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+
 	// If a node has used the directory, advise moving the foreign file, so that the cache is kept.
 	remedy := "use an empty directory"
 	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return e.Name() == IdentityFile }) {
@@ -121,13 +131,7 @@ func checkContents(path string) error {
 				path, e.Name(), remedy, paging.ErrIncompatible)
 		}
 	}
-
-	// Reject an unreadable or unknown identity file too. A missing one means a new node.
-	_, err = readIdentity(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	return err
+	return nil
 }
 
 // isOwnEntry reports whether name belongs in a data directory. That includes temporary files left
@@ -167,6 +171,11 @@ func readIdentity(dir string) (Identity, error) {
 	if err := readRecord(dir, IdentityFile, &r); err != nil {
 		return Identity{}, err
 	}
+	if r.ClusterVersion != 0 {
+		if err := release.Supported().Check("data directory "+dir, r.ClusterVersion); err != nil {
+			return Identity{}, err
+		}
+	}
 	if r.Format != identityFormat {
 		return Identity{}, fmt.Errorf("%s has format %d, this version reads %d: %w",
 			path, r.Format, identityFormat, paging.ErrIncompatible)
@@ -176,7 +185,7 @@ func readIdentity(dir string) (Identity, error) {
 	if err != nil || len(node) != len(ids.NodeID{}) {
 		return Identity{}, fmt.Errorf("%s: node %q is not 16 bytes in hex: %w", path, r.Node, paging.ErrIncompatible)
 	}
-	return Identity{Node: ids.NodeID(node), Incarnation: r.Incarnation}, nil
+	return Identity{Node: ids.NodeID(node), Incarnation: r.Incarnation, version: r.ClusterVersion}, nil
 }
 
 // Identity returns the identity of the last run, or fs.ErrNotExist if there was none.
@@ -199,8 +208,33 @@ func (d *Dir) BumpIncarnation() (Identity, error) {
 	default:
 		id.Incarnation++
 	}
-	record := identityRecord{Format: identityFormat, Node: hex.EncodeToString(id.Node[:]), Incarnation: id.Incarnation}
-	return id, d.writeRecord(IdentityFile, record)
+	return id, d.writeIdentity(id)
+}
+
+func (d *Dir) writeIdentity(id Identity) error {
+	return d.writeRecord(IdentityFile, identityRecord{
+		Format:         identityFormat,
+		Node:           hex.EncodeToString(id.Node[:]),
+		Incarnation:    id.Incarnation,
+		ClusterVersion: id.version,
+	})
+}
+
+// Gate returns a gate at the saved cluster version. It must not be raised before BumpIncarnation.
+func (d *Dir) Gate() *release.Gate {
+	if d.path == "" {
+		return new(release.Gate)
+	}
+
+	saved, _ := d.Identity() // Open has checked it, so at worst the node is new
+	return release.NewGate(saved.version, func(v release.Version) error {
+		id, err := d.Identity()
+		if err != nil {
+			return err
+		}
+		id.version = v
+		return d.writeIdentity(id)
+	})
 }
 
 // WithRemediation adds advice to an error caused by a full or read-only file system.

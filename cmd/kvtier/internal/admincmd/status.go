@@ -108,7 +108,7 @@ func printStatus(out *cli.Output, s *kvtierv1.GetStatusResponse) error {
 	rows := [][]string{
 		{"state", s.State},
 		{"node", fmt.Sprintf("%x, incarnation %d", s.Node, s.Incarnation)},
-		{"version", s.Version},
+		{"version", fmt.Sprintf("%s, cluster version %s", s.Version, s.ClusterVersion)},
 		{"up", formatSince(s.Started.AsTime())},
 		{"leases", fmt.Sprintf("%d, %d overdue", s.Leases, s.OverdueLeases)},
 		{"writes", fmt.Sprintf("%d in progress", s.Reservations)},

@@ -6,9 +6,9 @@ import (
 	"io"
 )
 
-// DigestVersion identifies what a digest covers and how it is encoded. Raise it with every change
-// to the snapshot records, or replicas of different versions would consider each other damaged.
-const DigestVersion = 2
+// DigestVersion identifies what a digest covers and how it is encoded. Replicas of different releases compare
+// digests, so the encoding of the snapshot records may change only together with the cluster version.
+const DigestVersion = 1
 
 // Checkpoint is a point-in-time view of a State, for comparing replicas.
 //

@@ -459,7 +459,7 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 		return Unknown
 	}
 
-	// This text is replicated state; changing it needs a new snapshot version.
+	// This text is replicated state; changing it needs a new cluster version.
 	s.cancelDrain(id, c.GetRequester(), "the node was undrained")
 	if n.Cordon == kvtierv1.Cordon_CORDON_UNSPECIFIED {
 		return OK

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -42,6 +43,7 @@ const (
 type Node struct {
 	ID          ids.NodeID
 	Incarnation ids.Incarnation
+	Release     release.Version // of its program, when it last joined
 	Name        string
 	PeerAddress string
 	RPCAddress  string
@@ -80,6 +82,9 @@ type State struct {
 	maxClaims           int64 // the claim budget: a limit on the total number of claims
 	maxClaimsFromLeader bool  // maxClaims came from a command, not from local configuration
 
+	version release.Version // the cluster version
+	newest  release.Version // that this program supports; not replicated
+
 	nowMillis     int64  // latest timestamp of any command
 	applied       uint64 // number of commands applied
 	nodes         map[ids.NodeID]*Node
@@ -100,6 +105,8 @@ type State struct {
 func New(maxClaims int64) *State {
 	return &State{
 		maxClaims:     maxClaims,
+		version:       release.First,
+		newest:        release.Current,
 		nodes:         map[ids.NodeID]*Node{},
 		nodesByNumber: make([]*Node, 1),
 		namespaces:    map[paging.NamespaceID]*kvtierv1.NamespaceRecord{},
@@ -109,7 +116,7 @@ func New(maxClaims int64) *State {
 }
 
 // Apply executes a command, which it does not retain. It returns an error only for an unknown
-// command type. The replica must then stop, because its state would diverge.
+// command type or version. The replica must then stop, because its state would diverge.
 func (s *State) Apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 	// Time comes only from the log, so that every replica computes the same state. It never goes
 	// backwards.
@@ -129,7 +136,7 @@ func (s *State) Apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 		}
 	}
 
-	r, err := s.apply(c)
+	r, err := s.applyVersioned(c)
 	if err == nil && hasID {
 		s.requests.add(id, r)
 	}
@@ -177,6 +184,8 @@ func (s *State) apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 		return s.appendAudit(c.AppendAudit), nil
 	case *kvtierv1.DirectoryCommand_PurgeNamespaces:
 		return s.purgeNamespaces(c.PurgeNamespaces), nil
+	case *kvtierv1.DirectoryCommand_FinalizeVersion:
+		return s.finalizeVersion(c.FinalizeVersion), nil
 	}
 	return Invalid, fmt.Errorf("unknown directory command; upgrade this node: %w", paging.ErrIncompatible)
 }
@@ -216,6 +225,7 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 		n.MissedBatch = n.Claims > 0
 	}
 
+	n.Release = max(release.Version(c.GetRelease()), release.First)
 	n.Name = c.GetName()
 	n.PeerAddress = c.GetPeerAddress()
 	n.RPCAddress = c.GetRpcAddress()

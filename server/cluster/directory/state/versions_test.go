@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
@@ -194,7 +195,7 @@ func TestRecordsOfVersion1(t *testing.T) {
 
 	var again bytes.Buffer
 	if err := s.Snapshot().Write(&again); err != nil || !bytes.Equal(again.Bytes(), readFile(snapshot)) {
-		t.Errorf("the snapshot encoding has changed (%v); increase snapshotVersion", err)
+		t.Errorf("the snapshot encoding has changed (%v); gate the change by the cluster version", err)
 	}
 }
 
@@ -211,7 +212,7 @@ func mustRestore(t testing.TB, b []byte) *State {
 // A valid snapshot of a newer version is rejected.
 func TestLaterVersionIsRefused(t *testing.T) {
 	snap := New(1).Snapshot()
-	snap.header.Version = snapshotVersion + 1
+	snap.header.Version = uint32(release.Current) + 1
 	var b bytes.Buffer
 	if err := snap.Write(&b); err != nil {
 		t.Fatal(err)
@@ -224,7 +225,7 @@ func TestLaterVersionIsRefused(t *testing.T) {
 	var unknown bytes.Buffer
 	w := &recordWriter{w: &unknown, hash: sha256.New()}
 	header := &kvtierv1.DirectoryRecord{
-		Record: &kvtierv1.DirectoryRecord_Header{Header: &kvtierv1.SnapshotHeader{Version: snapshotVersion}},
+		Record: &kvtierv1.DirectoryRecord_Header{Header: &kvtierv1.SnapshotHeader{Version: uint32(release.Current)}},
 	}
 
 	other := &kvtierv1.DirectoryRecord{}

@@ -29,7 +29,7 @@ from kvtier._memory.fdsocket import FDConn
 from kvtier._transport.breaker import STALL_TICKS, BreakerAction, CircuitBreaker
 from kvtier._transport.mux import RELEASE, REVOKED, Mux, Waiter
 from kvtier._transport.reports import LookupReports
-from kvtier._transport.target import Target
+from kvtier._transport.target import Target, release_name
 from kvtier._util import fork
 from kvtier._util.interrupts import shielded
 from kvtier.errors import (
@@ -46,7 +46,7 @@ from kvtier.errors import (
     from_detail,
     from_rpc,
 )
-from kvtier.types import PROTOCOL_VERSION, Reason, from_duration, to_duration
+from kvtier.types import PREVIOUS_PROTOCOL_VERSION, PROTOCOL_VERSION, Reason, from_duration, to_duration
 from kvtier.v1 import pages_pb2 as pb
 from kvtier.v1.pages_pb2_grpc import PagesServiceStub
 from kvtier.v1.sessions_pb2_grpc import SessionsServiceStub
@@ -229,9 +229,10 @@ class Connection:
         welcome = message.welcome
         if len(welcome.attachment) != 16 or not welcome.fd_socket:
             raise VersionError("attach: the node's welcome is malformed")
-        if welcome.protocol_version != PROTOCOL_VERSION:
+        if not PREVIOUS_PROTOCOL_VERSION <= welcome.protocol_version <= PROTOCOL_VERSION:
             raise VersionError(
-                f"attach: the node speaks protocol {welcome.protocol_version}, this client {PROTOCOL_VERSION}"
+                f"attach: the node runs kvtier {release_name(welcome.protocol_version)}, "
+                f"this client {release_name(PROTOCOL_VERSION)}"
             )
 
         self.attachment = welcome.attachment

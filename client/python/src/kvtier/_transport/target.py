@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc
 
 from kvtier.errors import DeniedError, InvalidError, UnavailableError
-from kvtier.types import MAX_MESSAGE_BYTES
+from kvtier.types import MAX_MESSAGE_BYTES, PREVIOUS_PROTOCOL_VERSION, PROTOCOL_VERSION
 
 KEEPALIVE_SECONDS = 30
 KEEPALIVE_TIMEOUT_SECONDS = 10
@@ -123,11 +123,14 @@ class Target:
 
     def channel(self) -> grpc.Channel:
         """Create a gRPC channel. It connects on first use."""
+        # The node refuses the calls of a client with which it has no version in common.
+        agent = f"kvtier/{release_name(PREVIOUS_PROTOCOL_VERSION)}-{release_name(PROTOCOL_VERSION)}"
+        options = [*_OPTIONS, ("grpc.primary_user_agent", agent)]
         if self.socket:
-            return grpc.insecure_channel(f"unix:{self.socket}", [*_OPTIONS, ("grpc.default_authority", "kvtier")])
+            return grpc.insecure_channel(f"unix:{self.socket}", [*options, ("grpc.default_authority", "kvtier")])
         if self.tls is not None:
-            return grpc.secure_channel(self.address, self.tls, _OPTIONS)
-        return grpc.insecure_channel(self.address, _OPTIONS)
+            return grpc.secure_channel(self.address, self.tls, options)
+        return grpc.insecure_channel(self.address, options)
 
     def probe(self, timeout: float) -> None:
         """Try the Unix socket directly, which gives a more useful error than a gRPC status."""
@@ -148,6 +151,11 @@ class Target:
                 ) from e
             except OSError as e:
                 raise UnavailableError(f"socket {self.socket}: {e}: is `kvtier serve` running?") from e
+
+
+def release_name(version: int) -> str:
+    """Return the release of a protocol version, such as "0.1"."""
+    return f"{version >> 8}.{version & 0xFF}"
 
 
 def _is_loopback(address: str) -> bool:

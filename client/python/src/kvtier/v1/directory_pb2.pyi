@@ -124,7 +124,7 @@ DIRECTORY_RESULT_NOT_OWNER: DirectoryResult
 DIRECTORY_RESULT_OWNER_ALIVE: DirectoryResult
 
 class DirectoryCommand(_message.Message):
-    __slots__ = ("request_id", "now_unix_ms", "max_claims", "join_node", "set_node_state", "remove_node", "put_namespace", "remove_namespace", "claim_batch", "claim_repair", "drop_claims", "tick", "session", "expire_sessions", "start_plan", "update_plan_steps", "start_plan_round", "set_plan_state", "undrain_node", "append_audit", "set_plan_options", "purge_namespaces")
+    __slots__ = ("request_id", "now_unix_ms", "max_claims", "join_node", "set_node_state", "remove_node", "put_namespace", "remove_namespace", "claim_batch", "claim_repair", "drop_claims", "tick", "session", "expire_sessions", "start_plan", "update_plan_steps", "start_plan_round", "set_plan_state", "undrain_node", "append_audit", "set_plan_options", "purge_namespaces", "finalize_version")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NOW_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     MAX_CLAIMS_FIELD_NUMBER: _ClassVar[int]
@@ -147,6 +147,7 @@ class DirectoryCommand(_message.Message):
     APPEND_AUDIT_FIELD_NUMBER: _ClassVar[int]
     SET_PLAN_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     PURGE_NAMESPACES_FIELD_NUMBER: _ClassVar[int]
+    FINALIZE_VERSION_FIELD_NUMBER: _ClassVar[int]
     request_id: bytes
     now_unix_ms: int
     max_claims: int
@@ -169,7 +170,16 @@ class DirectoryCommand(_message.Message):
     append_audit: AppendAudit
     set_plan_options: SetPlanOptions
     purge_namespaces: PurgeNamespaces
-    def __init__(self, request_id: _Optional[bytes] = ..., now_unix_ms: _Optional[int] = ..., max_claims: _Optional[int] = ..., join_node: _Optional[_Union[JoinNode, _Mapping]] = ..., set_node_state: _Optional[_Union[SetNodeState, _Mapping]] = ..., remove_node: _Optional[_Union[RemoveNode, _Mapping]] = ..., put_namespace: _Optional[_Union[PutNamespace, _Mapping]] = ..., remove_namespace: _Optional[_Union[RemoveNamespace, _Mapping]] = ..., claim_batch: _Optional[_Union[ClaimBatch, _Mapping]] = ..., claim_repair: _Optional[_Union[ClaimRepair, _Mapping]] = ..., drop_claims: _Optional[_Union[DropClaims, _Mapping]] = ..., tick: _Optional[_Union[Tick, _Mapping]] = ..., session: _Optional[_Union[SessionCommand, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., start_plan: _Optional[_Union[StartPlan, _Mapping]] = ..., update_plan_steps: _Optional[_Union[UpdatePlanSteps, _Mapping]] = ..., start_plan_round: _Optional[_Union[StartPlanRound, _Mapping]] = ..., set_plan_state: _Optional[_Union[SetPlanState, _Mapping]] = ..., undrain_node: _Optional[_Union[UndrainNode, _Mapping]] = ..., append_audit: _Optional[_Union[AppendAudit, _Mapping]] = ..., set_plan_options: _Optional[_Union[SetPlanOptions, _Mapping]] = ..., purge_namespaces: _Optional[_Union[PurgeNamespaces, _Mapping]] = ...) -> None: ...
+    finalize_version: FinalizeVersion
+    def __init__(self, request_id: _Optional[bytes] = ..., now_unix_ms: _Optional[int] = ..., max_claims: _Optional[int] = ..., join_node: _Optional[_Union[JoinNode, _Mapping]] = ..., set_node_state: _Optional[_Union[SetNodeState, _Mapping]] = ..., remove_node: _Optional[_Union[RemoveNode, _Mapping]] = ..., put_namespace: _Optional[_Union[PutNamespace, _Mapping]] = ..., remove_namespace: _Optional[_Union[RemoveNamespace, _Mapping]] = ..., claim_batch: _Optional[_Union[ClaimBatch, _Mapping]] = ..., claim_repair: _Optional[_Union[ClaimRepair, _Mapping]] = ..., drop_claims: _Optional[_Union[DropClaims, _Mapping]] = ..., tick: _Optional[_Union[Tick, _Mapping]] = ..., session: _Optional[_Union[SessionCommand, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., start_plan: _Optional[_Union[StartPlan, _Mapping]] = ..., update_plan_steps: _Optional[_Union[UpdatePlanSteps, _Mapping]] = ..., start_plan_round: _Optional[_Union[StartPlanRound, _Mapping]] = ..., set_plan_state: _Optional[_Union[SetPlanState, _Mapping]] = ..., undrain_node: _Optional[_Union[UndrainNode, _Mapping]] = ..., append_audit: _Optional[_Union[AppendAudit, _Mapping]] = ..., set_plan_options: _Optional[_Union[SetPlanOptions, _Mapping]] = ..., purge_namespaces: _Optional[_Union[PurgeNamespaces, _Mapping]] = ..., finalize_version: _Optional[_Union[FinalizeVersion, _Mapping]] = ...) -> None: ...
+
+class FinalizeVersion(_message.Message):
+    __slots__ = ("version", "requester")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    requester: str
+    def __init__(self, version: _Optional[int] = ..., requester: _Optional[str] = ...) -> None: ...
 
 class Tick(_message.Message):
     __slots__ = ("digest",)
@@ -178,9 +188,11 @@ class Tick(_message.Message):
     def __init__(self, digest: bool = ...) -> None: ...
 
 class JoinNode(_message.Message):
-    __slots__ = ("node", "incarnation", "name", "peer_address", "rpc_address", "capacity", "predecessors", "never_votes")
+    __slots__ = ("node", "incarnation", "release", "saved_version", "name", "peer_address", "rpc_address", "capacity", "predecessors", "never_votes")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
+    SAVED_VERSION_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PEER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     RPC_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -189,13 +201,15 @@ class JoinNode(_message.Message):
     NEVER_VOTES_FIELD_NUMBER: _ClassVar[int]
     node: bytes
     incarnation: int
+    release: int
+    saved_version: int
     name: str
     peer_address: str
     rpc_address: str
     capacity: _containers.RepeatedCompositeFieldContainer[TierCapacity]
     predecessors: _containers.RepeatedCompositeFieldContainer[Predecessor]
     never_votes: bool
-    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., peer_address: _Optional[str] = ..., rpc_address: _Optional[str] = ..., capacity: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ..., predecessors: _Optional[_Iterable[_Union[Predecessor, _Mapping]]] = ..., never_votes: bool = ...) -> None: ...
+    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., release: _Optional[int] = ..., saved_version: _Optional[int] = ..., name: _Optional[str] = ..., peer_address: _Optional[str] = ..., rpc_address: _Optional[str] = ..., capacity: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ..., predecessors: _Optional[_Iterable[_Union[Predecessor, _Mapping]]] = ..., never_votes: bool = ...) -> None: ...
 
 class Predecessor(_message.Message):
     __slots__ = ("node", "incarnation")
