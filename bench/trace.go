@@ -86,12 +86,12 @@ func (t *Trace) ResolveBlockTokens(requested int64, warnings io.Writer) (int64, 
 			len(t.Requests)-counts[requested], len(t.Requests))
 		t.Requests = slices.DeleteFunc(t.Requests, func(r sim.Request) bool { return r.BlockTokens != requested })
 	}
-	return tokens, t.checkBlockTokens(tokens, warnings)
+	return tokens, t.checkBlockTokens(tokens, requested > 0, warnings)
 }
 
-// checkBlockTokens warns if a block size contradicts the lengths of some prompts. It returns an error
-// instead if another size fits them all.
-func (t *Trace) checkBlockTokens(tokens int64, warnings io.Writer) error {
+// checkBlockTokens fails if a block size contradicts the lengths of some prompts. It only warns if the user
+// has requested that size, and no other fits them all.
+func (t *Trace) checkBlockTokens(tokens int64, isRequested bool, warnings io.Writer) error {
 	countMismatches := func(tokens int64) (n int) {
 		for _, r := range t.Requests {
 			if !r.FitsBlockTokens(tokens) {
@@ -109,6 +109,9 @@ func (t *Trace) checkBlockTokens(tokens int64, warnings io.Writer) error {
 		tokens, n, len(t.Requests))
 	if inferred := sim.InferBlockTokens(t.Requests); countMismatches(inferred) == 0 {
 		return fmt.Errorf("%s; a size of %d fits them all", problem, inferred)
+	}
+	if !isRequested {
+		return fmt.Errorf("%s; set --block-tokens", problem)
 	}
 	fmt.Fprintf(warnings, "warning: %s, so the hit rates may be wrong; check --block-tokens\n", problem)
 	return nil

@@ -19,7 +19,7 @@ func TestBytesPerToken(t *testing.T) {
 		{`{"dtype": "float32", "text_config": {` + llama70B + `}}`, "", 640 << 10},
 		{`{"num_hidden_layers": 61, "kv_lora_rank": 512, "qk_rope_head_dim": 64}`, "", 61 * 576 * 2},
 		{`{"n_layer": 12, "n_head": 12, "n_embd": 768}`, "", 36 << 10},
-		{`{"num_hidden_layers": 2, "num_attention_heads": 4, "head_dim": 8,
+		{`{"num_hidden_layers": 4, "num_attention_heads": 4, "head_dim": 8,
 			"layer_types": ["sliding_attention", "full_attention", "linear_attention", "mamba"]}`, "", 2 * 2 * 4 * 8 * 2},
 		{`{"llm_config": {` + llama70B + `, "head_dim": null}}`, "auto", 320 << 10},
 		// Qwen3-Next, Nemotron-H, Falcon-40B and ChatGLM3.
@@ -29,6 +29,22 @@ func TestBytesPerToken(t *testing.T) {
 		{`{"num_hidden_layers": 60, "num_attention_heads": 128, "num_kv_heads": 8, "hidden_size": 8192,
 			"multi_query": true, "new_decoder_architecture": true}`, "", 120 << 10},
 		{`{"num_layers": 28, "num_attention_heads": 32, "multi_query_group_num": 2, "kv_channels": 128}`, "", 28 << 10},
+		// Nemotron-NAS, Nemotron 3 and Kimi Linear.
+		{`{` + llama70B + `, "block_configs": [{"attention": {"n_heads_in_group": 16}}, {"attention": {"no_op": true}}]}`,
+			"", 2 << 10},
+		{`{"layers_block_type": ["mamba", "attention", "moe"], "num_key_value_heads": 2, "head_dim": 128,
+			"time_step_limit": [0.0, Infinity]}`, "", 1 << 10},
+		{`{` + llama70B + `, "kv_lora_rank": 512, "linear_attn_config": {"full_attn_layers": [4, 8]}}`, "", 2 << 10},
+		{`{` + llama70B + `, "v_head_dim": 64}`, "", 240 << 10},
+		// What is not understood is refused.
+		{`{` + llama70B + `, "block_configs": [{"mixer": "ssm"}]}`, "", 0},
+		{`{` + llama70B + `, "ratios": [4, 128]}`, "", 0},
+		{`{` + llama70B + `, "index_head_dim": 128}`, "", 0},
+		{`{` + llama70B + `, "mamba_d_state": 128}`, "", 0},
+		{`{` + llama70B + `, "model_type": "gemma3_text"}`, "", 0},
+		{`{` + llama70B + `, "layer_types": ["full_attention"]}`, "", 0},
+		{`{"num_key_value_heads": 2, "head_dim": 128, "layer_types": ["attention", "compressed_attention"]}`, "", 0},
+		{`{` + llama70B + `, "quantization_config": {"kv_cache_scheme": {"num_bits": 8}}}`, "", 0},
 		{`{}`, "", 0},
 		{`{` + llama70B + `}`, "int3", 0},
 	} {

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -38,42 +39,179 @@ func (c modelConfig) languageModel() modelConfig {
 	return c
 }
 
-// attentionLayers returns the number of layers that store keys and values for every token.
-func (c modelConfig) attentionLayers() int64 {
-	layers := c.firstNumber("num_hidden_layers", "num_layers", "n_layer", "n_layers")
+// Model families keep inventing keys that change the KV cache. Any key that sounds as if it could, and any list
+// or object, must therefore be one that this file reads or that is known not to matter.
+var (
+	suspectKey = regexp.MustCompile(`kv|key_value|head|attn|attention|layer|hybrid|cache|index|compress|latent|` +
+		`cross|share|sparse|loop|recurr|steps|encoder_decoder|(^|_)(swa|cla|mla|mqa|gqa)(_|$)`)
 
-	// Hybrid models list their layers, or give the interval between attention layers.
-	if types, _ := c["layer_types"].([]any); len(types) > 0 {
-		layers = int64(len(slices.DeleteFunc(types, func(kind any) bool {
-			name, _ := kind.(string)
-			return !strings.HasSuffix(name, "attention") || name == "linear_attention"
-		})))
-	} else if pattern := c.stringValue("hybrid_override_pattern"); pattern != "" {
-		layers = int64(strings.Count(pattern, "*"))
-	} else if interval := c.firstNumber("full_attention_interval", "attn_layer_period"); interval > 0 {
-		layers /= interval
-	}
-	return layers - c.firstNumber("num_kv_shared_layers")
+	understoodKeys = strings.Fields(`
+		num_hidden_layers num_layers n_layer n_layers num_kv_shared_layers layer_types layers_block_type
+		attn_type_list hybrid_override_pattern full_attention_interval attn_layer_period attn_layer_offset
+		linear_attn_config block_configs kv_lora_rank qk_rope_head_dim qk_nope_head_dim qk_head_dim
+		num_attention_heads n_head n_heads num_key_value_heads num_kv_heads multi_query_attention
+		head_dim attention_head_dim kv_channels v_head_dim quantization_config`)
+
+	harmlessKey = regexp.MustCompile(`rope|norm|drop|bias|gate|scal(e|ing)|softcap|softmax|multiplier|temperature|` +
+		`_id$|label|expert|moe|mlp|intermediate|mtp|nextn|mamba|^linear_(num_)?(key|value)_head|^time_step|` +
+		`_implementation|flash_attn|^(architectures|auto_map|use_cache|task_specific_params|max_window_layers|` +
+		`attention_chunk_size|decoder_sparse_step|mla_use_nope|attn_res_block_size|parallel_attn|clip_qkv|` +
+		`vision_config|audio_config)$`)
+
+	// conventionalModel matches the model types for which an absent head size or number of KV heads follows from
+	// the other keys. Others, such as Gemma, have their own defaults.
+	conventionalModel = regexp.MustCompile(`^(|llama|mistral|mixtral|qwen2.*|gpt2|gptj|gpt_neox|gpt_bigcode|opt|bloom|` +
+		`falcon|phi3?|phimoe|olmo.*|granite.*|cohere2?|internlm2|starcoder2|stablelm|smollm3|jamba|nemotron-nas)$`)
+
+	// nonFinite matches the numbers that Python writes, but JSON lacks.
+	nonFinite = regexp.MustCompile(`([:,\[]\s*)(-?Infinity|NaN)\b`)
+)
+
+// storesKV says for each known kind of layer whether it stores keys and values for every token.
+var storesKV = map[string]bool{
+	"attention": true, "full_attention": true, "sliding_attention": true, "chunked_attention": true,
+	"linear_attention": false, "mamba": false, "conv": false, "moe": false, "mlp": false,
+	"*": true, "M": false, "E": false, "-": false, // in hybrid_override_pattern
+	"1": true, "0": false, // in attn_type_list
 }
 
-// valuesPerLayer returns how many values one layer stores for one token.
-func (c modelConfig) valuesPerLayer() int64 {
+// checkKeys fails if a key may change the size of the KV cache in a way that is not modelled here.
+func (c modelConfig) checkKeys() error {
+	var unknown []string
+	for key, value := range c {
+		var isSuspect bool
+		switch value := value.(type) {
+		case []any:
+			isSuspect = len(value) > 0
+		case map[string]any:
+			isSuspect = len(value) > 0
+		default:
+			isSuspect = value != nil && value != false && suspectKey.MatchString(key)
+		}
+		if isSuspect && !slices.Contains(understoodKeys, key) && !harmlessKey.MatchString(key) {
+			unknown = append(unknown, key)
+		}
+	}
+
+	if len(unknown) > 0 {
+		slices.Sort(unknown)
+		return fmt.Errorf("cannot tell how the KV cache depends on %s", strings.Join(unknown, ", "))
+	}
+	return nil
+}
+
+// layerKinds returns the kind of each layer, if a hybrid model lists them.
+func (c modelConfig) layerKinds() (kinds []string) {
+	for _, key := range []string{"layer_types", "layers_block_type", "attn_type_list"} {
+		if list, _ := c[key].([]any); len(list) > 0 {
+			for _, kind := range list {
+				kinds = append(kinds, fmt.Sprint(kind))
+			}
+			return kinds
+		}
+	}
+	return strings.Split(c.stringValue("hybrid_override_pattern"), "")
+}
+
+// attentionLayers returns the number of layers that compute keys and values for every token.
+func (c modelConfig) attentionLayers() (count int64, _ error) {
+	layers := c.firstNumber("num_hidden_layers", "num_layers", "n_layer", "n_layers")
+	if kinds := c.layerKinds(); len(kinds) > 0 {
+		if layers > 0 && layers != int64(len(kinds)) {
+			return 0, fmt.Errorf("the model has %d layers, but lists the kinds of %d", layers, len(kinds))
+		}
+		for _, kind := range kinds {
+			if stores, known := storesKV[kind]; !known {
+				return 0, fmt.Errorf("unknown kind of layer %q", kind)
+			} else if stores {
+				count++
+			}
+		}
+		return count, nil
+	}
+
+	if linear, ok := c["linear_attn_config"].(map[string]any); ok {
+		full, _ := linear["full_attn_layers"].([]any)
+		return int64(len(full)), nil
+	}
+	if period := c.firstNumber("attn_layer_period"); period > 0 {
+		return (layers - c.firstNumber("attn_layer_offset") + period - 1) / period, nil
+	}
+	if interval := c.firstNumber("full_attention_interval"); interval > 0 {
+		return layers / interval, nil
+	}
+
+	for key := range c {
+		if strings.HasPrefix(key, "mamba") || strings.HasPrefix(key, "linear_") {
+			return 0, errors.New("the model has recurrent layers, but does not say which")
+		}
+	}
+	return layers, nil
+}
+
+// valuesPerToken returns how many values all layers together store for one token, or 0 if keys are missing.
+func (c modelConfig) valuesPerToken() (int64, error) {
+	if err := c.checkKeys(); err != nil {
+		return 0, err
+	}
+	layers, err := c.attentionLayers()
+	if err != nil {
+		return 0, err
+	}
+	layers -= c.firstNumber("num_kv_shared_layers")
+
 	// Multi-head latent attention caches one vector instead of keys and values.
 	if rank := c.firstNumber("kv_lora_rank"); rank > 0 {
-		return rank + c.firstNumber("qk_rope_head_dim")
+		return layers * (rank + c.firstNumber("qk_rope_head_dim")), nil
 	}
 
 	heads := c.firstNumber("num_attention_heads", "n_head", "n_heads")
-	kvHeads := cmp.Or(c.firstNumber("num_key_value_heads", "num_kv_heads", "multi_query_group_num"), heads)
+	kvHeads := c.firstNumber("num_key_value_heads", "num_kv_heads", "multi_query_group_num")
 	if c["multi_query"] == true && c["new_decoder_architecture"] != true {
 		kvHeads = 1
 	}
-
-	headDim := c.firstNumber("head_dim", "attention_head_dim", "kv_channels")
-	if headDim == 0 && heads > 0 {
-		headDim = c.firstNumber("hidden_size", "n_embd", "d_model") / heads
+	headDim := c.firstNumber("qk_head_dim", "head_dim", "attention_head_dim", "kv_channels")
+	if heads > 0 && conventionalModel.MatchString(c.stringValue("model_type")) {
+		kvHeads = cmp.Or(kvHeads, heads)
+		headDim = cmp.Or(headDim, c.firstNumber("hidden_size", "n_embd", "d_model")/heads)
 	}
-	return 2 * kvHeads * headDim
+	if headDim == 0 {
+		return 0, nil
+	}
+
+	allKVHeads := layers * kvHeads
+	if blocks, ok := c["block_configs"].([]any); ok {
+		allKVHeads = sumKVHeads(blocks, heads)
+	}
+	return allKVHeads * (headDim + cmp.Or(c.firstNumber("v_head_dim"), headDim)), nil
+}
+
+// sumKVHeads adds up the KV heads in the block_configs of a Nemotron-NAS model. It returns 0 for another format.
+func sumKVHeads(blocks []any, heads int64) (sum int64) {
+	for _, block := range blocks {
+		fields, _ := block.(map[string]any)
+		attention, _ := fields["attention"].(map[string]any)
+		if attention["no_op"] == true || attention["replace_with_linear"] == true {
+			continue
+		}
+		group := modelConfig(attention).firstNumber("n_heads_in_group")
+		if group == 0 {
+			return 0
+		}
+		sum += heads / group
+	}
+	return sum
+}
+
+// quantizesKV reports whether the checkpoint asks for a quantized KV cache, which only some engines heed.
+func (c modelConfig) quantizesKV() bool {
+	quantization, _ := c["quantization_config"].(map[string]any)
+	for key, value := range quantization {
+		if strings.HasPrefix(key, "kv_cache") && value != nil {
+			return true
+		}
+	}
+	return false
 }
 
 // BytesPerToken returns the KV cache size of one token, over all layers and ranks, for the model
@@ -81,15 +219,27 @@ func (c modelConfig) valuesPerLayer() int64 {
 // or "auto".
 //
 // Sliding-window layers count, because engines save their pages for every block. The state of
-// recurrent layers does not count.
+// recurrent layers and the layers of a draft model do not count. A configuration that may have any other
+// effect on the size is an error.
 func BytesPerToken(configJSON []byte, kvDType string) (int64, error) {
 	var outer modelConfig
-	if err := json.Unmarshal(configJSON, &outer); err != nil {
+	if err := json.Unmarshal(nonFinite.ReplaceAll(configJSON, []byte("${1}null")), &outer); err != nil {
 		return 0, err
 	}
 	c := outer.languageModel()
 
+	values, err := c.valuesPerToken()
+	if err != nil {
+		return 0, fmt.Errorf("%w; use --bytes-per-token", err)
+	}
+	if values <= 0 {
+		return 0, errors.New("found no attention layers, KV heads or head size; use --bytes-per-token")
+	}
+
 	if kvDType == "" || kvDType == "auto" {
+		if c.quantizesKV() || outer.quantizesKV() {
+			return 0, errors.New("the checkpoint can use a quantized KV cache; set --kv-dtype to what your engine uses")
+		}
 		kvDType = cmp.Or(
 			c.stringValue("dtype"),
 			c.stringValue("torch_dtype"),
@@ -98,15 +248,7 @@ func BytesPerToken(configJSON []byte, kvDType string) (int64, error) {
 		)
 	}
 	valueBytes, err := dtypeBytes(cmp.Or(kvDType, "bfloat16"))
-	if err != nil {
-		return 0, err
-	}
-
-	layers, values := c.attentionLayers(), c.valuesPerLayer()
-	if layers <= 0 || values <= 0 {
-		return 0, errors.New("found no attention layers, heads or head size; use --bytes-per-token")
-	}
-	return layers * values * valueBytes, nil
+	return values * valueBytes, err
 }
 
 // dtypeBytes returns the size of one value of the named data type.
@@ -116,7 +258,7 @@ func dtypeBytes(name string) (int64, error) {
 		return 4, nil
 	case name == "float16", name == "bfloat16", name == "fp16", name == "bf16":
 		return 2, nil
-	case name == "int8", strings.HasPrefix(name, "fp8"), strings.HasPrefix(name, "float8"):
+	case name == "int8", name == "fp8", strings.HasPrefix(name, "fp8_e"), strings.HasPrefix(name, "float8"):
 		return 1, nil
 	}
 	return 0, fmt.Errorf("data type %q is not float32, float16, bfloat16, fp8 or int8", name)

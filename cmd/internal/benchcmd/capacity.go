@@ -181,6 +181,9 @@ func (f *capacityFlags) loadTrace(stderr io.Writer) error {
 	if f.cfg.BlockTokens, err = trace.ResolveBlockTokens(f.cfg.BlockTokens, stderr); err != nil {
 		return err
 	}
+	if err := sim.CheckPrefixes(trace.Requests); err != nil {
+		return fmt.Errorf("trace %s: %w", trace.Name, err)
+	}
 	f.cfg.TraceName, f.cfg.Requests = trace.Name, trace.Requests
 	return nil
 }

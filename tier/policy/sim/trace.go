@@ -26,6 +26,9 @@ type Request struct {
 	Blocks       []uint64 `json:"hash_ids"`     // prompt blocks; equal ids mean equal prefixes
 	BlockTokens  int64    `json:"block_tokens"` // 0 if the trace does not state it
 	InSeconds    bool     `json:"-"`            // Timestamp was converted from seconds
+
+	session string // as JSON; empty if the trace names none
+	isTimed bool   // the line has a timestamp
 }
 
 // PublicBlockTokens is the block size of Mooncake's traces.
@@ -72,6 +75,9 @@ func ParseTrace(data []byte) ([]Request, error) {
 		}
 
 		r, err := parseRequest(text)
+		if err == nil && len(requests) > 0 && r.isTimed != requests[0].isTimed {
+			err = errors.New("only some lines have a timestamp")
+		}
 		if err != nil {
 			return nil, fmt.Errorf("line %d: %w", line, err)
 		}
@@ -86,21 +92,32 @@ func ParseTrace(data []byte) ([]Request, error) {
 func parseRequest(text []byte) (Request, error) {
 	var line struct {
 		Request
-		ChatID json.RawMessage `json:"chat_id"`
+		ChatID         json.RawMessage `json:"chat_id"`
+		Session        json.RawMessage `json:"session"`
+		SessionID      json.RawMessage `json:"session_id"`
+		ConversationID json.RawMessage `json:"conversation_id"`
+		Delay          *float64        `json:"delay"`
 	}
-	line.InputTokens = -1 // stays negative if it is absent
+	line.InputTokens, line.Timestamp = -1, math.NaN() // unchanged if they are absent
 	if err := json.Unmarshal(text, &line); err != nil {
 		return Request{}, err
 	}
 
-	// Alibaba's Bailian traces are recognized by chat_id, and have timestamps in seconds.
 	r := line.Request
+	r.session = cmp.Or(string(line.SessionID), string(line.ConversationID), string(line.Session))
+	if r.isTimed = !math.IsNaN(r.Timestamp); !r.isTimed {
+		r.Timestamp = 0
+	}
+
+	// Alibaba's Bailian traces are recognized by chat_id, and have timestamps in seconds.
 	if line.ChatID != nil {
 		r.Timestamp *= 1000
 		r.InSeconds = true
 	}
 
 	switch {
+	case line.Delay != nil && !r.isTimed:
+		return r, errors.New("a turn with a delay is relative to the one before; " + wholePromptsAdvice)
 	case math.Abs(r.Timestamp) > math.MaxInt64:
 		return r, errors.New("timestamp is out of range")
 	case r.InputTokens < 0 || r.InputTokens > MaxInputTokens:
@@ -113,6 +130,42 @@ func parseRequest(text []byte) (Request, error) {
 		return r, errors.New("hash_ids repeats an ID, but an ID stands for a block and all blocks before it")
 	}
 	return r, nil
+}
+
+const wholePromptsAdvice = "give every request a timestamp and the hash_ids of its whole prompt"
+
+// CheckPrefixes fails if the IDs in a trace do not stand for whole prefixes, so that a replay would find the wrong
+// hits. The requests must be in time order.
+func CheckPrefixes(requests []Request) error {
+	parents := map[uint64]uint64{} // a block without a known parent is its own
+	sessions := map[string]bool{}
+	laterTurns, newStarts := 0, 0
+	for _, r := range requests {
+		if r.session != "" && len(r.Blocks) > 0 && sessions[r.session] {
+			laterTurns++
+			if _, seen := parents[r.Blocks[0]]; !seen {
+				newStarts++
+			}
+		}
+
+		// A single block may be a partial one, whose ID changes as it grows.
+		sessions[r.session] = sessions[r.session] || len(r.Blocks) > 1
+		for i, id := range r.Blocks {
+			// A recorded request may start inside a chain, after the engine's own hits.
+			parent := r.Blocks[max(i-1, 0)]
+			if earlier, seen := parents[id]; !seen || earlier == id {
+				parents[id] = parent
+			} else if i > 0 && earlier != parent {
+				return fmt.Errorf("hash ID %d follows different blocks, but an ID must stand for a block and all "+
+					"blocks before it", id)
+			}
+		}
+	}
+
+	if 2*newStarts > laterTurns {
+		return errors.New("the later turns of sessions list only their new blocks; " + wholePromptsAdvice)
+	}
+	return nil
 }
 
 // FitsBlockTokens reports whether r's token and block counts are consistent with a positive block

@@ -227,3 +227,23 @@ func TestInferBlockTokens(t *testing.T) {
 		}
 	}
 }
+
+func TestTracesWithoutWholePrefixesAreRefused(t *testing.T) {
+	const first = `{"session_id": "s", "timestamp": 0, "input_length": 1024, "hash_ids": [1, 2]}`
+	for second, want := range map[string]string{
+		`"session_id": "s", "timestamp": 9, "hash_ids": [1, 3]`: "<nil>",
+		`"session_id": "t", "timestamp": 9, "hash_ids": [3, 4]`: "<nil>",
+		`"session_id": "s", "timestamp": 9, "hash_ids": [3, 4]`: "only their new blocks",
+		`"session_id": "s", "delay": 9, "hash_ids": [3, 4]`:     "relative to the one before",
+		`"hash_ids": [1, 3]`:                 "only some lines have a timestamp",
+		`"timestamp": 9, "hash_ids": [3, 2]`: "follows different blocks",
+	} {
+		requests, err := ParseTrace([]byte(first + "\n" + `{"input_length": 1024, ` + second + "}"))
+		if err == nil {
+			err = CheckPrefixes(requests)
+		}
+		if !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got %v, want %s", second, err, want)
+		}
+	}
+}
