@@ -4,6 +4,7 @@ package aliases
 
 import (
 	"errors"
+	"fmt"
 	"io/fs"
 	"log/slog"
 	"maps"
@@ -19,6 +20,15 @@ import (
 
 // maxModels limits the models with aliases per tenant. The one that changed longest ago is forgotten.
 const maxModels = 128
+
+// format is the version of datadir.AliasFile.
+const format = 1
+
+// record is the JSON form of datadir.AliasFile.
+type record struct {
+	Format  int                `json:"format"`
+	Tenants map[string][]model `json:"tenants"`
+}
 
 // model is the JSON form of one model's aliases.
 type model struct {
@@ -38,10 +48,11 @@ type Table struct {
 // Open loads the table from a data directory. If dir is empty, nothing is saved.
 func Open(dir string, log *slog.Logger) *Table {
 	t := &Table{log: log}
-	byTenant := map[string][]model{}
+	var byTenant map[string][]model
 	if dir != "" {
 		t.path = filepath.Join(dir, datadir.AliasFile)
-		if err := atomicfile.ReadJSON(t.path, &byTenant); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		var err error
+		if byTenant, err = read(t.path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			log.Warn("cannot read the aliases of models; use their checkpoints' names until their engines attach",
 				"error", err)
 		}
@@ -49,6 +60,19 @@ func Open(dir string, log *slog.Logger) *Table {
 
 	t.byTenant.Store(&byTenant)
 	return t
+}
+
+// read returns the saved models of each tenant.
+func read(path string) (map[string][]model, error) {
+	var r record
+	if err := atomicfile.ReadJSON(path, &r); err != nil {
+		return nil, err
+	}
+	if r.Format != format {
+		return nil, fmt.Errorf("%s has format %d, this version reads %d: %w",
+			path, r.Format, format, paging.ErrIncompatible)
+	}
+	return r.Tenants, nil
 }
 
 // Of returns the aliases of a namespace's model. The caller must not modify them.
@@ -87,7 +111,7 @@ func (t *Table) Add(ns *paging.Namespace, aliases []string) {
 	t.byTenant.Store(&next)
 
 	if t.path != "" {
-		if err := atomicfile.WriteJSON(t.path, next); err != nil {
+		if err := atomicfile.WriteJSON(t.path, record{Format: format, Tenants: next}); err != nil {
 			t.log.Warn("cannot save the aliases of models, so a restart forgets the new ones", "error", err)
 		}
 	}
