@@ -90,8 +90,8 @@ func (s *Store) deleteAll(ctx context.Context, objects []bucket.Object) (lastErr
 	return lastErr
 }
 
-// deleteOne is the only code with which a node deletes an object. That has the name of a pack of this epoch or
-// an earlier one.
+// deleteOne is the only code with which a node deletes an object other than its probe. That has the name of a
+// pack of this epoch or an earlier one.
 func (s *Store) deleteOne(ctx context.Context, o bucket.Object) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()

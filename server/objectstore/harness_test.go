@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"log/slog"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -30,9 +31,14 @@ type refusingBucket struct {
 	bucket.Bucket
 	attempts atomic.Int64
 	refuse   func(packID) error // may be nil
+
+	refusesProbes atomic.Bool
 }
 
 func (b *refusingBucket) Put(ctx context.Context, name string, data []byte) error {
+	if b.refusesProbes.Load() && strings.Contains(name, probeDir) {
+		return errInjected
+	}
 	if id, ok := parsePackName(name); ok {
 		b.attempts.Add(1)
 		if b.refuse != nil {
@@ -133,7 +139,7 @@ func (n uploadNode) stored(chains ...chain) (blocks int) {
 // expectIdle lets the retries end, and checks that the node then neither uploads nor has a problem.
 func (n uploadNode) expectIdle(skippedBlocks uint64) {
 	n.t.Helper()
-	time.Sleep(40 * testPoll)
+	time.Sleep(60 * testPoll)
 	before := n.bucket.attempts.Load()
 	time.Sleep(10 * testPoll)
 	if got := n.bucket.attempts.Load() - before; got != 0 {

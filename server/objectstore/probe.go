@@ -55,6 +55,20 @@ func Probe(ctx context.Context, b bucket.Bucket, budgetBytes int64, isEmpty bool
 	return append(concerns, b.Review(ctx, needs)...)
 }
 
+// takesProbe reports whether a small object can be written beside the packs. All nodes use the same name, so
+// probes that cannot be deleted do not pile up.
+func (s *Store) takesProbe(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, recordTimeout)
+	defer cancel()
+
+	name := packsDir + probeDir + "upload/" + probeName()
+	if s.cfg.Bucket.Put(ctx, name, make([]byte, smallProbeBytes)) != nil {
+		return false
+	}
+	_ = s.cfg.Bucket.Delete(ctx, name)
+	return true
+}
+
 // probeName is as long as a pack's, which some file systems do not allow.
 func probeName() string { return path.Base(new(packID).name()) }
 

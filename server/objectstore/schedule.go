@@ -25,6 +25,9 @@ const (
 	// maxStrikes is how often a pack may fail for a reason of its own before it waits for its next use.
 	maxStrikes = 6
 
+	// After this many failed tries, a probe decides whether the fault lies with the packs or with the store.
+	triesBeforeProbe = 3
+
 	// A retry waits for one poll interval, which further failures double this many times.
 	maxRetryDoublings = 3
 )
@@ -135,6 +138,11 @@ func (s *Store) uploadBatch(ctx context.Context, tenant string, b batch, retries
 	s.node.Hierarchy.EndUploads(b.blocks)
 	if ctx.Err() != nil {
 		return false
+	}
+
+	// An idle node has no other upload whose success would show that the store works.
+	if !b.isBad && b.tries+1 >= triesBeforeProbe && slices.ContainsFunc(drafts, (*draft).mayBeBad) {
+		b.isBad = s.takesProbe(ctx)
 	}
 
 	uploaded, before := s.uploadedBytes.Load(), retries.blocks

@@ -57,6 +57,31 @@ func TestBadPacksCostOnlyTheirOwnBlocks(t *testing.T) {
 	}
 }
 
+func TestLoneBadPackIsNoOutage(t *testing.T) {
+	for _, err := range []error{errInjected, bucket.ErrObject, bucket.ErrThrottled} {
+		synctest.Test(t, func(t *testing.T) {
+			n := startUploadNode(t, Config{BudgetBytes: mib}, func(packID) error { return err })
+			n.write("a", 0, 4, kib)
+			n.expectIdle(4)
+			noError(t, n.bucket.List(t.Context(), packsDir, func(o bucket.Object) bool {
+				t.Errorf("%s is left behind", o.Name)
+				return true
+			}))
+		})
+	}
+}
+
+func TestFullStoreIsAnOutageAlthoughAProbeFits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startUploadNode(t, Config{BudgetBytes: mib}, func(packID) error { return paging.ErrNoSpace })
+		n.write("a", 0, 4, kib)
+		time.Sleep(100 * testPoll)
+		if s := n.Status(); s.Problem == "" || s.SkippedBlocks != 0 {
+			t.Errorf("status = %v, want a problem and no skipped blocks", s)
+		}
+	})
+}
+
 func TestUploadsOutlastAnOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const polls, packs = 100, 20
@@ -71,6 +96,7 @@ func TestUploadsOutlastAnOutage(t *testing.T) {
 			}
 			return errors.Join(errInjected, bucket.ErrObject) // as with read-only credentials
 		})
+		n.bucket.refusesProbes.Store(true)
 		written := n.write("a", 0, packs*paging.RunBlocks, kib)
 		time.Sleep(polls * testPoll)
 		if s := n.Status(); !strings.Contains(s.Problem, "injected") || n.bucket.attempts.Load() > polls*packs/4 {

@@ -355,6 +355,13 @@ type draft struct {
 	hashes []paging.BlockHash
 	bytes  int64 // of its pages
 	err    error // the result of its upload
+	isSent bool  // the store has been asked to take it
+}
+
+// mayBeBad reports whether the store has refused d, and might take another pack. A full store does not,
+// even if it has room for a probe.
+func (d *draft) mayBeBad() bool {
+	return d.isSent && d.err != nil && !errors.Is(d.err, paging.ErrNoSpace)
 }
 
 func (d *draft) blocks() []paging.BlockID {
@@ -459,6 +466,7 @@ func (s *Store) uploadPack(ctx context.Context, d *draft) error {
 	// Once admitted, the pack counts against the budget whether or not it arrives.
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
+	d.isSent = true
 	if err := s.cfg.Bucket.Put(ctx, d.name(), data); err != nil {
 		return err
 	}

@@ -98,7 +98,7 @@ func classifyFileError(err error) error {
 	case unix.ELOOP, unix.EISDIR, unix.EFBIG:
 		return inClass(ErrObject, err)
 	case unix.ENOSPC, unix.EDQUOT:
-		return fmt.Errorf("%w; free some space, or lower object-store-size", err)
+		return inClass(paging.ErrNoSpace, fmt.Errorf("%w; free some space, or lower object-store-size", err))
 	case unix.EROFS:
 		return fmt.Errorf("%w; mount it writable and, under systemd, add it to ReadWritePaths", err)
 	}

@@ -142,7 +142,8 @@ func (b *s3Bucket) classify(err error) error {
 	case r.hasCode("NoSuchBucket"):
 		return fmt.Errorf("bucket %q does not exist; create it, or correct the URL", b.bucket)
 	case r.isFull():
-		return fmt.Errorf("the bucket is full (%w); raise its quota, or lower object-store-size", r)
+		return inClass(paging.ErrNoSpace,
+			fmt.Errorf("the bucket is full (%w); raise its quota, or lower object-store-size", r))
 	case r.isThrottled():
 		return &classifiedError{fmt.Errorf("the store is busy or down (%w)", r), ErrThrottled, r.retryAfter()}
 	case r.isInterrupted():
