@@ -69,3 +69,15 @@ func testStoreCatchesUpAfterARestart(t *testing.T, s *testStore) {
 		t.Errorf("%d packs for 2 runs", got)
 	}
 }
+
+func testStoreTakesTheQueueAtAStop(t *testing.T, s *testStore) {
+	n := s.start(t, func(cfg *config.Config) {
+		cfg.Dir, cfg.NVMeBytes = "", 0
+		cfg.ObjectStoreUpload, cfg.ObjectStorePoll = "written", time.Hour
+	})
+	write(t, n.c, n.register(t, "m", 4096), blockHashes(0, 64))
+	n.stop(t)
+	if got := len(s.packs(t)); got != 2 {
+		t.Errorf("%d packs for 2 runs", got)
+	}
+}

@@ -72,6 +72,7 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"ExtendsTheCapacity":        testStoreExtendsTheCapacity,
 	"CountsItsHitsApart":        testStoreCountsItsHitsApart,
 	"CatchesUpAfterARestart":    testStoreCatchesUpAfterARestart,
+	"TakesTheQueueAtAStop":      testStoreTakesTheQueueAtAStop,
 	"RespectsNewerFormats":      testStoreRespectsNewerFormats,
 	"LocksOutANodeWithAKey":     testStoreLocksOutAWrongKey,
 	"KeyMustBeRight":            encrypted(testStoreLocksOutAWrongKey),
@@ -159,6 +160,8 @@ type testStore struct {
 	raw, parent bucket.Bucket // the prefix, and what contains it
 	mountPoint  bucket.Bucket // what nodes see instead of raw while isUnmounted
 
+	hasEnded func() bool // the test is over, so its nodes should stop without waiting for hung uploads
+
 	packReads, packWrites, listings       atomic.Int64
 	isDown, readsHang, deletesHang, hangs atomic.Bool
 	isUnmounted, unmountsAtListing        atomic.Bool
@@ -180,6 +183,7 @@ func newTestStore(t *testing.T, parent, options string) *testStore {
 	return &testStore{
 		url: url, raw: must(bucket.Open(url)), parent: must(bucket.Open(parent + options)),
 		mountPoint: must(bucket.Open("file://" + t.TempDir())),
+		hasEnded:   func() bool { return t.Context().Err() != nil },
 	}
 }
 
@@ -192,7 +196,7 @@ func (s *testStore) visible() bucket.Bucket {
 
 // admit holds a call while hang is set, and fails it while the store is down.
 func (s *testStore) admit(ctx context.Context, hang *atomic.Bool) error {
-	for (hang.Load() || s.hangs.Load()) && ctx.Err() == nil {
+	for (hang.Load() || s.hangs.Load()) && ctx.Err() == nil && !s.hasEnded() {
 		time.Sleep(time.Millisecond)
 	}
 	if s.isDown.Load() {

@@ -43,6 +43,9 @@ const (
 	// Handing over the Raft vote gets at most 1/handoverDivisor of the shutdown timeout.
 	handoverDivisor = 3
 
+	// Uploads to the object store end after 1/uploadDivisor of the shutdown timeout.
+	uploadDivisor = 2
+
 	// diskLoadWait is how long Open waits for the disk indexes, so that a small cache is warm from the
 	// first request. Larger ones keep loading while the node serves.
 	diskLoadWait = 2 * time.Second
@@ -704,7 +707,7 @@ func (s *Server) sweep(now time.Time) {
 
 // Close shuts the node down within Config.ShutdownTimeout. It notifies the engines, rejects new
 // work, lets running calls finish and flushes dirty pages, hottest first. Meanwhile it hands its Raft
-// vote to another node. It is idempotent.
+// vote to another node, and finishes its uploads to the object store. It is idempotent.
 //
 // If a disk hangs, Close returns paging.ErrIO shortly after the timeout, and the process must exit
 // to release the remaining resources.
@@ -739,9 +742,12 @@ func (s *Server) shutdown(timeout time.Duration) error {
 		}
 		s.tiers.hier.BeginFinalFlush()
 
+		uploadCtx, cancelUploads := context.WithTimeout(ctx, timeout/uploadDivisor)
+		defer cancelUploads()
 		drainCtx, cancelDrain := context.WithTimeout(ctx, timeout/callDrainDivisor)
 		s.rpc.Stop(drainCtx)
 		cancelDrain()
+		s.tiers.store.Flush(uploadCtx)
 		handover.Wait()
 		released <- s.release(ctx)
 	}()

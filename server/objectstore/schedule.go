@@ -28,19 +28,26 @@ const (
 	// After this many failed tries, a probe decides whether the fault lies with the packs or with the store.
 	triesBeforeProbe = 3
 
+	// flushAttempts is how often a stopping node tries its backlog, which is enough for a change of leader.
+	flushAttempts = 3
+
 	// A retry waits for one poll interval, which further failures double this many times.
 	maxRetryDoublings = 3
 )
 
 // uploadLoop runs each tenant's uploads once per poll interval, which lets growing chains fill their packs,
-// and earlier if the blocks might be evicted by then.
+// and earlier if the blocks might be evicted by then. After Flush, it runs them once more and returns.
 func (s *Store) uploadLoop(ctx context.Context) {
+	defer close(s.uploader.stopped)
 	h := s.node.Hierarchy
 	isLoading := func(d tier.DiskStatus) bool { return d.State == tier.Loading }
 	for !s.isUsable() || slices.ContainsFunc(h.Disks(), isLoading) {
-		if !sleep(ctx, min(joinPollInterval, s.cfg.PollInterval)) {
-			return
+		if !s.uploader.pause(ctx, min(joinPollInterval, s.cfg.PollInterval)) {
+			break
 		}
+	}
+	if ctx.Err() != nil {
+		return
 	}
 
 	// A full store has probably evicted the blocks that it lacks. They would only displace better ones.
@@ -51,10 +58,12 @@ func (s *Store) uploadLoop(ctx context.Context) {
 	var workers sync.WaitGroup
 	defer workers.Wait()
 	signals := map[string]chan struct{}{}
-	for {
+	for isStopping := false; !isStopping; {
 		select {
 		case <-ctx.Done():
 			return
+		case <-s.uploader.stopping:
+			isStopping = true
 		case <-h.UploadsDue():
 		case <-time.After(s.cfg.PollInterval):
 		}
@@ -75,6 +84,38 @@ func (s *Store) uploadLoop(ctx context.Context) {
 	}
 }
 
+// Flush uploads the queued blocks of a stopping node, until ctx ends or the store fails or hangs. It must be
+// called at most once, and needs Run. s may be nil.
+func (s *Store) Flush(ctx context.Context) {
+	if s == nil {
+		return
+	}
+	ctx, cancel := s.watchdog.guard(ctx)
+	defer cancel()
+
+	close(s.uploader.stopping)
+	select {
+	case <-s.uploader.stopped:
+	case <-ctx.Done():
+	}
+
+	if status := s.Status(); status.GetQueuedBlocks() > 0 {
+		s.cfg.Logger.Warn("stopping with unfinished uploads to the object store",
+			"blocks", status.GetQueuedBlocks(), "problem", status.GetProblem())
+	}
+}
+
+// pause is like sleep, but also ends and returns false when the node is stopping.
+func (u *uploader) pause(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+	case <-u.stopping:
+	case <-time.After(d):
+		return true
+	}
+	return false
+}
+
 // isUsable reports whether the latest poll has succeeded.
 func (s *Store) isUsable() bool {
 	s.mu.Lock()
@@ -82,33 +123,50 @@ func (s *Store) isUsable() bool {
 	return s.listed && s.pollErr == nil
 }
 
-// tenantLoop works off a tenant's backlog at each signal. It alternates between retries and new blocks, so
-// that neither can hold up the other.
+// tenantLoop works off a tenant's backlog at each signal, and a last time when the node stops.
 func (s *Store) tenantLoop(ctx context.Context, tenant string, signal <-chan struct{}) {
 	retries := retryList{interval: s.cfg.PollInterval}
 	for {
 		select {
 		case <-ctx.Done():
 			return
+		case <-s.uploader.stopping:
+			s.flushBacklog(ctx, tenant, &retries)
+			return
 		case <-signal:
+			s.uploadBacklog(ctx, tenant, &retries)
 		}
+	}
+}
 
-		for hasMore := true; hasMore && ctx.Err() == nil && s.isUsable(); {
-			again := retries.takeDue(time.Now())
-			s.uploader.takenBlocks.Add(-int64(len(again.blocks)))
-			isFailing := s.uploadBatch(ctx, tenant, again, &retries)
+// flushBacklog is uploadBacklog for a node that cannot wait until its retries are due.
+func (s *Store) flushBacklog(ctx context.Context, tenant string, retries *retryList) {
+	for attempt := 1; s.isUsable(); attempt++ {
+		retries.makeAllDue()
+		s.uploadBacklog(ctx, tenant, retries)
+		if retries.blocks == 0 || attempt == flushAttempts || !sleep(ctx, min(retryDelay, s.cfg.PollInterval)) {
+			return
+		}
+	}
+}
 
-			// During an outage, the blocks that do not fit wait in the tiers.
-			var fresh batch
-			if retries.blocks < maxRetryBlocks {
-				fresh.blocks = s.node.Hierarchy.TakeUploads(tenant, takeBlocks)
-			}
-			isFailing = s.uploadBatch(ctx, tenant, fresh, &retries) || isFailing
+// uploadBacklog alternates between a tenant's retries and its new blocks, so that neither can hold up the other.
+func (s *Store) uploadBacklog(ctx context.Context, tenant string, retries *retryList) {
+	for hasMore := true; hasMore && ctx.Err() == nil && s.isUsable(); {
+		again := retries.takeDue(time.Now())
+		s.uploader.takenBlocks.Add(-int64(len(again.blocks)))
+		isFailing := s.uploadBatch(ctx, tenant, again, retries)
 
-			hasMore = len(again.blocks) > 0 || len(fresh.blocks) == takeBlocks
-			if isFailing {
-				sleep(ctx, s.cfg.PollInterval)
-			}
+		// During an outage, the blocks that do not fit wait in the tiers.
+		var fresh batch
+		if retries.blocks < maxRetryBlocks {
+			fresh.blocks = s.node.Hierarchy.TakeUploads(tenant, takeBlocks)
+		}
+		isFailing = s.uploadBatch(ctx, tenant, fresh, retries) || isFailing
+
+		hasMore = len(again.blocks) > 0 || len(fresh.blocks) == takeBlocks
+		if isFailing && !s.uploader.pause(ctx, s.cfg.PollInterval) {
+			return
 		}
 	}
 }
@@ -199,6 +257,12 @@ func (l *retryList) takeDue(now time.Time) (b batch) {
 		l.blocks -= len(b.blocks)
 	}
 	return b
+}
+
+func (l *retryList) makeAllDue() {
+	for i := range l.batches {
+		l.batches[i].due = time.Time{}
+	}
 }
 
 // add schedules the drafts of a batch that were not stored. uploaded counts the bytes that the node has

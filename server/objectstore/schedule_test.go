@@ -176,3 +176,26 @@ func TestDrainGoesBeforeTheBacklog(t *testing.T) {
 		}
 	})
 }
+
+// Some blocks wait for a retry, and others for their first turn.
+func TestFlushRetriesBriefly(t *testing.T) {
+	for failures, want := range map[int64]int{1: 8, 3: 8, 100: 0} {
+		synctest.Test(t, func(t *testing.T) {
+			var attempts atomic.Int64
+			n := startUploadNode(t, Config{BudgetBytes: mib}, func(packID) error {
+				if attempts.Add(1) <= failures {
+					return errInjected
+				}
+				return nil
+			})
+			failed := n.write("a", 0, 4, kib)
+			time.Sleep(testPoll)
+			fresh := n.write("b", 0, 4, kib)
+
+			n.Flush(t.Context())
+			if got := n.stored(failed, fresh); got != want {
+				t.Errorf("with %d failures, %d blocks are stored, want %d", failures, got, want)
+			}
+		})
+	}
+}

@@ -145,6 +145,8 @@ func New(cfg Config) *Store {
 	s.uploader = uploader{
 		rounds:   semaphore.NewWeighted(allRounds),
 		slots:    fairslots.Pool{Slots: concurrentUploads},
+		stopping: make(chan struct{}),
+		stopped:  make(chan struct{}),
 		problems: map[string]error{},
 		limiter:  cluster.NewRateLimiter(cfg.Bandwidth),
 		inFlight: semaphore.NewWeighted(cfg.inFlightBytes()),

@@ -64,6 +64,9 @@ type uploader struct {
 	slots    fairslots.Pool
 	inFlight *semaphore.Weighted // see Config.inFlightBytes
 
+	stopping chan struct{} // closed by Flush
+	stopped  chan struct{} // closed when uploadLoop has returned
+
 	takenBlocks   atomic.Int64 // in running batches and in retries
 	skippedBlocks atomic.Int64
 
