@@ -277,6 +277,20 @@ func TestServeFailsPreflight(t *testing.T) {
 	}
 }
 
+func TestStopDuringStartupIsClean(t *testing.T) {
+	var out, log bytes.Buffer
+	dir, root := t.TempDir(), newRoot(&out, &log)
+	root.SetArgs([]string{
+		"serve", "--dir", dir, "--socket", filepath.Join(dir, "k.sock"),
+		"--ram", "16MiB", "--nvme", "32MiB", "--http-listen", "off",
+	})
+	ctx, stop := context.WithCancel(t.Context())
+	stop()
+	if err := root.ExecuteContext(ctx); err != nil || out.Len() > 0 {
+		t.Errorf("serve printed %q and ended with %v\n%s", &out, err, &log)
+	}
+}
+
 func TestTwoNodesOnOneDirectory(t *testing.T) {
 	socket := startServe(t)
 	dir := filepath.Join(filepath.Dir(socket), "data")
