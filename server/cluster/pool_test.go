@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -254,10 +255,16 @@ func TestSpillsOverlapAtHighBandwidth(t *testing.T) {
 				time.Sleep(50 * time.Millisecond)
 			}
 
+			// Let the pool's timer start the spills. A write could evict the victims before a peer has pinned them.
+			time.Sleep(5 * time.Second)
+			synctest.Wait()
 			_, release := source.holdDiskReads()
 			defer release()
 			source.Cluster.SetSpillBandwidth(gibPerSecond << 30)
-			source.writeUntil(func() bool { return source.Tiers.Metrics().PinnedSets > 0 })
+			for i := 0; i < 20 && source.Tiers.Metrics().PinnedSets < gibPerSecond; i++ {
+				time.Sleep(100 * time.Millisecond)
+			}
+			time.Sleep(100 * time.Millisecond) // for any spill beyond the limit
 			if got := source.Tiers.Metrics().PinnedSets; got != gibPerSecond {
 				t.Errorf("%d spills run at %d GiB/s", got, gibPerSecond)
 			}
