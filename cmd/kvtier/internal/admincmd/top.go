@@ -69,8 +69,8 @@ func newTop(out *cli.Output) *cobra.Command {
 		Use:   "top",
 		Short: "Show a live view of nodes, traffic, migrations and drains",
 		Long: `Show how full each node's tiers are, its engines and traffic, and the progress of drains,
-rebalances and migrations. Press q to quit. With --once, or without a terminal, print a
-single sample.`,
+rebalances and migrations. Remote traffic is what nodes read from peers and the object store.
+Press q to quit. With --once, or without a terminal, print a single sample.`,
 		Example: "  kvtier top\n  kvtier top --interval 5s\n  kvtier top --once -o json",
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -228,7 +228,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 	fmt.Fprintf(out.W, "%s  %s (* is the leader), %s, %s\n", time.Now().Format(time.TimeOnly),
 		units.Count(len(sample.Nodes), "node"), units.Count(int(total.Attachments), "engine"),
 		units.Count(int(total.Leases), "lease"))
-	fmt.Fprintf(out.W, "%.0f fetches/s, %.0f blocks/s hit (%.0f%%), %s/s from peers\n\n",
+	fmt.Fprintf(out.W, "%.0f fetches/s, %.0f blocks/s hit (%.0f%%), %s/s remote\n\n",
 		total.FetchesPerSecond, total.HitBlocksPerSecond, 100*total.HitRate,
 		units.FormatBytes(int64(total.RemoteBytesPerSecond)))
 
