@@ -129,9 +129,13 @@ func writeConfigReference(w io.Writer) {
 		"`kvtier serve --print-config` shows the effective values. Write sizes like `16GiB` or `500MB`, and\n",
 		"durations like `1m30s`.\n\n",
 		"A repeatable setting takes repeated flags, a YAML list or comma-separated text. Repeating any other\n",
-		"flag is an error.\n\n",
-		"## Settings\n\n| Key | Value | Default | Description |\n|---|---|---|---|\n")
+		"flag is an error. The [installation runbook](../runbooks/install.md) has a complete file.\n")
+	group := ""
 	for _, s := range new(config.ProcessDefaults()).Settings() {
+		if s.Group != group {
+			group = s.Group
+			fmt.Fprintf(w, "\n## %s settings\n\n| Key | Value | Default | Description |\n|---|---|---|---|\n", group)
+		}
 		writeFlagRow(w, s.Name, s.Flag, userDefaults[s.Name])
 	}
 

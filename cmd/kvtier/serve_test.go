@@ -231,7 +231,7 @@ func TestReadyLine(t *testing.T) {
 }
 
 func TestPrintConfigShowsOrigins(t *testing.T) {
-	t.Setenv("KVTIER_LEASE_TTL", "7s")
+	t.Setenv("KVTIER_FLUSH_AFTER", "7s")
 	file := writeConfig(t, "nvme: 3GiB\ntenants:\n- name: a\n  uids: [1]\n  tokens:\n  - secret: 0123456789abcdef\n")
 	code, stdout, stderr := kvtier(t, "serve", "--print-config", "--config", file, "--ram", "2GiB", "-o", "json")
 	if code != exitOK {
@@ -244,11 +244,11 @@ func TestPrintConfigShowsOrigins(t *testing.T) {
 	}
 
 	want := map[string][2]string{
-		"ram":       {"2GiB", "flag"},
-		"nvme":      {"3GiB", "file"},
-		"lease-ttl": {"7s", "env"},
-		"log-level": {"info", "default"},
-		"staging":   {"64MiB", "default"},
+		"ram":         {"2GiB", "flag"},
+		"nvme":        {"3GiB", "file"},
+		"flush-after": {"7s", "env"},
+		"log-level":   {"info", "default"},
+		"staging":     {"64MiB", "default"},
 	}
 
 	for _, s := range got.Settings {
@@ -263,6 +263,23 @@ func TestPrintConfigShowsOrigins(t *testing.T) {
 	}
 	if strings.Contains(stdout, "0123456789abcdef") {
 		t.Error("a secret was printed")
+	}
+}
+
+func TestServeHelpListsCommonFlagsFirst(t *testing.T) {
+	_, help, _ := kvtier(t, "serve", "--help")
+	for _, s := range new(config.Config).Settings() {
+		if n := strings.Count(help, "\n      --"+s.FlagName()+" "); n != 1 {
+			t.Errorf("--%s is listed %d times", s.FlagName(), n)
+		}
+	}
+
+	rest := help
+	for _, want := range []string{"Common flags:", "--ram", "--config", "--output", "Cluster flags:", "--join"} {
+		var found bool
+		if _, rest, found = strings.Cut(rest, want); !found {
+			t.Fatalf("%q is missing or out of order:\n%s", want, help)
+		}
 	}
 }
 

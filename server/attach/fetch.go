@@ -13,6 +13,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// defaultLeaseTTL is the lifetime of a lease whose client asks for none.
+const defaultLeaseTTL = time.Minute
+
 // FetchRequest asks for a lease on pages.
 type FetchRequest struct {
 	tier.FetchRequest
@@ -103,7 +106,7 @@ func (a *Attachment) grantLease(pages *tier.PinnedPages, ttl time.Duration, resp
 		return nil
 	}
 
-	ttl = cmp.Or(ttl, a.mgr.cfg.LeaseTTL)
+	ttl = cmp.Or(ttl, defaultLeaseTTL)
 	resp.LeaseTtl = durationpb.New(ttl)
 
 	var bytes int64
@@ -175,7 +178,7 @@ func (a *Attachment) Renew(ids []uint64, ttl time.Duration) (unknown []uint64) {
 		return nil
 	}
 	if ttl == 0 {
-		ttl = a.mgr.cfg.LeaseTTL
+		ttl = defaultLeaseTTL
 	}
 
 	deadline := time.Now().Add(ttl)

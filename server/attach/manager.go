@@ -80,7 +80,7 @@ func NewManager(o Options) *Manager {
 		attachments:     registry{limiter: o.Accounts.NewLimiter(maxAttachments), byID: map[ID]*Attachment{}},
 		pageLimiter:     o.Accounts.NewLimiter(pageLimit),
 		fetchLimiter:    o.Accounts.NewLimiter(max(pageLimit, paging.MaxCallPages)),
-		prefetchLimiter: o.Accounts.NewLimiter(int64(o.Config.PrefetchBytes)),
+		prefetchLimiter: o.Accounts.NewLimiter(int64(o.Config.MaxPrefetchBytes())),
 		mapLimiter:      o.Accounts.NewLimiter(mappedRegionsPerRAM * int64(o.Config.RAMBytes)),
 		memory: memoryPool{
 			ram:            o.RAM,
@@ -210,7 +210,7 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 		Tenant:          a.caller.Tenant,
 		Arenas:          a.describeArenas(),
 		PoolError:       a.poolError,
-		LeaseTtl:        durationpb.New(m.cfg.LeaseTTL),
+		LeaseTtl:        durationpb.New(defaultLeaseTTL),
 	}
 
 	// A container may mount the socket directory at another path. The name lets the client find the

@@ -45,7 +45,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	// request covers. Without any share, all blocks are refused.
 	blockBytes := meanBlockBytes(layout, req.Parts, len(req.Hashes))
 	budget, tenant := a.mgr.prefetchLimiter, a.caller.Tenant
-	wantedBlocks := min(int64(len(req.Hashes)), int64(a.mgr.cfg.PrefetchBytes)/4/blockBytes+1)
+	wantedBlocks := min(int64(len(req.Hashes)), int64(a.mgr.cfg.MaxPrefetchBytes())/4/blockBytes+1)
 	grantedBlocks := int(min(wantedBlocks, budget.Available(tenant)/blockBytes))
 	resp := &kvtierv1.PrefetchResponse{
 		RefusedBlocks: uint32(len(req.Hashes)),

@@ -168,8 +168,7 @@ def held(node: Node) -> dict[str, int]:
 
 @pytest.fixture
 def node(nodes: Nodes) -> Node:
-    """A node on which no lease expires during a test."""
-    return nodes(http_listen="127.0.0.1:0", listen="127.0.0.1:0", lease_ttl="10m")
+    return nodes(http_listen="127.0.0.1:0", listen="127.0.0.1:0")
 
 
 def start_script(node: Node, script: str) -> subprocess.Popen[str]:
@@ -192,10 +191,10 @@ ns = client.register(LAYOUT)
 
 def serve(number):
     client.write(ns, chain(number, 1), lambda block, part, page: page.fill(1))
-    lease = client.fetch(ns, chain(number, 1))
+    lease = client.fetch(ns, chain(number, 1), ttl=600)  # an expiry would hide a leak
     lease.page(0)
     lease.release()
-    client.fetch(ns, chain(number, 1))
+    client.fetch(ns, chain(number, 1), ttl=600)
     client.prefetch(ns, chain(number, 1)).wait() if not client.streamed else None
 
 for point in itertools.count(1, 3):

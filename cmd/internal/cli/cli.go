@@ -19,6 +19,8 @@ var Version = "dev"
 func ConfigFlags(cmd *cobra.Command) (load func() (*config.Config, error)) {
 	config.BindFlags(cmd.Flags())
 	file := cmd.Flags().String("config", "", "YAML configuration `file` (env KVTIER_CONFIG)")
+	cmd.SetUsageFunc(printGroupedUsage)
+
 	var fromPipe *config.Config // cached result, if the file is a pipe
 	return func() (*config.Config, error) {
 		if fromPipe != nil {

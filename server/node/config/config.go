@@ -65,14 +65,11 @@ type Config struct {
 	ObjectStorePoll      time.Duration `yaml:"object-store-poll"`
 
 	// Limits and timeouts.
-	LeaseTTL         time.Duration `yaml:"lease-ttl"`
 	ShutdownTimeout  time.Duration `yaml:"shutdown-timeout"`
-	AuthTimeout      time.Duration `yaml:"auth-timeout"`
 	MaxConnections   int           `yaml:"max-connections"`
 	MaxAttachments   int           `yaml:"max-attachments"`
 	MaxCallsInFlight int           `yaml:"max-calls-in-flight"`
 	RequestBytes     units.Size    `yaml:"request-memory"`
-	PrefetchBytes    units.Size    `yaml:"prefetch"`
 
 	// Security. Without Tenants, every caller belongs to the tenant "default", unless Closed is set.
 	Tenants           []Tenant `yaml:"tenants"`
@@ -107,6 +104,9 @@ type Config struct {
 	Pprof        bool   `yaml:"pprof"`
 	LogLevel     string `yaml:"log-level"`
 	LogFormat    string `yaml:"log-format"`
+
+	// AuthTimeout is how long a connection may stay open without valid credentials. It is not a setting.
+	AuthTimeout time.Duration `yaml:"-"`
 
 	// Closed means that the node's last tenant was removed, so it admits no engine. See DetectClosed.
 	Closed bool `yaml:"-"`
@@ -156,7 +156,6 @@ const (
 	defaultRAMBytes         = 4 << 30
 	defaultNVMeBytes        = 16 << 30
 	defaultStagingBytes     = 64 << 20
-	defaultLeaseTTL         = time.Minute
 	defaultShutdownTimeout  = 30 * time.Second
 	defaultAuthTimeout      = 10 * time.Second
 	defaultMaxConnections   = 1024
@@ -171,12 +170,15 @@ const (
 	requestRAMDivisor       = 32   // RequestBytes defaults to at least 1/32 of RAMBytes
 	indexRAMDivisor         = 32   // IndexBytes defaults to at least 1/32 of RAMBytes
 	indexDiskDivisor        = 4096 // IndexBytes defaults to at least 1/4096 of all disks
-	prefetchDivisor         = 16   // PrefetchBytes defaults to 1/16 of RAMBytes
+	prefetchDivisor         = 16   // prefetches in flight may take 1/16 of RAMBytes
 	stagingDivisor          = 8    // one attachment may stage at most 1/8 of RAMBytes
 )
 
 // MaxStagingBytes returns the staging limit of one attachment.
 func (c *Config) MaxStagingBytes() units.Size { return c.RAMBytes / stagingDivisor }
+
+// MaxPrefetchBytes returns the limit on the prefetches in flight.
+func (c *Config) MaxPrefetchBytes() units.Size { return c.RAMBytes / prefetchDivisor }
 
 // IsOpen reports whether callers without credentials act as the default tenant.
 func (c *Config) IsOpen() bool { return len(c.Tenants) == 0 && !c.Closed }
@@ -322,14 +324,12 @@ func (c Config) WithDefaults() Config {
 	c.ObjectStoreRequests = cmp.Or(c.ObjectStoreRequests, defaultObjectStoreRequests)
 	c.ObjectStoreUpload = cmp.Or(c.ObjectStoreUpload, "reused")
 	c.ObjectStorePoll = cmp.Or(c.ObjectStorePoll, defaultObjectStorePoll)
-	c.LeaseTTL = cmp.Or(c.LeaseTTL, defaultLeaseTTL)
 	c.ShutdownTimeout = cmp.Or(c.ShutdownTimeout, defaultShutdownTimeout)
 	c.AuthTimeout = cmp.Or(c.AuthTimeout, defaultAuthTimeout)
 	c.MaxAttachments = cmp.Or(c.MaxAttachments, defaultMaxAttachments)
 	c.MaxCallsInFlight = cmp.Or(c.MaxCallsInFlight, defaultMaxCallsInFlight)
 	c.MaxConnections = cmp.Or(c.MaxConnections, max(defaultMaxConnections, 4*c.MaxAttachments))
 	c.RequestBytes = cmp.Or(c.RequestBytes, max(minDefaultRequestBytes, c.RAMBytes/requestRAMDivisor))
-	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, c.RAMBytes/prefetchDivisor)
 	c.PeerListen = cmp.Or(c.PeerListen, defaultPeerListen)
 	c.GossipListen = cmp.Or(c.GossipListen, defaultGossipListen)
 	c.MaxClaims = cmp.Or(c.MaxClaims, DefaultMaxClaims)

@@ -31,9 +31,9 @@ func TestValidateReportsEveryProblem(t *testing.T) {
 		want []string // substrings of the error
 	}{
 		{"several problems",
-			Config{RAMBytes: 5, NVMeBytes: 1 << 30, Socket: longPath, LeaseTTL: 1, MaxAttachments: -1,
+			Config{RAMBytes: 5, NVMeBytes: 1 << 30, Socket: longPath, FlushAfter: 1, MaxAttachments: -1,
 				NUMANodes: []int{-1}},
-			[]string{"ram:", "nvme:", "socket:", "lease-ttl:", "max-attachments:", "numa-node:"}},
+			[]string{"ram:", "nvme:", "socket:", "flush-after:", "max-attachments:", "numa-node:"}},
 		{"staging larger than ram", Config{RAMBytes: 1 << 20, StagingBytes: 2 << 20}, []string{"staging:"}},
 		{"same socket", Config{Socket: "/a", FDSocket: "/a"}, []string{"fd-socket:"}},
 		{"tls cert without key", Config{TLS: TLS{Cert: "c"}}, []string{"tls: cert and key"}},
@@ -113,11 +113,11 @@ func TestFieldsHideSecretsAndShowOrigins(t *testing.T) {
 	}
 
 	for name, want := range map[string]Field{
-		"ram":       {"ram", "1GiB", "flag"},
-		"tls.cert":  {"tls.cert", "c.pem", "file"},
-		"lease-ttl": {"lease-ttl", "1m0s", "default"},
-		"tenants":   {"tenants", "a (0 uids, 1 tokens)", "default"},
-		"numa-node": {"numa-node", "", "default"},
+		"ram":         {"ram", "1GiB", "flag"},
+		"tls.cert":    {"tls.cert", "c.pem", "file"},
+		"flush-after": {"flush-after", "10s", "default"},
+		"tenants":     {"tenants", "a (0 uids, 1 tokens)", "default"},
+		"numa-node":   {"numa-node", "", "default"},
 	} {
 		if byName[name] != want {
 			t.Errorf("%s: got %+v, want %+v", name, byName[name], want)

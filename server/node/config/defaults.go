@@ -25,7 +25,6 @@ func ProcessDefaults() Config {
 	// Clear the defaults that are derived from other settings, which the user may still override.
 	c.FDSocket = ""
 	c.StagingBytes = 0
-	c.PrefetchBytes = 0
 	c.IndexBytes = 0
 	c.RequestBytes = 0
 	c.MaxConnections = 0

@@ -46,13 +46,13 @@ func TestPrecedence(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c.RAMBytes != 2<<30 || c.NVMeBytes != 4<<30 || c.FlushAfter != 3*time.Second || c.LeaseTTL != time.Minute {
-		t.Errorf("ram %v nvme %v flush-after %v lease-ttl %v, want 2GiB 4GiB 3s 1m",
-			c.RAMBytes, c.NVMeBytes, c.FlushAfter, c.LeaseTTL)
+	if c.RAMBytes != 2<<30 || c.NVMeBytes != 4<<30 || c.FlushAfter != 3*time.Second || c.LogLevel != "info" {
+		t.Errorf("ram %v nvme %v flush-after %v log-level %v, want 2GiB 4GiB 3s info",
+			c.RAMBytes, c.NVMeBytes, c.FlushAfter, c.LogLevel)
 	}
 
 	for name, want := range map[string]string{
-		"ram": originFile, "nvme": originEnv, "flush-after": originFlag, "lease-ttl": "",
+		"ram": originFile, "nvme": originEnv, "flush-after": originFlag, "log-level": "",
 	} {
 		if c.Origins[name] != want {
 			t.Errorf("origin of %s: %s, want %s", name, c.Origins[name], want)
@@ -150,8 +150,8 @@ func TestConfigErrors(t *testing.T) {
 		{name: "too many connections", yaml: "peer-connections: 33\n", want: []string{"33: want 0 to 32"}},
 		{name: "duplicate key", yaml: "ram: 1GiB\nram: 2GiB\n", want: []string{"ram"}},
 		{name: "invalid size", args: []string{"--ram", "lots"}, want: []string{`ram: size "lots"`}},
-		{name: "invalid duration", env: []string{"KVTIER_LEASE_TTL=5"},
-			want: []string{"lease-ttl", "is not a duration"}},
+		{name: "invalid duration", env: []string{"KVTIER_FLUSH_AFTER=5"},
+			want: []string{"flush-after", "is not a duration"}},
 		{name: "list for a scalar", yaml: "ram: [1GiB]\n", want: []string{"ram: want one value"}},
 		{name: "not a mapping", yaml: "- ram\n", want: []string{"want a mapping of"}},
 		{name: "two documents", yaml: "ram: 1GiB\n---\nram: 2GiB\n", want: []string{"more than one document"}},

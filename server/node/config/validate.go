@@ -38,8 +38,6 @@ const (
 	maxAttachments     = 4096
 	maxCallsInFlight   = 1 << 16
 	maxShutdownTimeout = 10 * time.Minute
-	maxAuthTimeout     = 10 * time.Minute
-	maxLeaseTTL        = 24 * time.Hour
 	maxFlushAfter      = 24 * time.Hour
 	maxNUMANode        = 1023
 	maxNodeName        = 64
@@ -99,8 +97,8 @@ func (c *Config) validateSizes(p *problems) {
 		p.add("device", "%v", err)
 	}
 
-	// The defaults and limits of staging and prefetch derive from ram, so an invalid ram must not be
-	// reported again under their names.
+	// The default and the limit of staging derive from ram, so an invalid ram must not be
+	// reported again under that name.
 	if validRAM && (c.StagingBytes < paging.UnitBytes || c.StagingBytes > c.RAMBytes) {
 		p.add("staging", "%v must be between %v and ram (%v)", c.StagingBytes, units.Size(paging.UnitBytes), c.RAMBytes)
 	}
@@ -109,9 +107,6 @@ func (c *Config) validateSizes(p *problems) {
 	}
 	if c.RequestBytes < minRequestBytes {
 		p.add("request-memory", "%v is below the minimum of %v", c.RequestBytes, units.Size(minRequestBytes))
-	}
-	if validRAM && (c.PrefetchBytes < 0 || c.PrefetchBytes > c.RAMBytes) {
-		p.add("prefetch", "%v is more than ram, %v", c.PrefetchBytes, c.RAMBytes)
 	}
 
 	for i, node := range c.NUMANodes {
@@ -172,9 +167,7 @@ func (c *Config) validateTimeoutsAndLimits(p *problems) {
 		d               time.Duration
 		lowest, highest time.Duration
 	}{
-		{"lease-ttl", c.LeaseTTL, 100 * time.Millisecond, maxLeaseTTL},
 		{"shutdown-timeout", c.ShutdownTimeout, 100 * time.Millisecond, maxShutdownTimeout},
-		{"auth-timeout", c.AuthTimeout, 100 * time.Millisecond, maxAuthTimeout},
 		{"flush-after", c.FlushAfter, time.Millisecond, maxFlushAfter},
 	} {
 		if t.d < t.lowest || t.d > t.highest {
