@@ -75,3 +75,24 @@ func TestConnectionErrorsAreDiagnosed(t *testing.T) {
 		}
 	}
 }
+
+// An exported token takes away the rights of the node's own user, so the error must point to it.
+func TestDenialNamesTheToken(t *testing.T) {
+	socket := startServe(t, "--config", writeConfig(t, `
+tenants:
+  - name: chat
+    tokens: [{secret: secret-of-an-engine}, {secret: secret-of-a-viewer, role: read-only}]
+`))
+	for _, test := range []struct{ token, command, want string }{
+		{"secret-of-an-engine", "status", "an engine of tenant chat"},
+		{"secret-of-a-viewer", "undrain n1", "the token is read-only"},
+		{"secret-of-nobody", "status", "unknown token"},
+	} {
+		t.Setenv("KVTIER_TOKEN", test.token)
+		_, _, stderr := kvtier(t, append(strings.Fields(test.command), "--socket", socket)...)
+		isHelpful := strings.Contains(stderr, test.want) && strings.Contains(stderr, "KVTIER_TOKEN")
+		if !isHelpful || strings.Contains(stderr, test.token) {
+			t.Errorf("%s: want %q and the variable's name, but not the secret: %s", test.command, test.want, stderr)
+		}
+	}
+}

@@ -84,7 +84,7 @@ func (a *Accounts) set(accounts []Account, open bool) {
 		}
 		for _, token := range acc.Tokens {
 			t.byToken[sha256.Sum256([]byte(token.Secret))] = Caller{
-				Tenant: acc.Tenant, Role: token.Role, Admin: token.Role.isAdmin(), Token: token.Name,
+				Tenant: acc.Tenant, Role: token.Role, Admin: token.Role.isAdmin(), Token: token.Name, hasToken: true,
 			}
 		}
 	}
@@ -131,8 +131,11 @@ func (a *Accounts) Authenticate(creds Credentials) (Caller, error) {
 		return Caller{}, denied(`authorization header: want "Bearer <token>"`)
 	}
 	tokenCaller, ok := table.byToken[sha256.Sum256([]byte(secret))]
-	if !ok {
+	switch {
+	case !ok && c.Anonymous():
 		return Caller{}, denied("unknown token")
+	case !ok:
+		return Caller{}, denied("unknown token; %s", tokenAdvice)
 	}
 
 	// The token decides the tenant and the role, but the caller keeps the process identity of its
@@ -170,6 +173,10 @@ func (a *Accounts) connectionCaller(t *accountTable, creds Credentials) (c Calle
 	}
 	return c, nil
 }
+
+// tokenAdvice is for callers who may not know that they sent a token.
+const tokenAdvice = "a token overrides the user and the certificate, so change it or send none " +
+	"(commands take it from --token, KVTIER_TOKEN or the context)"
 
 // denied returns a formatted error that wraps paging.ErrDenied.
 func denied(format string, args ...any) error {

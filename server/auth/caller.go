@@ -49,6 +49,8 @@ type Caller struct {
 	PID    int32
 	Name   string // client name from the certificate, if any
 	Token  string // name of the bearer token, if any
+
+	hasToken bool // a token, which may have no name, decided the tenant and the role
 }
 
 // Anonymous reports whether the caller has shown no credentials that this node accepts.

@@ -71,7 +71,8 @@ func (h HTTPAuthenticator) Authorize(
 			return ctx, err
 		}
 	case h.RequireClientCert:
-		return ctx, denied("this node requires a client certificate; present one at its https-listen address")
+		return ctx, denied("this node requires a client certificate, even with a token (tls.client-auth); " +
+			"set https-listen, and present the certificate there")
 	case admitsLocalUsers && isLoopbackHost(r.Host):
 		// The node has no tokens, so identify local users by UID, as on the Unix socket. Checking the
 		// Host header excludes web pages that reach this listener by DNS rebinding.

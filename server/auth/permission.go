@@ -33,6 +33,9 @@ func (c Caller) Check(p Permission) error {
 		return nil
 	case p == 0:
 		return denied("this call has no access rule")
+	case p.isAdmin() && !c.Admin && c.hasToken:
+		return denied("this call requires the operator or read-only role, but the token is for an engine of "+
+			"tenant %s; %s", c.Tenant, tokenAdvice)
 	case p.isAdmin() && !c.Admin:
 		return denied("this call requires root, the socket's owner, or the operator or read-only role; " +
 			"if the node has an admin-socket, root and the owner must connect there")
@@ -41,6 +44,9 @@ func (c Caller) Check(p Permission) error {
 	case c.Role == RoleReadOnly && p == UsePages:
 		return denied("the read-only role cannot access pages")
 	case c.Role == RoleReadOnly && (p == WriteTenant || p == WriteAdmin):
+		if c.hasToken {
+			return denied("this call requires the operator role, but the token is read-only; %s", tokenAdvice)
+		}
 		return denied("this call requires the operator role, but the caller is read-only")
 	case c.Tenant != "", c.Admin && p != UsePages:
 		return nil
