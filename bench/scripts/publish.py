@@ -216,7 +216,7 @@ def replay_text(r: Results) -> str:
     )
 
 
-def readme_table(r: Results) -> str:
+def summary_table(r: Results) -> str:
     def rates(operation: str, *systems: str) -> str:
         """Return the range of the medians of a product's modes."""
         return format_range((statistics.median(r.rates(system, operation)) for system in systems), 1)
@@ -257,7 +257,7 @@ TABLES: dict[str, Callable[[Results], str]] = {
     "baselines": baselines_table,
     "latency": latency_table,
     "replay": replay_text,
-    "readme": readme_table,
+    "summary": summary_table,
 }
 
 
