@@ -4,11 +4,15 @@ package e2e
 
 import (
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"testing"
+
+	"golang.org/x/sys/unix"
 )
 
 // testNet is an isolated network with one namespace per node, joined by a bridge in a hub
@@ -51,6 +55,29 @@ func (n *testNet) namespace(i int) string  { return fmt.Sprintf("%sn%d", n.prefi
 func (n *testNet) port(i int) string       { return fmt.Sprintf("port%d", i) }
 func (n *testNet) address(i int) string    { return fmt.Sprintf("10.77.0.%d", i+1) }
 func (n *testNet) altAddress(i int) string { return fmt.Sprintf("10.77.0.%d", i+101) }
+
+// listenInHub returns a TCP listener that all nodes can reach.
+func (n *testNet) listenInHub() (listener net.Listener) {
+	netns, err := os.Open("/run/netns/" + n.hub())
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	defer netns.Close()
+
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		runtime.LockOSThread() // never unlocked, so that the runtime discards the thread
+		if err = unix.Setns(int(netns.Fd()), unix.CLONE_NEWNET); err == nil {
+			listener, err = net.Listen("tcp", "10.77.0.254:0")
+		}
+	}()
+	<-done
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	return listener
+}
 
 // ip runs "ip" in a namespace.
 func (n *testNet) ip(netns, format string, args ...any) {

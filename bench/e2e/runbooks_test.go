@@ -5,15 +5,20 @@ package e2e
 import (
 	"context"
 	"fmt"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/objectstore/bucket/s3test"
 )
 
 // runbookSite is three simulated servers and an operator's workstation. See testdata/runbook.
@@ -103,11 +108,119 @@ func (s *runbookSite) runRunbook(runbook string) {
 	s.run(runbook, strings.ReplaceAll(script.String(), "|| break", "|| exit 1"))
 }
 
+// startStore serves the bucket of install.md, and gives the operator its AWS files.
+func (s *runbookSite) startStore() *s3test.Server {
+	store := s3test.Start(s.t)
+	store.Inject(s3test.Refuse(http.StatusForbidden, "InvalidAccessKeyId").If(func(r *http.Request) bool {
+		return !strings.Contains(r.Header.Get("Authorization"), "Credential=runbook/")
+	}))
+
+	listener := s.net.listenInHub()
+	server := &http.Server{Handler: http.StripPrefix("/my-bucket", store), ReadHeaderTimeout: time.Minute}
+	go func() { _ = server.Serve(listener) }()
+	s.t.Cleanup(func() { _ = server.Close() })
+
+	s.run("write the AWS files", fmt.Sprintf(`mkdir kvtier-aws && cd kvtier-aws
+		printf '[default]\nregion = us-east-1\nendpoint_url = http://%s\n' > config
+		printf '[default]\naws_access_key_id = runbook\naws_secret_access_key = secret\n' > credentials`,
+		listener.Addr()))
+	return store
+}
+
+// awaitStore waits until the metrics of every node say that it uses the object store.
+func (s *runbookSite) awaitStore() {
+	s.run("wait for the object store", `for node in gpu-1 gpu-2 gpu-3; do
+			until curl -fsS http://$node:7446/metrics | grep -x 'kvtier_object_store_up 1'; do sleep 1; done
+		done`)
+}
+
+// checkAccess checks that only the console's token signs in, and that an engine can read no secret.
+func (s *runbookSite) checkAccess() {
+	s.run("sign in to the console", `
+		status() { curl -sS -o /dev/null -w '%{http_code}' --cacert certs/ca.pem "$@"; }
+		sign_in() {
+			status -H 'Content-Type: application/json' -d '{}' "$@" https://$node:7447/ui/api/AdminService/ListNodes
+		}
+		for node in gpu-1 gpu-2 gpu-3; do
+			test $(status https://$node:7447/ui/) = 200
+			test $(sign_in --oauth2-bearer $(cat certs/console.token)) = 200
+			test $(sign_in --oauth2-bearer $(cat certs/chat.token)) = 403
+			test $(sign_in) = 403
+		done`)
+
+	s.run("act as an engine's user", `
+		as_engine="ssh gpu-1 setpriv --reuid nobody --regid kvtier --clear-groups"
+		$as_engine test -w /run/kvtier/kvtier.sock
+		readable=$($as_engine find /etc/kvtier -type f -readable)
+		test -z "$readable"`)
+}
+
+// attach connects to a server's node as an engine of a tenant.
+func (s *runbookSite) attach(server, tenant string) (*client.Client, paging.NamespaceID) {
+	token, err := os.ReadFile(filepath.Join(s.dir, "certs", tenant+".token"))
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	c, err := client.Open(s.t.Context(), client.Config{
+		Socket: filepath.Join(s.dir, server, "run/kvtier/kvtier.sock"),
+		Token:  strings.TrimSpace(string(token)),
+		Engine: "runbook",
+	})
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.t.Cleanup(func() { _ = c.Close() })
+
+	ns, err := c.RegisterNamespace(s.t.Context(), paging.Namespace{Layout: paging.Layout{
+		Model: "runbook", DType: "bf16", KVDType: "bf16", Attention: "gqa", EngineLayout: "test/LBNHC",
+		Layers: 2, KVHeads: 2, HeadDim: 64, TP: 1, PP: 1, CP: 1, HashAlgorithm: "vllm/sha256_cbor", BlockTokens: 16,
+		Parts: []paging.Part{{Name: "kv", PageBytes: 16 << 10, BlocksPerPage: 1}},
+	}})
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	return c, ns
+}
+
+// checkCache checks that a prompt reaches another node and the object store, but not another tenant.
+func (s *runbookSite) checkCache(store *s3test.Server) {
+	s.awaitStore()
+	ctx, hashes := s.t.Context(), []paging.BlockHash{{1}, {2}, {3}}
+	writer, ns := s.attach("gpu-1", "chat")
+	_, err := writer.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
+		func(int, int, []byte) error { return nil })
+	if err != nil {
+		s.t.Fatal(err)
+	}
+
+	hits := func(c *client.Client, ns paging.NamespaceID) int {
+		lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second})
+		if err != nil {
+			s.t.Fatal(err)
+		}
+		defer lease.ReleaseAsync()
+		return lease.UsableBlocks
+	}
+	reader, ns := s.attach("gpu-2", "chat")
+	testutil.Eventually(s.t, "a hit on another node", func() bool { return hits(reader, ns) == len(hashes) })
+	if n := hits(s.attach("gpu-2", "batch")); n != 0 {
+		s.t.Errorf("another tenant hit %d blocks", n)
+	}
+
+	testutil.EventuallyWithin(s.t, 2*time.Minute, "an upload", func() bool {
+		return slices.ContainsFunc(store.Keys(), func(key string) bool { return strings.Contains(key, "/packs/") })
+	})
+}
+
 // The commands in docs/runbooks work when they are run as written.
 func TestRunbooks(t *testing.T) {
 	testutil.SkipIfShort(t)
 	s := newRunbookSite(t)
+	store := s.startStore()
 	s.runRunbook("install.md")
+	s.checkAccess()
+	s.checkCache(store)
+
 	s.runRunbook("upgrade.md")
 	s.runRunbook("rotate-certificates.md")
 
@@ -117,6 +230,7 @@ func TestRunbooks(t *testing.T) {
 		done
 		if kvtier health; then exit 1; fi`)
 	s.runRunbook("lost-quorum.md")
+	s.awaitStore()
 
 	s.runRunbook("replace-node.md")
 	if nodes := s.run("list the nodes", "kvtier nodes -o json"); strings.Count(nodes, `"peerAddress"`) != 2 {
