@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import http.server
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -119,6 +121,38 @@ def test_vllm(node: Node) -> None:
     if second[0] != cached_tokens:
         second = run_until_hit("vllm_prefix.py", node, cached_tokens)[-1]
     assert second == (cached_tokens, length, answer)
+
+
+def test_quick_start(tmp_path: Path) -> None:
+    """Runs the page's commands as written, except the installation, which `make engines` has done."""
+    try:
+        example.pretrained()
+    except ConnectionError as e:
+        pytest.skip(str(e))
+
+    page = (ROOT / "docs/quickstart.md").read_text()
+    install, *steps = re.findall(r"^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+    requirements = re.search(r"uv pip install (.*) \./client/python", install)
+    assert requirements[1] in (ROOT / "Makefile").read_text()
+
+    path = f"{Path(BINARY).parent}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("KVTIER_", "VLLM_"))}
+    env |= {"PATH": path, "VLLM_NO_USAGE_STATS": "1"}
+    log = tmp_path / "log"
+    with log.open("w") as out:
+        command = ["bash", "-ec", "".join(steps)]
+        shell = subprocess.Popen(command, cwd=ROOT, env=env, stdout=out, stderr=out, start_new_session=True)
+    try:
+        assert shell.wait(1800) == 0, log.read_text()
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+
+    output = log.read_text()
+    hits = r"\d+ of \d+ prompt tokens were cached"
+    assert re.findall(hits, output) == re.findall(hits, page), output
+    cold, restarted, _ = re.findall(r"answer: (.*)", output)
+    assert restarted == cold
 
 
 @pytest.mark.parametrize("script", ["transformers_demo.py", "vllm_demo.py"])
