@@ -241,6 +241,7 @@ func TestUnknownDiskFormatIsNotModified(t *testing.T) {
 		if !errors.Is(err, paging.ErrIncompatible) {
 			t.Fatalf("got %v, want incompatible", err)
 		}
+		expectVersionError(t, err, 99)
 	}
 
 	if !maps.Equal(before, readTree(t, cfg.Dir)) {

@@ -74,7 +74,7 @@ func testStoreHidesItsContents(t *testing.T, s *testStore) {
 		if strings.Contains(content, string(page[:32])) || strings.Contains(content, "secret-model") {
 			t.Errorf("%s has plaintext", name)
 		}
-		if !strings.Contains(name, "-v3-") && !strings.Contains(content, `"format":3`) {
+		if !strings.Contains(name, "-v1-") && !strings.Contains(content, `"format":1`) {
 			t.Errorf("%s has no format version", name)
 		}
 	}
@@ -148,7 +148,7 @@ func testStoreRefusesForgedPurges(t *testing.T, s *testStore) {
 	n.purge(t, paging.Selector{Model: "other"}, admin.PurgeDone)
 	n.store(t, ns, hashes)
 
-	plain := []byte(`{"format":3,"generation":7}`)
+	plain := []byte(`{"format":1,"generation":7}`)
 	sum := blake3.Sum256(plain)
 	name := "purges/7-1-" + hex.EncodeToString(sum[:16])
 	genuine := readObject(t, s.raw, slices.Collect(maps.Keys(objectSizes(t, s.raw, "purges/")))[0])
@@ -216,8 +216,8 @@ func testStoreRespectsNewerFormats(t *testing.T, s *testStore) {
 	n.store(t, ns, blockHashes(0, 4))
 
 	// A newer pack takes up room, and only a purge deletes it.
-	prefix, _, _ := strings.Cut(s.packs(t)[0], "-v3-")
-	newer := prefix + "-v4-anything"
+	prefix, _, _ := strings.Cut(s.packs(t)[0], "-v1-")
+	newer := prefix + "-v99-anything"
 	putObject(t, s.raw, newer, make([]byte, budget*9/10))
 	testutil.Eventually(t, "the other pack is evicted", func() bool { return len(s.packs(t)) < 2 })
 	s.awaitListings(t)
@@ -230,11 +230,11 @@ func testStoreRespectsNewerFormats(t *testing.T, s *testStore) {
 	}
 
 	// Unlike a damaged record, a newer one is not covered by that purge of everything.
-	const record = `{"key":["of another type"],"format":4}`
+	const record = `{"key":["of another type"],"format":99}`
 	for _, name := range []string{"purges/7-1-" + strings.Repeat("0", 32), "kvtier.json"} {
 		putObject(t, s.raw, name, []byte(record))
 		awaitProblem(t, n.testNode, "cannot open "+name)
-		awaitProblem(t, n.testNode, "upgrade this node")
+		awaitProblem(t, n.testNode, "version 0.99, which kvtier 0.")
 		if n.status().Epoch != 0 || string(readObject(t, s.raw, name)) != record {
 			t.Errorf("the node has ignored or replaced %s", name)
 		}

@@ -18,7 +18,7 @@ func newClusterFinalize(out *cli.Output) *cobra.Command {
 		Short: "Finish an upgrade, which then cannot be rolled back",
 		Long: `Raise the cluster version to the release that the nodes run. Until then they write only the
 formats of the previous release, and features that need new ones are unavailable. Afterwards the
-previous release refuses their data directories and the object store.
+previous release refuses their data directories, and any object in a new format.
 
 The command changes nothing while any node has the previous release, even a stopped one unless it
 never votes. It is safe to repeat. Run it on a standalone node too.`,

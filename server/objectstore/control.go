@@ -28,11 +28,11 @@ import (
 
 const (
 	markerName = "kvtier.json"
-	marker     = `{"description":"KV cache of kvtier; see its docs/reference/formats.md","format":3}` + "\n"
+	marker     = `{"description":"KV cache of kvtier; see its docs/reference/formats.md","format":1}` + "\n"
 
 	epochsDir   = "epochs/"
 	epochFormat = epochsDir + "%d-%s" // epoch, owner
-	epochRecord = `{"format":3}` + "\n"
+	epochRecord = `{"format":1}` + "\n"
 	purgesDir   = "purges/"
 	purgeFormat = purgesDir + "%d-%d-%x" // generation, epoch, hash of the content
 
@@ -289,7 +289,7 @@ func (s *Store) PersistPurges(ctx context.Context, from uint64) error {
 
 // purgeRecord is the content of an object in purgesDir.
 type purgeRecord struct {
-	Format     int    `json:"format"`
+	Format     uint64 `json:"format"`
 	Tenant     string `json:"tenant,omitempty"`
 	Model      string `json:"model,omitempty"`
 	Namespace  []byte `json:"namespace,omitempty"`

@@ -11,8 +11,10 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 )
@@ -24,8 +26,9 @@ import (
 // is retired or forged, and never the work of a peer that is ahead in a rotation.
 
 const (
-	// formatVersion is in the name of each pack, and in the content of each other object.
-	formatVersion = 3
+	// formatVersion is in the name of each pack, and in the content of each other object. A format has the
+	// number of the release that introduced it.
+	formatVersion = uint64(release.First)
 
 	objectKeyBytes = 32
 	gcmNonceBytes  = 12
@@ -33,7 +36,7 @@ const (
 )
 
 var (
-	errNewerFormat = errors.New("it has a newer format; upgrade this node")
+	errNewerFormat = errors.New("upgrade this node")
 	errUnknownKey  = errors.New("it is encrypted with a key that object-store-key lacks")
 	errPlaintext   = errors.New("it is not encrypted, but object-store-key is set")
 	errDamaged     = errors.New("it is damaged or forged")
@@ -86,7 +89,7 @@ func (k keyring) cipherFor(id keyID, s salt, name string) (cipher.AEAD, error) {
 		return nil, errUnknownKey
 	}
 
-	key, err := hkdf.Key(sha256.New, k.secrets[id], s[:], "kvtier object 3 "+name, objectKeyBytes)
+	key, err := hkdf.Key(sha256.New, k.secrets[id], s[:], "kvtier object 1 "+name, objectKeyBytes)
 	if err != nil {
 		return nil, err
 	}
@@ -116,8 +119,9 @@ type envelope struct {
 func parseEnvelope(stored []byte) (e envelope, _ error) {
 	// Unmarshal sets Format even if another field has changed its type.
 	switch err := json.Unmarshal(stored, &e); {
-	case e.Format > formatVersion:
-		return e, errNewerFormat
+	case e.Format > uint64(release.Current):
+		version := release.Version(min(e.Format, math.MaxUint16))
+		return e, fmt.Errorf("%w: %w", errNewerFormat, release.CheckReadable("the object", version))
 	case err != nil || e.Format != formatVersion || (e.Key != 0 && len(e.Salt) != len(salt{})):
 		return e, errDamaged
 	}

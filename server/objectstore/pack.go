@@ -14,6 +14,7 @@ import (
 	"github.com/zeebo/blake3"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/runs"
 )
@@ -138,7 +139,7 @@ func parseNamePrefix(name string) (p packID, version uint64, rest string) {
 // isNewerPack reports whether name is that of a pack in a later format.
 func isNewerPack(name string) bool {
 	_, version, _ := parseNamePrefix(name)
-	return version > formatVersion
+	return version > uint64(release.Current)
 }
 
 // parsePackName is the inverse of packID.name. It accepts only names that name could have returned. For a

@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -144,6 +145,13 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 			filepath.Join(path, formatName), discardAdvice(path), paging.ErrIncompatible)
 	}
 
+	// Check the format first, because a later one may have more files.
+	if formatted {
+		if err := checkFormat(vol, path); err != nil {
+			return false, err
+		}
+	}
+
 	// Reject unknown entries. Most known entries are created after the format file, and are invalid
 	// without it.
 	for _, e := range entries {
@@ -158,20 +166,23 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 		return false, fmt.Errorf("%s contains %q, which is not part of a kvtier NVMe tier; use an empty directory: %w",
 			path, e.name, paging.ErrIncompatible)
 	}
+	return formatted, nil
+}
 
-	if !formatted {
-		return false, nil
-	}
-
+// checkFormat validates the format file, whose number is that of the release that introduced the format.
+func checkFormat(vol volume, path string) error {
 	text, err := vol.ReadFile(formatName)
-	if err != nil {
-		return false, err
+	if err != nil || string(text) == formatText {
+		return err
 	}
-	if string(text) != formatText {
-		return false, fmt.Errorf("%s has format %.40q, but this version reads %q; %s: %w",
-			filepath.Join(path, formatName), text, formatText, discardAdvice(path), paging.ErrIncompatible)
+
+	file := filepath.Join(path, formatName)
+	var version release.Version
+	if _, err := fmt.Sscanf(string(text), "kvtier-nvme %d\n", &version); err == nil && version > release.Current {
+		return fmt.Errorf("%w; %s", release.CheckReadable(file, version), discardAdvice(path))
 	}
-	return true, nil
+	return fmt.Errorf("%s has format %.40q, but this version reads %q; %s: %w",
+		file, text, formatText, discardAdvice(path), paging.ErrIncompatible)
 }
 
 // discardAdvice is the remedy for a directory whose format is unknown.
