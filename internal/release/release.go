@@ -27,6 +27,9 @@ const (
 // String returns the number of the release, such as "0.1".
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v>>8, v&0xff) }
 
+// Skips reports whether the numbers show that there is a release between earlier and v.
+func (v Version) Skips(earlier Version) bool { return v > earlier+1 && v&0xff != 0 }
+
 // parseVersion is the inverse of Version.String.
 func parseVersion(text string) (_ Version, ok bool) {
 	majorText, minorText, _ := strings.Cut(text, ".")

@@ -754,14 +754,14 @@ func TestLeaderRefusesUnknownCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tc := newCluster(t, 1)
 		d := tc.node(statetest.NodeID(1))
-		before := d.current.Load().raft.LastIndex()
+		before := d.current.Load().fsm.index.Load()
 		unknownCommand := protowire.AppendTag(nil, 99, protowire.BytesType)
 		unknownCommand = protowire.AppendBytes(unknownCommand, []byte("of a later version"))
-		if _, err := d.ProposeAsLeader(t.Context(), unknownCommand); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("ProposeAsLeader: got %v, want %v", err, paging.ErrInvalid)
+		if _, err := d.ProposeAsLeader(t.Context(), unknownCommand); !errors.Is(err, paging.ErrIncompatible) {
+			t.Errorf("ProposeAsLeader: got %v, want %v", err, paging.ErrIncompatible)
 		}
-		if last := d.current.Load().raft.LastIndex(); last != before {
-			t.Errorf("the log grew from %d to %d", before, last)
+		if last := d.current.Load().fsm.index.Load(); last != before {
+			t.Errorf("the applied index went from %d to %d", before, last)
 		}
 	})
 }

@@ -158,8 +158,10 @@ func (d *Directory) ProposeAsLeader(ctx context.Context, command []byte) (dirsta
 	}
 
 	var c kvtierv1.DirectoryCommand
-	if err := proto.Unmarshal(command, &c); err != nil || c.GetCommand() == nil {
-		return dirstate.Invalid, fmt.Errorf("malformed or unknown directory command: %w", paging.ErrInvalid)
+	err := proto.Unmarshal(command, &c)
+	isEmpty := c.GetCommand() == nil && len(c.ProtoReflect().GetUnknown()) == 0 // admit refuses an unknown one
+	if err != nil || isEmpty {
+		return dirstate.Invalid, fmt.Errorf("malformed directory command: %w", paging.ErrInvalid)
 	}
 
 	// The leader receives the proposals of all nodes, so the tenants' shares are enforced again for
@@ -175,8 +177,7 @@ func (d *Directory) ProposeAsLeader(ctx context.Context, command []byte) (dirsta
 		return dirstate.Invalid, raftError(raft.ErrNotLeader)
 	}
 
-	r.fsm.read(func(s *dirstate.State) { err = s.Admit(&c) })
-	if err != nil {
+	if err := d.admit(ctx, r, &c); err != nil {
 		return dirstate.Invalid, err
 	}
 
@@ -193,6 +194,20 @@ func (d *Directory) ProposeAsLeader(ctx context.Context, command []byte) (dirsta
 		defer d.requestReview() // the node is waiting to exit
 	}
 	return d.commit(ctx, entries)
+}
+
+// admit checks a command against the cluster version. Callers do not retry a refusal, so it is confirmed on the
+// latest state: a new leader may not have applied a finalization yet.
+func (d *Directory) admit(ctx context.Context, r *replica, c *kvtierv1.DirectoryCommand) (refusal error) {
+	check := func(s *dirstate.State) { refusal = s.Admit(c) }
+	r.fsm.read(check)
+	if refusal == nil {
+		return nil
+	}
+	if err := d.ReadLatest(ctx, check); err != nil {
+		return err
+	}
+	return refusal
 }
 
 // encodeEntries encodes a command as log entries. A large claim batch is split into entries with

@@ -55,6 +55,7 @@ func TestEveryNodeSupportsTheClusterVersion(t *testing.T) {
 		{joinWith(1, 2, 1), "", 1},
 		{joinWith(2, 1, 0), "", 1},
 		{joinWith(3, 2, 0), "", 1},
+		{joinWith(4, 3, 0), "at version 0.1, but kvtier 0.3 needs 0.2", 1},
 		{joinWith(4, 2, 2), "at version 0.2, but the cluster at 0.1", 1},
 		{finalize(2), "n2 runs 0.1", 1},
 		{joinWith(2, 2, 1), "", 1},
@@ -100,6 +101,14 @@ func TestOlderReplicaStopsAtAFinalization(t *testing.T) {
 	}
 	if _, err := s.Apply(finalize(2)); !errors.Is(err, paging.ErrIncompatible) || s.Version() != 1 {
 		t.Errorf("as a follower: got %v at version %v, want ErrIncompatible", err, s.Version())
+	}
+}
+
+func TestOlderLeaderRefusesNewFields(t *testing.T) {
+	c := joinWith(1, 2, 1)
+	c.GetJoinNode().ProtoReflect().SetUnknown([]byte{0x98, 0x06, 0x01}) // field 99
+	if err := replicaOf(1).Admit(c); !errors.Is(err, paging.ErrIncompatible) {
+		t.Errorf("got %v, want ErrIncompatible", err)
 	}
 }
 

@@ -35,8 +35,8 @@ func (s *State) AdoptVersion(v release.Version) error {
 	return nil
 }
 
-// Admit is the leader's check that every replica can apply a command. It returns paging.ErrUnavailable if the
-// command must wait for a finalization, and paging.ErrIncompatible if it conflicts with a node's version.
+// Admit is the leader's check that every replica can apply a command. It returns paging.ErrIncompatible if the
+// command must wait for a finalization, or conflicts with a node's version.
 func (s *State) Admit(c *kvtierv1.DirectoryCommand) error {
 	next, err := s.versionAfter(c)
 	if err != nil {
@@ -46,14 +46,18 @@ func (s *State) Admit(c *kvtierv1.DirectoryCommand) error {
 		return fmt.Errorf("the leader runs kvtier %v, and cannot move to version %v: %w",
 			s.newest, next, paging.ErrIncompatible)
 	}
-	if s.version == s.newest {
-		return nil
-	}
 
 	return protorange.Range(c.ProtoReflect(), func(p protopath.Values) error {
-		if field := p.Index(-1).Step.FieldDescriptor(); field != nil && addedIn[field.FullName()] > s.version {
+		step := p.Index(-1).Step
+		if field := step.FieldDescriptor(); field != nil && addedIn[field.FullName()] > s.version {
 			return fmt.Errorf("%s needs version %v, but the cluster is at %v; run kvtier cluster finalize: %w",
-				field.Name(), addedIn[field.FullName()], s.version, paging.ErrUnavailable)
+				field.Name(), addedIn[field.FullName()], s.version, paging.ErrIncompatible)
+		}
+
+		// The command is from a newer node. Protobuf would pass its new fields on to the newer replicas.
+		if step.Kind() == protopath.UnknownAccessStep {
+			return fmt.Errorf("the command needs a version after %v, which the leader runs; upgrade all nodes, "+
+				"and run kvtier cluster finalize: %w", s.newest, paging.ErrIncompatible)
 		}
 		return nil
 	})
@@ -78,6 +82,9 @@ func (s *State) versionAfterJoin(c *kvtierv1.JoinNode) (release.Version, error) 
 		return 0, release.Range{Newest: newest}.Check("the cluster", s.version)
 	case len(s.nodes) == 0:
 		return max(s.version, cmp.Or(saved, newest)), nil
+	case newest.Skips(s.version):
+		// The handshake lets a new node pass if the others run the release in between.
+		return 0, release.Range{Oldest: newest - 1, Newest: newest}.Check("the cluster", s.version)
 	case saved > s.version:
 		return 0, fmt.Errorf("the node's data is at version %v, but the cluster at %v; finish the cluster's upgrade "+
 			"with kvtier cluster finalize, or empty the node's data directory: %w",
