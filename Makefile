@@ -172,6 +172,28 @@ test-failpoints:
 	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
 		-run Failpoint $(TESTFLAGS) $$(find ./bench ./server ./tier -name failpoint_test.go -printf '%h\n')
 
+# The older build is the recorded release or, without one, the working tree. The newer build is the working
+# tree, with an overlay that imitates the next release unless its version is already higher.
+RELEASED ?= $(shell grep -v '^[^0-9a-f]' internal/release/released-commit)
+UPGRADE  := $(CURDIR)/bin/upgrade
+OLDER    := $(if $(RELEASED),$(UPGRADE)/source,.)
+current-version = "$$(awk '$$1 == "Current" { print $$4 }' $1/internal/release/release.go)"
+
+.PHONY: test-upgrade
+test-upgrade: ## Upgrade a loaded cluster from the previous release, roll it back, and finalize
+	rm -rf $(UPGRADE)/source && mkdir -p $(UPGRADE)/source
+ifneq ($(RELEASED),)
+	@git cat-file -e $(RELEASED) || { echo "this clone lacks the release; run git fetch origin $(RELEASED)"; exit 1; }
+	git archive $(RELEASED) | tar -x -C $(OLDER)
+endif
+	$(GO) -C $(OLDER) build -buildvcs=false -ldflags '-s -w -X main.version=older' -o $(UPGRADE)/older ./cmd/kvtier
+	overlay=; if [ $(call current-version,$(OLDER)) = $(call current-version,.) ]; then \
+		overlay=$(UPGRADE)/overlay.json; $(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE) || exit 1; fi; \
+	rm -rf $(UPGRADE)/source && \
+	$(GO) build -overlay="$$overlay" -buildvcs=false -ldflags '-s -w -X main.version=newer' -o $(UPGRADE)/newer ./cmd/kvtier && \
+	KVTIER_BIN=$(UPGRADE)/older KVTIER_NEWER_BIN=$(UPGRADE)/newer KVTIER_NEWER_OVERLAY=$$overlay \
+		$(GO_TEST) -tags e2e,upgrade -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./bench/e2e
+
 # Installs the Python package in a clean environment, with only its declared dependencies.
 test-wheel: build
 	rm -rf bin/wheel

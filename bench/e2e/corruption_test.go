@@ -359,7 +359,13 @@ const (
 // expected and its output contains want.
 func (c *sessionCluster) expectCLI(succeeds bool, want string, args ...string) {
 	c.t.Helper()
-	cmd := exec.CommandContext(c.t.Context(), daemonBinary(c.t), args...)
+	c.expectCLIOf(daemonBinary(c.t), succeeds, want, args...)
+}
+
+// expectCLIOf is expectCLI for another build of kvtier.
+func (c *sessionCluster) expectCLIOf(program string, succeeds bool, want string, args ...string) {
+	c.t.Helper()
+	cmd := exec.CommandContext(c.t.Context(), program, args...)
 	cmd.Env = harness.CleanEnv(os.Environ())
 	if out, err := cmd.CombinedOutput(); (err == nil) != succeeds || !strings.Contains(string(out), want) {
 		c.t.Fatalf("%v: %v, want %q in:\n%s", args, err, want, out)

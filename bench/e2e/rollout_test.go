@@ -44,6 +44,11 @@ func (r *rolloutCluster) address(host, port int) string {
 // startRolloutCluster starts three nodes and forms a cluster with "kvtier cluster init". Tests use
 // distinct subnets so that their addresses do not collide.
 func startRolloutCluster(t *testing.T, subnet int) *rolloutCluster {
+	return startRolloutClusterOf(t, subnet, harness.NodeConfig{Program: daemonBinary(t), NVMe: 32 << 20})
+}
+
+// startRolloutClusterOf is like startRolloutCluster, with the program, disk size and further arguments of cfg.
+func startRolloutClusterOf(t *testing.T, subnet int, cfg harness.NodeConfig) *rolloutCluster {
 	r := &rolloutCluster{
 		sessionCluster: &sessionCluster{Fleet: &harness.Fleet{}, t: t},
 		subnet:         subnet,
@@ -64,12 +69,12 @@ func startRolloutCluster(t *testing.T, subnet int) *rolloutCluster {
 	}
 	for i := range rolloutNodes {
 		node, err := harness.StartNode(t.Context(), harness.NodeConfig{
-			Program: daemonBinary(t), Dir: clusterTempDir(t), RAM: 32 << 20, NVMe: 32 << 20,
-			Args: []string{
+			Program: cfg.Program, Dir: clusterTempDir(t), RAM: 32 << 20, NVMe: cfg.NVMe,
+			Args: append([]string{
 				"--http-listen", "off", "--metrics-listen", "127.0.0.1:0",
 				"--name", harness.NodeName(i), "--join", strings.Join(join, ","),
 				"--peer-listen", r.address(i, peerPort), "--gossip-listen", r.address(i, gossipPort),
-			},
+			}, cfg.Args...),
 		})
 		r.must(err)
 		r.Nodes = append(r.Nodes, node)

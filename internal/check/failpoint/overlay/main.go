@@ -1,7 +1,7 @@
 // Command overlay writes copies of the sources with failpoints injected, and an overlay.json for
 // the go command's -overlay flag. Run it from the repository root:
 //
-//	go run ./internal/check/failpoint/overlay [-hollow] OUTPUT_DIR
+//	go run ./internal/check/failpoint/overlay [-hollow | -next] OUTPUT_DIR
 package main
 
 import (
@@ -17,26 +17,34 @@ import (
 func main() {
 	log.SetFlags(0)
 	hollow := flag.Bool("hollow", false, "inject no failpoints, but remove the handling of page bytes")
+	next := flag.Bool("next", false, "imitate the next release, with new commands and formats")
 	flag.Parse()
 	if flag.NArg() != 1 {
-		log.Fatal("usage: overlay [-hollow] OUTPUT_DIR")
+		log.Fatal("usage: overlay [-hollow | -next] OUTPUT_DIR")
 	}
 
 	selected := patches
 	if *hollow {
 		selected = hollowPatches
 	}
-	if err := writeOverlay(flag.Arg(0), selected); err != nil {
+	if *next {
+		selected = nextPatches
+	}
+
+	sources, err := applyPatches(".", selected)
+	if err == nil && *next {
+		sources["proto/kvtier/v1/directory.pb.go"], err = generateNextCommands()
+	}
+	if err != nil {
+		log.Fatal(err)
+	}
+	if err := writeOverlay(flag.Arg(0), sources); err != nil {
 		log.Fatal(err)
 	}
 }
 
 // writeOverlay writes the patched sources and overlay.json to dir.
-func writeOverlay(dir string, patches []patch) error {
-	sources, err := applyPatches(".", patches)
-	if err != nil {
-		return err
-	}
+func writeOverlay(dir string, sources map[string]string) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
