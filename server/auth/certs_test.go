@@ -20,6 +20,7 @@ import (
 	"go.uber.org/goleak"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvtier/kvtier/internal/check/frozen"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -38,6 +39,7 @@ func TestIdentityRoundTrip(t *testing.T) {
 			t.Fatal(err)
 		}
 
+		frozen.Text(t, id.Name, pair.Leaf.URIs[0].String())
 		id.Cluster = "prod-1"
 		got, err := Identify(pair.Leaf)
 		if err != nil {

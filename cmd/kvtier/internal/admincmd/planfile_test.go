@@ -8,6 +8,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/kvtier/kvtier/internal/check/frozen"
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/sessions/placement"
@@ -51,6 +52,7 @@ func TestPlanFile(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	frozen.Text(t, "plan file", strings.TrimPrefix(string(data), planHeader))
 	got, err := decodePlan(data, nil)
 	if err != nil || !cmp.Equal(got, plan) {
 		t.Fatalf("round trip failed (error %v) (-want +got):\n%s\n%s", err, cmp.Diff(plan, got), data)
