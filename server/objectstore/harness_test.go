@@ -32,7 +32,15 @@ type refusingBucket struct {
 	attempts atomic.Int64
 	refuse   func(packID) error // may be nil
 
-	refusesProbes atomic.Bool
+	refusesProbes   atomic.Bool
+	deletesToIgnore atomic.Int64
+}
+
+func (b *refusingBucket) Delete(ctx context.Context, name string) error {
+	if b.deletesToIgnore.Add(-1) >= 0 {
+		return nil
+	}
+	return b.Bucket.Delete(ctx, name)
 }
 
 func (b *refusingBucket) Put(ctx context.Context, name string, data []byte) error {

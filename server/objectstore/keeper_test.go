@@ -79,7 +79,7 @@ func TestDeletedPackStopsCounting(t *testing.T) {
 		t.Fatal("refused the first pack")
 	}
 	s.index.add(&packID{anchor: ids.BlockKey{1}, parts: paging.PartsOf(0)}, 95, now, false /* listed */)
-	if err := s.deleteAll(t.Context(), k.victims()); err != nil {
+	if _, err := s.deleteAll(t.Context(), k.victims()); err != nil {
 		t.Fatal(err)
 	}
 

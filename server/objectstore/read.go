@@ -86,6 +86,7 @@ func (s *Store) Read(
 		if err := s.readRange(ctx, r, progress, done); err != nil {
 			return err
 		}
+		s.uploader.recordRead(r.pack.anchor)
 	}
 	return nil
 }

@@ -147,6 +147,7 @@ func New(cfg Config) *Store {
 		slots:    fairslots.Pool{Slots: concurrentUploads},
 		stopping: make(chan struct{}),
 		stopped:  make(chan struct{}),
+		read:     map[ids.BlockKey]bool{},
 		problems: map[string]error{},
 		limiter:  cluster.NewRateLimiter(cfg.Bandwidth),
 		inFlight: semaphore.NewWeighted(cfg.inFlightBytes()),

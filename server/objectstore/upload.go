@@ -74,6 +74,27 @@ type uploader struct {
 	purges   []uint64         // the node's latest purge at the start of each running upload
 	problems map[string]error // by tenant; any successful upload clears them
 	warnedAt time.Time
+	read     map[ids.BlockKey]bool // anchors of the packs that were read since the last upload
+}
+
+// recordRead notes the use of a pack. The queues would miss it if its blocks were evicted before their turn.
+func (u *uploader) recordRead(anchor ids.BlockKey) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if len(u.read) < maxUsedAnchors {
+		u.read[anchor] = true
+	}
+}
+
+// takeReads moves the anchors from recordRead to the end of used.
+func (u *uploader) takeReads(used []byte) []byte {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	for anchor := range u.read {
+		used = append(used, anchor[:]...)
+	}
+	clear(u.read)
+	return used
 }
 
 // setProblem records why a tenant's uploads fail, or nil. It reports whether there was no problem before.
@@ -269,6 +290,8 @@ func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID) error {
 // upload stores drafts on behalf of a tenant or of fairslots.Operator, and sets the err of each. It also tells the
 // leader which stored packs were used.
 func (s *Store) upload(ctx context.Context, owner string, drafts []*draft, used []byte) {
+	used = s.uploader.takeReads(used)
+
 	// Record the uses here too, so that findKept expects the same victims as the leader.
 	now := time.Now()
 	for anchor := range slices.Chunk(used, len(ids.BlockKey{})) {
