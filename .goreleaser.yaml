@@ -1,11 +1,10 @@
-# "make dist" builds everything into dist/ without publishing it.
+# Builds the archives and packages for deploy/packaging/dist.sh.
 version: 2
 project_name: kvtier
+dist: bin/release/goreleaser
 
-before:
-  hooks:
-    - rm -rf bin/wheels
-    - python3 -m pip wheel -q --disable-pip-version-check --no-deps -w bin/wheels ./client/python
+snapshot:
+  version_template: "{{ .Env.RELEASE }}"
 
 builds:
   - &build
@@ -15,7 +14,7 @@ builds:
     env: [CGO_ENABLED=0]
     goos: [linux]
     goarch: [amd64, arm64]
-    flags: [-trimpath]
+    flags: [-trimpath, -buildvcs=false]  # the clone's tags must not change the binary
     ldflags: ["-s -w -X main.version={{ .Version }}"]
     mod_timestamp: "{{ .CommitTimestamp }}"
   - <<: *build
@@ -24,7 +23,13 @@ builds:
     main: ./cmd/kvtier-bench
 
 archives:
-  - files: [LICENSE, README.md, CHANGELOG.md, SECURITY.md, deploy/kvtier.service]
+  - files:
+      - LICENSE
+      - README.md
+      - CHANGELOG.md
+      - SECURITY.md
+      - deploy/kvtier.service
+      - {src: bin/release/THIRD_PARTY_NOTICES, strip_parent: true}
 
 nfpms:
   - formats: [deb, rpm]
@@ -37,18 +42,15 @@ nfpms:
       - {src: deploy/packaging/sysusers.conf, dst: /usr/lib/sysusers.d/kvtier.conf}
       - {src: deploy/packaging/kvtier.yaml, dst: /etc/kvtier/kvtier.yaml, type: "config|noreplace"}
       - {src: LICENSE, dst: /usr/share/doc/kvtier/copyright}
+      - {src: bin/release/THIRD_PARTY_NOTICES, dst: /usr/share/doc/kvtier/THIRD_PARTY_NOTICES}
     scripts:
       postinstall: deploy/packaging/postinstall.sh
 
 checksum:
-  extra_files:
-    - glob: bin/wheels/*.whl
+  disable: true
 
 release:
-  draft: true
-  github: {owner: kvtier, name: kvtier}
-  extra_files:
-    - glob: bin/wheels/*.whl
+  disable: true
 
 changelog:
   disable: true

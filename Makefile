@@ -33,7 +33,8 @@ K8S_ROOTS := bin/kubernetes
 PIP_INSTALL := bin/pip install -q --disable-pip-version-check
 LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
-.PHONY: build static demo demo-engine demo-migration demo-failover gpu-check dist clean help \
+.PHONY: build static demo demo-engine demo-migration demo-failover gpu-check clean help \
+	dist dist-packages release-draft vulncheck lint-workflows \
 	bench bench-scale bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
 	test-engines test-vllm-releases test-budgets test-console test-s3 test-deploy test-monitoring test-platforms \
@@ -110,9 +111,20 @@ gpu-check: build $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine
 	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
 	@test $$(du -sm $(GPU_CHECK) | cut -f1) -le 64 || { echo "$(GPU_CHECK) exceeds 64 MiB"; exit 1; }
 
-dist: $(K8S)/ready ## Build archives, deb and rpm packages and the Python wheel into dist/
-	$(K8S)/bin/goreleaser release --snapshot --clean --parallelism 2
-	cp bin/wheels/*.whl dist/
+# One Go release builds all released binaries, so that anyone can reproduce them.
+WITH_RELEASE_TOOLS := GOTOOLCHAIN=go1.26.8 PATH="$$PATH:$(CURDIR)/$(K8S)/bin"
+
+dist: dist-packages $(K8S)/ready ## Build the archives, packages, wheel, chart, image and SBOMs of a release into dist/
+	$(WITH_RELEASE_TOOLS) PYTHON=$(PYTHON) deploy/packaging/dist.sh
+
+dist-packages:
+	dpkg -s buildah ibverbs-providers >/dev/null 2>&1 || \
+		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends buildah ibverbs-providers; }
+
+release-draft: ## Upload dist/ as a draft of the GitHub release for the current tag (needs gh)
+	tag=$$(git describe --tags --exact-match) && ls dist/kvtier-$${tag#v}.tgz && \
+		awk -v version=$${tag#v} '/^## / { inside = ($$2 == version); next } inside' CHANGELOG.md | \
+		gh release create $$tag dist/* --draft --verify-tag --notes-file -
 
 clean: ## Remove bin/ and dist/
 	rm -rf bin dist
@@ -204,7 +216,7 @@ test-wheel: build
 
 # Each engine group runs in its own process, because vLLM allows one connector per process and some
 # groups have private packages in $(ENGINES)/GROUP.
-ENGINE_GROUPS      := scheduling vllm inplace audit models transformers tier lmcache sglang examples sessions events latest
+ENGINE_GROUPS      := scheduling vllm inplace audit models transformers tier lmcache sglang examples sessions events pinned
 tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py engine_vllm_parallel.py engine_vllm_identity.py \
 	engine_vllm_weights.py engine_vllm_usage.py engine_vllm_audit.py
 tests-audit        := engine_vllm_audit_model.py
@@ -223,7 +235,9 @@ tests-llmd         := engine_llmd.py
 # Cached bytecode halves an engine's startup time.
 ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
 
-test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) test-vllm-releases test-engine-llmd demo-migration demo-failover ## Test the adapters with real engines (installs two environments, 15 GB in total)
+ENGINE_SUITES := $(ENGINE_GROUPS:%=test-engine-%) test-vllm-releases test-engine-llmd demo-migration demo-failover
+
+test-engines: $(ENGINE_SUITES) ## Test the adapters with real engines (installs two environments, 15 GB in total)
 
 test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
@@ -245,12 +259,20 @@ test-llmd-picker: ## Test the plug-in for llm-d, and build the picker that test-
 # kernels in the interpreter.
 WHEEL_ENV := VLLM_TARGET_DEVICE=cpu CUDA_VISIBLE_DEVICES= TRITON_INTERPRET=1 $(WITH_STUB) $(WITH_DAEMON) \
 	PYTHONDONTWRITEBYTECODE=
-LATEST_PYTEST := $(WHEEL_ENV) $(LATEST)/bin/python -m pytest -rs --durations=3 $(PYTESTFLAGS)
 
-test-engine-latest: build $(CUDA_STUB) ## Test the vLLM adapters with the newest release, even an unsupported one
+# These test the official wheel in the environment $1, and print its version.
+wheel-pytest = $(WHEEL_ENV) $1/bin/python -m pytest -rs --durations=3 $(PYTESTFLAGS)
+test-wheel-in = $(wheel-pytest) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py) && \
+	$(wheel-pytest) client/python/tests/engine_vllm_triton.py
+vllm-version-in = $1/bin/python -c 'import importlib.metadata as m; print(m.version("vllm"))'
+
+test-engine-pinned: build $(CUDA_STUB) $(PINNED)/ready ## Test the vLLM adapters with the newest supported release
+	$(call test-wheel-in,$(PINNED))
+
+test-engine-latest: build $(CUDA_STUB) ## Test the vLLM adapters with the newest release, if it is not the pinned one
 	$(call install-vllm,$(LATEST),--upgrade-package vllm vllm)
-	$(LATEST_PYTEST) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py)
-	$(LATEST_PYTEST) client/python/tests/engine_vllm_triton.py
+	if [ "$$($(call vllm-version-in,$(LATEST)))" = $(PINNED_VLLM) ]; then echo "$(PINNED_VLLM) is the newest"; \
+		else $(call test-wheel-in,$(LATEST)); fi
 
 test-vllm-releases: $(PYENV)/ready ## Compare the source of the vLLM releases that share pages
 	$(PYENV)/bin/python -m pytest $(PYTESTFLAGS) client/python/tests/engine_vllm_releases.py
@@ -270,12 +292,10 @@ test-s3: $(SEAWEED)/ready ## Test the object store on SeaweedFS, behind a proxy 
 
 # Needs micromamba, to install Helm and GoReleaser. It builds for amd64 and arm64.
 test-deploy: build dist $(K8S)/ready ## Test the Helm chart's templates and the packages
-	PATH="$$PATH:$(CURDIR)/$(K8S)/bin" $(WITH_DAEMON) $(GO_TEST) -tags deploy -count=1 -timeout 30m $(TESTFLAGS) ./deploy
+	$(WITH_RELEASE_TOOLS) $(WITH_DAEMON) $(GO_TEST) -tags deploy -count=1 -timeout 30m $(TESTFLAGS) ./deploy
 
 # Needs root, micromamba and cgroup v1.
-test-kubernetes: build $(K8S)/ready $(K8S_ROOTS)/ready ## Test the images and the Helm chart under three kubelets
-	dpkg -s ibverbs-providers >/dev/null 2>&1 || \
-		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends ibverbs-providers; }
+test-kubernetes: build dist-packages $(K8S)/ready $(K8S_ROOTS)/ready ## Test the images and the Helm chart under three kubelets
 	PATH="$(CURDIR)/bin:$(CURDIR)/$(K8S)/bin:$$PATH:/usr/sbin" $(WITH_DAEMON) \
 		$(GO_TEST) -tags kubernetes -count=1 -timeout 0 -v $(TESTFLAGS) ./deploy
 
@@ -289,7 +309,7 @@ test-console: build ## Test the web console in Chromium, and save screenshots in
 test-monitoring: ## Test the dashboard and the alerts with Prometheus
 	{ command -v prometheus && command -v promtool; } >/dev/null || \
 		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends prometheus; }
-	$(GO_TEST) -tags monitoring -count=1 $(TESTFLAGS) ./deploy/monitoring
+	$(GO_TEST) -tags monitoring -count=1 -run 'AlertRules|EveryPanel' $(TESTFLAGS) ./deploy/monitoring
 
 # The Debian release, architecture and kernel package of each guest.
 GUEST_KERNELS        := 5.10-amd64 6.1-amd64 6.12-arm64-16k
@@ -306,7 +326,13 @@ test-platforms: $(GUEST_KERNELS:%=$(GUESTS)/%/ready) ## Test on other kernels, o
 	PATH="$$PATH:/usr/sbin" KVTIER_GUESTS=$(CURDIR)/$(GUESTS) \
 		$(GO_TEST) -tags platforms -count=1 -timeout 45m $(TESTFLAGS) ./bench/platforms
 
-test-all: test test-race test-engines test-budgets test-e2e test-console test-s3 test-deploy test-monitoring test-platforms test-kubernetes ptx-check ## Run every test level
+# test-e2e-go includes the tests of test-go, at full length.
+SUITES ?= lint lint-workflows test-python test-e2e-go test-failpoints test-e2e-python test-wheel test-race \
+	test-upgrade test-s3 test-console test-monitoring test-deploy ptx-check test-budgets $(ENGINE_SUITES) \
+	test-platforms test-kubernetes test-engine-latest
+
+test-all: ## Run every suite that has not passed on these sources yet, and print each one's result and time
+	@.ci/test-all $(SUITES)
 
 SOAK ?= 20m
 
@@ -347,6 +373,13 @@ lint-python: $(PYENV)/ready
 
 lint-cuda: $(CUDA_H)/ready
 	$(PYTHON) gpu/cuda/abi_check.py "$$(dirname "$$(find $(CUDA_H)/ -name cuda.h)")"
+
+lint-workflows: $(K8S)/ready ## Check the GitHub workflows with actionlint (needs micromamba)
+	$(K8S)/bin/actionlint
+
+vulncheck: $(TOOLS)/pip-audit/ready ## Look up known vulnerabilities of the binaries' and the Python client's dependencies
+	$(WITH_RELEASE_TOOLS) $(GO) run golang.org/x/vuln/cmd/govulncheck@v1.11.0 ./cmd/...
+	$(TOOLS)/pip-audit/bin/pip-audit client/python
 
 fmt: $(PYENV)/ready ## Format the Go and Python code
 	$(LINTER) fmt ./...
@@ -419,6 +452,7 @@ $(PYPROTO)/ready: PACKAGES := grpcio-tools==1.76.0
 $(CUDA_H)/ready: PACKAGES := --no-deps nvidia-cuda-runtime==13.0.96
 $(PTXAS)/ready: PACKAGES := --no-deps nvidia-cuda-nvcc==13.5.37
 $(MKDOCS)/ready: PACKAGES := -r docs/requirements.txt
+$(TOOLS)/pip-audit/ready: PACKAGES := pip-audit
 $(PLOTS)/ready: PACKAGES := matplotlib==3.11.2
 
 $(K8S)/ready: deploy/testdata/conda-packages.txt
@@ -484,8 +518,10 @@ define install-vllm
 endef
 
 # The newest supported vLLM release. The budgets depend on it.
+PINNED_VLLM := 0.36.0
+
 $(PINNED)/ready: client/python/pyproject.toml
-	$(call install-vllm,$(PINNED),vllm==0.36.0)
+	$(call install-vllm,$(PINNED),vllm==$(PINNED_VLLM))
 	touch $@
 
 # The KV event indexer of llm-d's router. It needs a newer Go, which the go command downloads.

@@ -3,9 +3,11 @@
 package deploy
 
 import (
+	"debug/buildinfo"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"testing"
 )
@@ -97,27 +99,80 @@ func TestChartTemplates(t *testing.T) {
 	})
 }
 
+// releaseVersion returns the version of the files in dist/.
+func releaseVersion(t *testing.T) string {
+	return strings.TrimSpace(mustRun(t, "sed", "-n", `s/^version: //p`, chart+"/Chart.yaml"))
+}
+
+// unpackArchive returns a directory with the contents of an architecture's archive.
+func unpackArchive(t *testing.T, arch string) string {
+	dir := t.TempDir()
+	mustRun(t, "tar", "-xf", "../dist/kvtier_"+releaseVersion(t)+"_linux_"+arch+".tar.gz", "-C", dir)
+	return dir
+}
+
+func expectOutput(t *testing.T, want, command string, args ...string) {
+	t.Helper()
+	if out := mustRun(t, command, args...); !strings.Contains(out, want) {
+		t.Errorf("%s %q lacks %q:\n%.2000s", command, args, want, out)
+	}
+}
+
 // TestReleaseFiles checks the output of "make dist".
 func TestReleaseFiles(t *testing.T) {
-	findOneFile := func(pattern string) string {
-		found, _ := filepath.Glob("../dist/" + pattern)
-		if len(found) != 1 {
-			t.Fatalf("%s matches %q, want exactly one file", pattern, found)
+	version := releaseVersion(t)
+	files, _ := filepath.Glob("../dist/kvtier*")
+	verified := mustRun(t, "sh", "-c", "cd ../dist && sha256sum --check SHA256SUMS")
+	for _, file := range files {
+		if !strings.Contains(file, version) || !strings.Contains(verified, filepath.Base(file)+": OK") {
+			t.Errorf("%s lacks version %s, or a checksum", file, version)
 		}
-		return found[0]
 	}
+	expectOutput(t, "appVersion: "+version, "helm", "show", "chart", "../dist/kvtier-"+version+".tgz")
+	expectOutput(t, "LICENSE", "python3", "-m", "zipfile", "-l", "../dist/kvtier-"+version+"-py3-none-any.whl")
 
-	findOneFile("kvtier-*.whl")
 	for arch, elfMachine := range map[string]string{"amd64": "X86-64", "arm64": "AArch64"} {
-		findOneFile("*_linux_" + arch + ".rpm")
-		dir := t.TempDir()
-		mustRun(t, "tar", "-xf", findOneFile("*_linux_"+arch+".tar.gz"), "-C", dir, "kvtier")
-		mustRun(t, "dpkg-deb", "-x", findOneFile("*_linux_"+arch+".deb"), dir)
+		dir, base := unpackArchive(t, arch), "../dist/kvtier_"+version+"_linux_"+arch
+		mustRun(t, "grep", "-q", "THIRD_PARTY_NOTICES", base+".rpm")
+		mustRun(t, "dpkg-deb", "-x", base+".deb", dir)
 		mustRun(t, "cmp", dir+"/kvtier", dir+"/usr/bin/kvtier")
+		mustRun(t, "cmp", dir+"/THIRD_PARTY_NOTICES", dir+"/usr/share/doc/kvtier/THIRD_PARTY_NOTICES")
 		mustRun(t, "cmp", "kvtier.service", dir+"/usr/lib/systemd/system/kvtier.service")
 		mustRun(t, os.Getenv("KVTIER_BIN"), "serve", "--print-config", "--config", dir+"/etc/kvtier/kvtier.yaml")
-		if header := mustRun(t, "readelf", "-h", dir+"/kvtier"); !strings.Contains(header, elfMachine) {
-			t.Errorf("the %s binary is for another machine:\n%s", arch, header)
+		expectOutput(t, elfMachine, "readelf", "-h", dir+"/kvtier")
+
+		info, err := buildinfo.ReadFile(dir + "/kvtier")
+		if err != nil {
+			t.Fatal(err)
+		}
+		notices, sbom := mustRun(t, "cat", dir+"/THIRD_PARTY_NOTICES"), mustRun(t, "cat", base+".tar.gz.spdx.json")
+		for _, module := range info.Deps {
+			if !strings.Contains(notices, module.Path+"@"+module.Version) || !strings.Contains(sbom, module.Path) {
+				t.Errorf("%s is linked, but the notices or the SBOM lack it", module.Path)
+			}
 		}
 	}
+}
+
+func TestReleaseImage(t *testing.T) {
+	version, dir := releaseVersion(t), unpackArchive(t, runtime.GOARCH)
+	image := "../dist/kvtier_" + version + "_image_" + runtime.GOARCH + ".tar"
+	mustRun(t, "tar", "-xf", image, "-C", dir)
+	mustRun(t, "sh", "-ec", `cd "$0"; for layer in *.tar; do tar -xf $layer; done
+		cmp kvtier usr/bin/kvtier
+		cmp THIRD_PARTY_NOTICES usr/share/doc/kvtier/THIRD_PARTY_NOTICES
+		ls usr/share/doc/libc6/copyright usr/share/doc/libibverbs1/copyright`, dir)
+	expectOutput(t, "version "+version, dir+"/usr/bin/kvtier", "version")
+	expectOutput(t, "libc6", "cat", image+".spdx.json")
+}
+
+// A build in another directory, with an empty cache and without the git history, gives the same binary.
+func TestReleaseIsReproducible(t *testing.T) {
+	dir := unpackArchive(t, "amd64")
+	mustRun(t, "sh", "-ec", `mkdir "$0/source"; cd ..
+		git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t "$0/source"
+		cd "$0/source"
+		GOCACHE="$0/cache" GOARCH=amd64 GOAMD64=v1 CGO_ENABLED=0 \
+			go build -trimpath -buildvcs=false -ldflags "-s -w -X main.version=$1" -o again ./cmd/kvtier
+		cmp again ../kvtier`, dir, releaseVersion(t))
 }

@@ -25,6 +25,22 @@ for file in $providers $(ldd $providers | grep -o '=> /[^ ]*' | cut -c4- | sort 
 done
 
 install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$system/etc/ssl/certs/ca-certificates.crt"
+
+# Add the licence of each Debian package that a file came from, and its record, which scanners read.
+names=$(find "$system" -name '*.so*' -printf "*/${libdir##*/}/*%f\n")
+packages=$(echo "$names" | xargs dpkg-query --search | cut -d: -f1 | sort -u)
+mkdir -p "$system/var/lib/dpkg/status.d"
+for package in $packages ca-certificates; do
+	install -D -m 644 "/usr/share/doc/$package/copyright" "$system/usr/share/doc/$package/copyright"
+	dpkg-query --status "$package" >"$system/var/lib/dpkg/status.d/$package"
+done
+cp -r /usr/share/common-licenses "$system/usr/share/"
+install -m 644 /etc/os-release "$system/etc/"
+
+repository=$(dirname "$(realpath "$0")")/../..
+install -D -m 644 "$repository/LICENSE" "$system/usr/share/doc/kvtier/copyright"
+(cd "$repository" && deploy/packaging/notices.sh) >"$system/usr/share/doc/kvtier/THIRD_PARTY_NOTICES"
+
 printf 'root:x:0:0::/:\nkvtier:x:65532:65532::/:\n' >"$system/etc/passwd"
 printf 'root:x:0:\nkvtier:x:65532:\n' >"$system/etc/group"
 install -d "$system/run" "$system/var/lib"

@@ -1,10 +1,12 @@
 package release
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -75,5 +77,24 @@ func TestPythonClientHasTheSameVersions(t *testing.T) {
 	want := fmt.Sprintf("\nPROTOCOL_VERSION = %d\nPREVIOUS_PROTOCOL_VERSION = %d\n", Current, Previous)
 	if err != nil || !strings.Contains(string(source), want) {
 		t.Errorf("types.py lacks %q: %v", want, err)
+	}
+}
+
+func TestPackagesHaveOneVersion(t *testing.T) {
+	versionLine := regexp.MustCompile(`(?m)^_*version_*(?::| =) "?([^"\s]+)`)
+	var first string
+	for _, file := range []string{
+		"client/python/pyproject.toml", "client/python/src/kvtier/__init__.py", "deploy/helm/kvtier/Chart.yaml",
+	} {
+		source, err := os.ReadFile("../../" + file)
+		match := versionLine.FindSubmatch(source)
+		if match == nil {
+			t.Fatalf("%s has no version: %v", file, err)
+		}
+
+		version := string(match[1])
+		if first = cmp.Or(first, version); version != first || !strings.HasPrefix(version, Current.String()+".") {
+			t.Errorf("%s has version %s; want %s, and a release of %v", file, version, first, Current)
+		}
 	}
 }
