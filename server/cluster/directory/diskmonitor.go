@@ -17,8 +17,8 @@ import (
 
 // diskMonitor tracks the running and failed storage calls of one Raft instance.
 //
-// The first error ends that instance's use of the disk, since raft-wal accepts no writes after a
-// failure until it is reopened. Raft panics if it cannot save its term or read a committed entry,
+// The first error ends that instance's use of the disk, since a failed sync makes later writes
+// unsafe until repairWAL has run. Raft panics if it cannot save its term or read a committed entry,
 // so those calls pretend to succeed. This is safe because onFailure has already isolated the
 // replica and stopped its state machine.
 type diskMonitor struct {

@@ -17,11 +17,7 @@ import (
 
 // segments manages the log's segment files for raft-wal, and adds a checksum to every entry.
 // raft-wal itself checks only its last batch, and only when it opens. Its verifier package merely
-// reports mismatches, and v0.4.0 cannot reopen a log that has a custom codec.
-//
-// segments also works around a bug in v0.4.0, which seals a truncated segment without writing its
-// index. The segment would be unreadable after a restart, so a deposed leader could never start
-// again. Such a segment is scanned like an unsealed one instead.
+// reports mismatches, and v0.4.1 cannot reopen a log that has a custom codec.
 type segments struct {
 	*segment.Filer
 	files types.VFS
@@ -34,6 +30,7 @@ func openSegments(dir string, files types.VFS) segments {
 
 // Open implements types.SegmentFiler.
 func (s segments) Open(info types.SegmentInfo) (types.SegmentReader, error) {
+	// The index of a segment that repairWAL has sealed may be torn, so scan that segment instead.
 	if info.IndexStart == 0 {
 		return s.RecoverTail(info)
 	}
@@ -98,7 +95,7 @@ func (w checksumWriter) GetLog(index uint64) (*types.PooledBuffer, error) {
 // After a failed fsync, the page cache keeps data that will never reach the disk, and a power loss
 // would then lose all later entries too. So the tail segment and the metadata are rewritten.
 //
-// It also rotates a tail segment that filled up just before a crash, which raft-wal v0.4.0 fails to
+// It also rotates a tail segment that filled up just before a crash, which raft-wal v0.4.1 fails to
 // do.
 func (s segments) repairWAL(meta types.MetaStore) error {
 	state, err := meta.Load(s.dir)

@@ -84,8 +84,7 @@ func openStoresOn(files types.VFS, dir string) (*Stores, error) {
 	if err != nil {
 		return nil, errors.Join(err, log.Close())
 	}
-	closeAll := func() error { return errors.Join(marked.Close(), manifest.Close()) }
-	return &Stores{Log: marked, Stable: log, Snapshots: snapshots, Close: closeAll}, nil
+	return &Stores{Log: marked, Stable: log, Snapshots: snapshots, Close: marked.Close}, nil
 }
 
 // openWAL opens raft-wal with this package's segment files and manifest.
