@@ -10,7 +10,7 @@ arch=$(go env GOHOSTARCH)
 rm -rf dist "$work"
 mkdir -p dist "$work"
 deploy/packaging/notices.sh >"$work/THIRD_PARTY_NOTICES"
-goreleaser release --snapshot --parallelism 2 --timeout 2h
+goreleaser release --snapshot --parallelism 1 --timeout 2h
 cp "$work"/THIRD_PARTY_NOTICES "$work"/goreleaser/*.{tar.gz,deb,rpm} dist/
 
 "${PYTHON:-python3}" -m pip wheel -q --disable-pip-version-check --no-deps -w dist ./client/python
