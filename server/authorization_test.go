@@ -480,7 +480,7 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 
 			// The remaining fields are not IDs, but requests need them to be valid.
 			"block_hashes":     hashes,
-			"protocol_version": uint32(wire.ProtocolVersion),
+			"protocol_version": wire.ProtocolVersion,
 			"placement":        true,
 			"usage":            true,
 			"to":               "nowhere",

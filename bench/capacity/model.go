@@ -60,8 +60,9 @@ var (
 
 	// conventionalModel matches the model types for which an absent head size or number of KV heads follows from
 	// the other keys. Others, such as Gemma, have their own defaults.
-	conventionalModel = regexp.MustCompile(`^(|llama|mistral|mixtral|qwen2.*|gpt2|gptj|gpt_neox|gpt_bigcode|opt|bloom|` +
-		`falcon|phi3?|phimoe|olmo.*|granite.*|cohere2?|internlm2|starcoder2|stablelm|smollm3|jamba|nemotron-nas)$`)
+	conventionalModel = regexp.MustCompile(`^(|llama|mistral|mixtral|qwen2.*|gpt2|gptj|gpt_neox|gpt_bigcode|` +
+		`opt|bloom|falcon|phi3?|phimoe|olmo.*|granite.*|cohere2?|` +
+		`internlm2|starcoder2|stablelm|smollm3|jamba|nemotron-nas)$`)
 
 	// nonFinite matches the numbers that Python writes, but JSON lacks.
 	nonFinite = regexp.MustCompile(`([:,\[]\s*)(-?Infinity|NaN)\b`)

@@ -49,7 +49,8 @@ func TestErrorsNameBothVersions(t *testing.T) {
 
 func TestUserAgent(t *testing.T) {
 	const text = "kvtier/0.12-1.0"
-	if got, ok := ParseUserAgent(text + " grpc-go/1.85.0"); !ok || got != (Range{12, 0x0100}) || got.UserAgent() != text {
+	got, ok := ParseUserAgent(text + " grpc-go/1.85.0")
+	if !ok || got != (Range{12, 0x0100}) || got.UserAgent() != text {
 		t.Errorf("got %v, %v", got, ok)
 	}
 	for _, foreign := range []string{"", "grpc-go/1.85.0", "kvtier/0.1", "kvtier/0.1-0.256"} {

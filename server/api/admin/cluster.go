@@ -61,7 +61,10 @@ func (s *Service) FinalizeUpgrade(
 	_ *kvtierv1.FinalizeUpgradeRequest,
 ) (*kvtierv1.FinalizeUpgradeResponse, error) {
 	gate := s.Monitor.ClusterVersion
-	resp := &kvtierv1.FinalizeUpgradeResponse{Version: release.Current.String(), PreviousVersion: gate.Active().String()}
+	resp := &kvtierv1.FinalizeUpgradeResponse{
+		Version:         release.Current.String(),
+		PreviousVersion: gate.Active().String(),
+	}
 	if s.Cluster != nil {
 		node, err := s.Cluster.Require()
 		if err != nil {

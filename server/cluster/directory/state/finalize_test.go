@@ -74,7 +74,8 @@ func TestEveryNodeSupportsTheClusterVersion(t *testing.T) {
 		if (err != nil) != (step.refusal != "") || !strings.Contains(fmt.Sprint(err), step.refusal) {
 			t.Errorf("step %d: the leader returns %v, want %q", i, err, step.refusal)
 		}
-		if r, err := s.Apply(step.command); err != nil || (r == OK) != (step.refusal == "") || s.version != step.version {
+		r, err := s.Apply(step.command)
+		if err != nil || (r == OK) != (step.refusal == "") || s.version != step.version {
 			t.Errorf("step %d: %v, %v at version %v, want %v", i, r, err, s.version, step.version)
 		}
 	}
