@@ -8,7 +8,8 @@ COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
 ARG VERSION=dev
-RUN make build VERSION="$VERSION" && deploy/image/rootfs.sh bin/kvtier /rootfs
+RUN make build VERSION="$VERSION" && deploy/packaging/notices.sh >bin/notices && \
+    deploy/image/rootfs.sh bin/kvtier bin/notices /rootfs
 
 FROM scratch
 COPY --from=build /rootfs/system/ /

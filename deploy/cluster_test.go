@@ -89,7 +89,7 @@ func startCluster(t *testing.T) *cluster {
 func (c *cluster) buildImages(t *testing.T) {
 	// The build stage is replaced by its script, so that no base image has to be pulled.
 	const nodeImage = registry + "/kvtier:dev"
-	c.shell(t, `deploy/image/rootfs.sh "$KVTIER_BIN" build/rootfs`)
+	c.shell(t, `deploy/image/rootfs.sh "$KVTIER_BIN" /dev/null build/rootfs`)
 	c.buildImage(t, nodeImage, "--build-context build=build -f deploy/Dockerfile build")
 	c.export(t, nodeImage)
 

@@ -1,12 +1,14 @@
 #!/bin/sh
-# Usage: rootfs.sh BINARY DIR
+# Usage: rootfs.sh BINARY NOTICES DIR
 #
 # Assembles the container image's root file system from BINARY and this machine's libraries. In the
-# image, root owns the files in DIR/system, and the node's user owns those in DIR/writable.
+# image, root owns the files in DIR/system, and the node's user owns those in DIR/writable. NOTICES is
+# the output of deploy/packaging/notices.sh.
 set -eu
 binary=$1
-system=$2/system
-writable=$2/writable
+notices=$2
+system=$3/system
+writable=$3/writable
 
 install -D "$binary" "$system/usr/bin/kvtier"
 
@@ -39,7 +41,7 @@ install -m 644 /etc/os-release "$system/etc/"
 
 repository=$(dirname "$(realpath "$0")")/../..
 install -D -m 644 "$repository/LICENSE" "$system/usr/share/doc/kvtier/copyright"
-(cd "$repository" && deploy/packaging/notices.sh) >"$system/usr/share/doc/kvtier/THIRD_PARTY_NOTICES"
+install -m 644 "$notices" "$system/usr/share/doc/kvtier/THIRD_PARTY_NOTICES"
 
 printf 'root:x:0:0::/:\nkvtier:x:65532:65532::/:\n' >"$system/etc/passwd"
 printf 'root:x:0:\nkvtier:x:65532:\n' >"$system/etc/group"

@@ -21,7 +21,7 @@ helm package "$work/chart" --version "$RELEASE" --app-version "$RELEASE" --desti
 # The image has the archive's binary and this machine's libraries, in place of the Dockerfile's build stage.
 image=dist/kvtier_${RELEASE}_image_$arch.tar
 buildah=(buildah --storage-driver vfs --root "$work/images" --runroot "$work/images/run")
-deploy/image/rootfs.sh "$work"/goreleaser/kvtier_linux_"$arch"*/kvtier "$work/image/rootfs"
+deploy/image/rootfs.sh "$work"/goreleaser/kvtier_linux_"$arch"*/kvtier dist/THIRD_PARTY_NOTICES "$work/image/rootfs"
 "${buildah[@]}" build --quiet --isolation chroot --pull-never --timestamp "$SOURCE_DATE_EPOCH" \
 	--label "org.opencontainers.image.version=$RELEASE" --tag "kvtier:$RELEASE" \
 	--build-context "build=$work/image" -f deploy/Dockerfile "$work/image"
