@@ -117,7 +117,9 @@ func TestNewFieldWaitsForTheFinalization(t *testing.T) {
 	addedIn["kvtier.v1.Tick.digest"] = 2
 	defer delete(addedIn, "kvtier.v1.Tick.digest")
 	tick := func(digest bool) *kvtierv1.DirectoryCommand {
-		return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{Digest: digest}}}
+		return &kvtierv1.DirectoryCommand{
+			Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{Digest: digest}},
+		}
 	}
 
 	s := replicaOf(2)
