@@ -4,7 +4,7 @@ go 1.27.2
 
 require (
 	github.com/llm-d/llm-d-router v1.0.0
-	sigs.k8s.io/controller-runtime v0.25.2
+	sigs.k8s.io/controller-runtime v0.25.3
 )
 
 require (
