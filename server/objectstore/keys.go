@@ -160,6 +160,11 @@ func (k keyring) openRecord(name string, stored []byte) (content []byte, _ keyID
 	if content, err = aead.Open(nil, nonceAt(0), e.Sealed, nil); err != nil {
 		return nil, 0, errDamaged
 	}
+
+	// The content has a format of its own, which may be newer than that of the envelope.
+	if _, err := parseEnvelope(content); errors.Is(err, errNewerFormat) {
+		return nil, 0, err
+	}
 	return content, e.Key, nil
 }
 
@@ -174,7 +179,9 @@ func unlock(ctx context.Context, b bucket.Bucket, secrets [][]byte) (keyring, er
 	if err != nil {
 		return keys, err
 	}
-	if _, keys.active, err = keys.openRecord(markerName, stored); err != nil {
+	if _, keys.active, err = keys.openRecord(markerName, stored); errors.Is(err, errNewerFormat) {
+		return keys, fmt.Errorf("cannot open %s in the prefix, so %w: %w", markerName, errNotWriter, err)
+	} else if err != nil {
 		return keys, fmt.Errorf("cannot open %s: %w, so %w; correct object-store-key, or choose an empty prefix",
 			markerName, err, errNotWriter)
 	}
