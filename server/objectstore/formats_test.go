@@ -17,6 +17,12 @@ import (
 
 func TestFrozenFormats(t *testing.T) {
 	frozen.JSON(t, "store-epoch", claimRecord{Epoch: 2})
+	frozen.JSON(t, "store-epoch after a recovery", claimRecord{Epoch: 2, Lineage: []string{"a", "b"}})
+	frozen.Text(t, "owners", fmt.Sprint([]string{
+		clusterOwner("c"),
+		(&Store{node: Node{ID: ids.NodeID{1, 15: 2}}}).owner(),
+		(&Store{node: Node{StableName: "n"}}).owner(),
+	}))
 	frozen.Text(t, markerName, marker)
 	frozen.Text(t, fmt.Sprintf(epochFormat, 2, "owner"), epochRecord)
 
