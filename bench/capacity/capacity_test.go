@@ -36,7 +36,10 @@ func TestBytesPerToken(t *testing.T) {
 			"time_step_limit": [0.0, Infinity]}`, "", 1 << 10},
 		{`{` + llama70B + `, "kv_lora_rank": 512, "linear_attn_config": {"full_attn_layers": [4, 8]}}`, "", 2 << 10},
 		{`{` + llama70B + `, "v_head_dim": 64}`, "", 240 << 10},
+		{`{` + llama70B + `, "model_type": "gemma2", "head_dim": 256, "query_pre_attn_scalar": 256}`, "", 640 << 10},
 		// What is not understood is refused.
+		{`{"model_type": "longcat_flash", "num_layers": 28, "kv_lora_rank": 512, "qk_rope_head_dim": 64}`, "", 0},
+		{`{` + llama70B + `, "model_type": "mimo_v2_flash", "head_dim": 192}`, "", 0},
 		{`{` + llama70B + `, "block_configs": [{"mixer": "ssm"}]}`, "", 0},
 		{`{` + llama70B + `, "ratios": [4, 128]}`, "", 0},
 		{`{` + llama70B + `, "index_head_dim": 128}`, "", 0},

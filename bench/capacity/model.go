@@ -56,13 +56,17 @@ var (
 		`_id$|label|expert|moe|mlp|intermediate|mtp|nextn|mamba|^linear_(num_)?(key|value)_head|^time_step|` +
 		`_implementation|flash_attn|^(architectures|auto_map|use_cache|task_specific_params|max_window_layers|` +
 		`attention_chunk_size|decoder_sparse_step|mla_use_nope|attn_res_block_size|parallel_attn|clip_qkv|` +
-		`vision_config|audio_config)$`)
+		`query_pre_attn_scalar|vision_config|audio_config)$`)
 
 	// conventionalModel matches the model types for which an absent head size or number of KV heads follows from
 	// the other keys. Others, such as Gemma, have their own defaults.
 	conventionalModel = regexp.MustCompile(`^(|llama|mistral|mixtral|qwen2.*|gpt2|gptj|gpt_neox|gpt_bigcode|` +
 		`opt|bloom|falcon|phi3?|phimoe|olmo.*|granite.*|cohere2?|` +
 		`internlm2|starcoder2|stablelm|smollm3|jamba|nemotron-nas)$`)
+
+	// irregularModels have a larger cache than their keys say: two attention blocks in each layer, and twice the
+	// KV heads in sliding-window layers, respectively.
+	irregularModels = []string{"longcat_flash", "mimo_v2_flash"}
 
 	// nonFinite matches the numbers that Python writes, but JSON lacks.
 	nonFinite = regexp.MustCompile(`([:,\[]\s*)(-?Infinity|NaN)\b`)
@@ -78,6 +82,10 @@ var storesKV = map[string]bool{
 
 // checkKeys fails if a key may change the size of the KV cache in a way that is not modelled here.
 func (c modelConfig) checkKeys() error {
+	if name := c.stringValue("model_type"); slices.Contains(irregularModels, name) {
+		return fmt.Errorf("the KV cache of a %s model does not follow from its configuration", name)
+	}
+
 	var unknown []string
 	for key, value := range c {
 		var isSuspect bool

@@ -29,7 +29,11 @@ func TestCapacityChecksItsInputs(t *testing.T) {
 		"irregular": withoutBlockSize + `{"input_length": 9000, "hash_ids": [1]}`,
 		"recorded":  withBlockSize,
 		"mixed":     withBlockSize + `{"input_length": 16, "hash_ids": [3], "block_tokens": 16}`,
-		"config":    `{"n_layer": 1, "n_head": 1, "head_dim": 64}`,
+		"sized":     `{"input_length": 1200, "hash_ids": [1, 2], "block_size": 600}`,
+		"lengths":   `{"input_length": 100}`,
+		"chats": `{"chat_id": 1, "timestamp": 0, "input_length": 512, "hash_ids": [1]}
+			{"chat_id": 2, "timestamp": 3000, "input_length": 512, "hash_ids": [1]}`,
+		"config": `{"n_layer": 1, "n_head": 1, "head_dim": 64}`,
 	} {
 		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
@@ -50,6 +54,11 @@ func TestCapacityChecksItsInputs(t *testing.T) {
 		{"irregular --block-tokens 512", exitOK, "in 1 of 2 requests"},
 		{"recorded --block-tokens 512", exitOK, "512"},
 		{"recorded --block-tokens 600", exitUsage, "recorded with block_tokens [512]"},
+		{"sized", exitOK, "blocks of 600 tokens"},
+		{"lengths", exitUsage, "has no hash_ids"},
+		{"chats", exitOK, "requests in 50m"},
+		{"chats --time-unit 1s", exitOK, "requests in 50m"},
+		{"chats --time-unit 1ms", exitOK, "requests in 3s"},
 		{"mixed", exitUsage, "mixes block sizes [16 512]"},
 		{"mixed --block-tokens 16", exitOK, "ignoring 1 of 2 requests"},
 	} {

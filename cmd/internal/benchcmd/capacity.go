@@ -153,7 +153,7 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 			return fmt.Errorf("--model-config %s: %w", f.modelConfig, err)
 		}
 	}
-	return f.loadTrace(stderr)
+	return f.loadTrace(cmd.Flags().Changed("time-unit"), stderr)
 }
 
 // sameFile reports whether two paths lead to one existing file, possibly through links.
@@ -164,17 +164,22 @@ func sameFile(a, b string) bool {
 }
 
 // loadTrace reads the trace into f.cfg and determines its block size.
-func (f *capacityFlags) loadTrace(stderr io.Writer) error {
+func (f *capacityFlags) loadTrace(hasTimeUnit bool, stderr io.Writer) error {
 	trace, err := bench.OpenTrace(f.trace, 1 /* seed */, f.cfg.BlockTokens)
 	if err != nil {
 		return err
 	}
+	if !slices.ContainsFunc(trace.Requests, func(r sim.Request) bool { return len(r.Blocks) > 0 }) {
+		return fmt.Errorf("trace %s has no hash_ids, so it does not show which prompts repeat", trace.Name)
+	}
 
-	// Apply --time-unit, except to Alibaba's Bailian traces, whose timestamps the parser has already
-	// converted from seconds.
+	// The parser takes a trace with a chat_id to be in seconds, as Alibaba's Bailian traces are. Only an
+	// explicit --time-unit overrides that.
 	for i := range trace.Requests {
 		if r := &trace.Requests[i]; !r.InSeconds {
 			r.Timestamp *= float64(f.timeUnit) / float64(time.Millisecond)
+		} else if hasTimeUnit {
+			r.Timestamp *= f.timeUnit.Seconds()
 		}
 	}
 

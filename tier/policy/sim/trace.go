@@ -97,6 +97,7 @@ func parseRequest(text []byte) (Request, error) {
 		SessionID      json.RawMessage `json:"session_id"`
 		ConversationID json.RawMessage `json:"conversation_id"`
 		Delay          *float64        `json:"delay"`
+		BlockSize      int64           `json:"block_size"`
 	}
 	line.InputTokens, line.Timestamp = -1, math.NaN() // unchanged if they are absent
 	if err := json.Unmarshal(text, &line); err != nil {
@@ -104,6 +105,7 @@ func parseRequest(text []byte) (Request, error) {
 	}
 
 	r := line.Request
+	r.BlockTokens = cmp.Or(r.BlockTokens, line.BlockSize)
 	r.session = cmp.Or(string(line.SessionID), string(line.ConversationID), string(line.Session))
 	if r.isTimed = !math.IsNaN(r.Timestamp); !r.isTimed {
 		r.Timestamp = 0
