@@ -1,6 +1,7 @@
 package nvme
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -23,6 +24,9 @@ const (
 // Space that a Store allocates in the meantime is skipped, because the Store overwrites all of it.
 // A failed write may leave old bytes there, so any write error also fails Erase.
 func (t *Tier) Erase(ctx context.Context) error {
+	t.eraseMu.Lock()
+	defer t.eraseMu.Unlock()
+
 	t.mu.Lock()
 	err := t.stateErrorLocked()
 	if err == nil {
@@ -36,6 +40,9 @@ func (t *Tier) Erase(ctx context.Context) error {
 	}
 
 	writeErrors := t.counters.writeErrors.Load()
+	if err := t.eraseBadSlots(); err != nil {
+		return err
+	}
 	for _, id := range ids {
 		if err := t.eraseSegment(ctx, id); err != nil {
 			return err
@@ -56,6 +63,28 @@ func (t *Tier) Erase(ctx context.Context) error {
 		}
 	}()
 	return t.index.Scrub(ctx)
+}
+
+// eraseBadSlots zeroes the slots that are out of service after a write error. They stay out of service.
+func (t *Tier) eraseBadSlots() (err error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	// Taking them off the list keeps them from being released meanwhile.
+	bad, badBytes := t.badSlots, t.badSlotBytes
+	t.badSlots, t.badSlotBytes = nil, 0
+	for i := 0; i < len(bad) && err == nil; i++ {
+		at := locationOf(bad[i])
+		seg, bytes := t.segments[at.Extent], roundUp(int(t.alloc.slotAt(bad[i]).bytes))
+		t.mu.Unlock()
+		if err = cmp.Or(seg.file.Zero(int64(at.Offset), int64(bytes)), seg.file.Sync()); err != nil {
+			seg.syncFailures.Add(1)
+			err = segmentError("erase", at.Extent, err)
+		}
+		t.mu.Lock()
+	}
+	t.badSlots, t.badSlotBytes = append(t.badSlots, bad...), t.badSlotBytes+badBytes
+	return err
 }
 
 // eraseSegment zeroes the free space of one segment, in steps of at most eraseStepBytes.

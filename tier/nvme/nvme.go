@@ -27,6 +27,8 @@ import (
 // goroutines (load.go). In the background, the preallocator creates segments (grow.go), and two
 // loops watch the disk's health (health.go, loss.go).
 type Tier struct {
+	eraseMu sync.Mutex // held throughout Erase, which skips what another call has begun; precedes mu
+
 	// Constant after Open.
 	cfg           Config
 	log           *slog.Logger
