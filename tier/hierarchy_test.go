@@ -543,6 +543,36 @@ func TestDrop(t *testing.T) {
 	})
 }
 
+// Engines write window pages and recurrent states only for some blocks. The others must not time out.
+func TestBlockWithoutWindowPagesIsComplete(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache := openCache(t, testNamespaces()["hybrid"], mib, tier.Config{})
+		hashes, full := promptHashes(1, 1), paging.PartsOf(0)
+		reservation, _, _, err := cache.Reserve(t.Context(), tier.ReserveRequest{
+			Namespace:     cache.nsID,
+			Hashes:        hashes,
+			Parts:         full,
+			ExpectedParts: paging.PartsOf(0, 1, 2),
+			Deadline:      time.Now().Add(time.Minute),
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		rows := []tier.CommitRow{cache.commitRow(reservation, 0, hashes[0], full)}
+		if _, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{}); err != nil {
+			t.Fatal(err)
+		}
+		reservation.Abort()
+
+		time.Sleep(2 * time.Minute)
+		cache.Tick()
+		if m := cache.Metrics(); m.IncompleteBlocks != 0 || m.Blocks != 1 {
+			t.Errorf("got %d incomplete blocks dropped and %d left, want 0 and 1", m.IncompleteBlocks, m.Blocks)
+		}
+	})
+}
+
 // Demote never discards the only copy of a page, even in an incomplete block.
 func TestDemoteOfIncompleteBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

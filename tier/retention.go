@@ -189,8 +189,8 @@ func (r *retention) endPrefetch(l *level, b *block, outcomeCounter *int64) {
 
 // expectParts starts the deadline for the parts of want that b does not have yet.
 func (r *retention) expectParts(b *block, want paging.PartSet, now uint32) {
-	// Do not wait for spare window pages, which may have been written and evicted already.
-	missing := want.Minus(r.catalog.storedParts(b)).Minus(r.catalog.index.namespaceOf(b).spareParts(b))
+	// Do not wait for window pages or recurrent states, which engines write only for some blocks.
+	missing := want.Minus(r.catalog.storedParts(b)).Minus(r.catalog.index.namespaceOf(b).windowedParts)
 	if missing.IsEmpty() {
 		return
 	}
