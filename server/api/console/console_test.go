@@ -407,7 +407,10 @@ func TestAuthorizationAndEscaping(t *testing.T) {
 	checkSignedOut := func(reason string) {
 		t.Helper()
 		tab.waitForText("Sign in", reason)
-		if html := tab.eval("document.body.outerHTML"); strings.Contains(html, tenant) || strings.Contains(html, "n1") {
+
+		// A denial may name the tenant of the token that was presented.
+		html := strings.Replace(tab.eval("document.body.outerHTML"), "an engine of tenant "+tenant, "", 1)
+		if strings.Contains(html, tenant) || strings.Contains(html, "n1") {
 			t.Errorf("the signed-out page still contains cluster data: %s", html)
 		}
 	}
