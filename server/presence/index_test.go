@@ -312,6 +312,12 @@ func TestTableIsRebuiltForAnotherDirectoryState(t *testing.T) {
 		synctest.Wait()
 		x.tenantNamed("t").SetBlock(tier.Presence{All: paging.PartsOf(0), Stored: paging.PartsOf(0)})
 		node.Cluster.Directory().Read(func(s *dirstate.State) { s.WatchClaims(nil) })
+
+		// Applying a command takes the write lock, which orders that call before the index's next one.
+		tick := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{}}}
+		if _, err := node.Cluster.Directory().Propose(t.Context(), tick); err != nil {
+			t.Fatal(err)
+		}
 		expect(t, "in the new state", x, "t", 0)
 	})
 }
