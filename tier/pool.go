@@ -108,6 +108,14 @@ func (c *catalog) lastLevel() *level {
 	return c.ram
 }
 
+// lastLevelOf is lastLevel for the blocks of one tenant.
+func (c *catalog) lastLevelOf(t *tenant) *level {
+	if t.quota.RAMOnly {
+		return c.ram
+	}
+	return c.lastLevel()
+}
+
 // countStored notes that the last level has received a page of b.
 func (c *catalog) countStored(b *block, bytes int64) {
 	l := c.lastLevel()

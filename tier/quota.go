@@ -3,6 +3,7 @@ package tier
 import (
 	"fmt"
 	"maps"
+	"time"
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
@@ -14,6 +15,9 @@ type Quota struct {
 	RAMBytes    int64
 	DiskBytes   int64 // on all disks together
 	DeviceBytes int64 // per device
+
+	MaxAge  time.Duration // of a copy, from its last use; 0 means unlimited
+	RAMOnly bool          // the blocks never reach a disk or the object store
 }
 
 // inTier returns the quota in one tier.

@@ -21,8 +21,11 @@ type Version uint16
 const (
 	First    Version = 0x0001
 	Previous Version = 0x0001 // the oldest at which this build can run
-	Current  Version = 0x0001
+	Current  Version = 0x0002
 )
+
+// PromptCaching is the version that adds grants, maximum ages and RAM-only tenants.
+const PromptCaching Version = 0x0002
 
 // String returns the number of the release, such as "0.1".
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v>>8, v&0xff) }

@@ -45,6 +45,7 @@ const (
 	PagesService_Retain_FullMethodName            = "/kvtier.v1.PagesService/Retain"
 	PagesService_Demote_FullMethodName            = "/kvtier.v1.PagesService/Demote"
 	PagesService_Drop_FullMethodName              = "/kvtier.v1.PagesService/Drop"
+	PagesService_Grant_FullMethodName             = "/kvtier.v1.PagesService/Grant"
 	PagesService_Pin_FullMethodName               = "/kvtier.v1.PagesService/Pin"
 	PagesService_ReadPages_FullMethodName         = "/kvtier.v1.PagesService/ReadPages"
 	PagesService_WritePages_FullMethodName        = "/kvtier.v1.PagesService/WritePages"
@@ -87,8 +88,10 @@ type PagesServiceClient interface {
 	Demote(ctx context.Context, in *DemoteRequest, opts ...grpc.CallOption) (*DemoteResponse, error)
 	// Drop removes blocks from every tier of this node.
 	Drop(ctx context.Context, in *DropRequest, opts ...grpc.CallOption) (*DropResponse, error)
-	// Pin keeps blocks in RAM for up to 24 h. Pins are clipped to a quarter of the tier and of the
-	// tenant's quota.
+	// Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
+	// be stored yet. The call does no I/O. Until the cluster is at version 0.2, it fails as incompatible.
+	Grant(ctx context.Context, in *GrantRequest, opts ...grpc.CallOption) (*GrantResponse, error)
+	// Pin gives blocks the highest retention priority for up to 24 h. Use Grant or Retain instead.
 	Pin(ctx context.Context, in *PinRequest, opts ...grpc.CallOption) (*PinResponse, error)
 	// ReadPages streams the bytes of pages to a client that is not co-located.
 	ReadPages(ctx context.Context, in *ReadPagesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadPagesResponse], error)
@@ -241,6 +244,16 @@ func (c *pagesServiceClient) Drop(ctx context.Context, in *DropRequest, opts ...
 	return out, nil
 }
 
+func (c *pagesServiceClient) Grant(ctx context.Context, in *GrantRequest, opts ...grpc.CallOption) (*GrantResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GrantResponse)
+	err := c.cc.Invoke(ctx, PagesService_Grant_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *pagesServiceClient) Pin(ctx context.Context, in *PinRequest, opts ...grpc.CallOption) (*PinResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PinResponse)
@@ -329,8 +342,10 @@ type PagesServiceServer interface {
 	Demote(context.Context, *DemoteRequest) (*DemoteResponse, error)
 	// Drop removes blocks from every tier of this node.
 	Drop(context.Context, *DropRequest) (*DropResponse, error)
-	// Pin keeps blocks in RAM for up to 24 h. Pins are clipped to a quarter of the tier and of the
-	// tenant's quota.
+	// Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
+	// be stored yet. The call does no I/O. Until the cluster is at version 0.2, it fails as incompatible.
+	Grant(context.Context, *GrantRequest) (*GrantResponse, error)
+	// Pin gives blocks the highest retention priority for up to 24 h. Use Grant or Retain instead.
 	Pin(context.Context, *PinRequest) (*PinResponse, error)
 	// ReadPages streams the bytes of pages to a client that is not co-located.
 	ReadPages(*ReadPagesRequest, grpc.ServerStreamingServer[ReadPagesResponse]) error
@@ -388,6 +403,9 @@ func (UnimplementedPagesServiceServer) Demote(context.Context, *DemoteRequest) (
 }
 func (UnimplementedPagesServiceServer) Drop(context.Context, *DropRequest) (*DropResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Drop not implemented")
+}
+func (UnimplementedPagesServiceServer) Grant(context.Context, *GrantRequest) (*GrantResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Grant not implemented")
 }
 func (UnimplementedPagesServiceServer) Pin(context.Context, *PinRequest) (*PinResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Pin not implemented")
@@ -645,6 +663,24 @@ func _PagesService_Drop_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PagesService_Grant_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GrantRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PagesServiceServer).Grant(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PagesService_Grant_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PagesServiceServer).Grant(ctx, req.(*GrantRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _PagesService_Pin_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(PinRequest)
 	if err := dec(in); err != nil {
@@ -753,6 +789,10 @@ var PagesService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Drop",
 			Handler:    _PagesService_Drop_Handler,
+		},
+		{
+			MethodName: "Grant",
+			Handler:    _PagesService_Grant_Handler,
 		},
 		{
 			MethodName: "Pin",

@@ -869,7 +869,7 @@ type OfferedBlock struct {
 	IdleMs uint64 `protobuf:"varint,4,opt,name=idle_ms,json=idleMs,proto3" json:"idle_ms,omitempty"`
 	// Hits so far.
 	Hits uint32 `protobuf:"varint,5,opt,name=hits,proto3" json:"hits,omitempty"`
-	// Its retention, if it has a priority. Never a pin.
+	// Its retention, if it has a priority. Never a grant.
 	Settings      *BlockSettings `protobuf:"bytes,6,opt,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1003,7 +1003,7 @@ func (x *OfferBlocksResponse) GetBytes() uint64 {
 	return 0
 }
 
-// BlockSettings holds the retention and the pin that clients have set on one block.
+// BlockSettings holds the retention and the grant that clients have set on one block.
 type BlockSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Block hash, 32 bytes.
@@ -1014,14 +1014,18 @@ type BlockSettings struct {
 	TtlSeconds uint32 `protobuf:"varint,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
 	// A hit restarts the TTL.
 	RefreshOnHit bool `protobuf:"varint,4,opt,name=refresh_on_hit,json=refreshOnHit,proto3" json:"refresh_on_hit,omitempty"`
-	// Time for which the block stays pinned in RAM.
+	// Time for which release 0.1 has pinned the block. The receiver gives it the highest priority instead.
 	PinSeconds uint32 `protobuf:"varint,5,opt,name=pin_seconds,json=pinSeconds,proto3" json:"pin_seconds,omitempty"`
 	// The part of ttl_seconds that has passed since the last refresh.
 	ElapsedSeconds uint32 `protobuf:"varint,6,opt,name=elapsed_seconds,json=elapsedSeconds,proto3" json:"elapsed_seconds,omitempty"`
 	// The block is one of the two copies of a mirrored session's block.
-	Mirrored      bool `protobuf:"varint,7,opt,name=mirrored,proto3" json:"mirrored,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Mirrored bool `protobuf:"varint,7,opt,name=mirrored,proto3" json:"mirrored,omitempty"`
+	// Granted lifetime after each use. 0: no grant.
+	GrantSeconds uint32 `protobuf:"varint,8,opt,name=grant_seconds,json=grantSeconds,proto3" json:"grant_seconds,omitempty"`
+	// Time until the grant ends without another use.
+	GrantRemainingSeconds uint32 `protobuf:"varint,9,opt,name=grant_remaining_seconds,json=grantRemainingSeconds,proto3" json:"grant_remaining_seconds,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *BlockSettings) Reset() {
@@ -1103,6 +1107,20 @@ func (x *BlockSettings) GetMirrored() bool {
 	return false
 }
 
+func (x *BlockSettings) GetGrantSeconds() uint32 {
+	if x != nil {
+		return x.GrantSeconds
+	}
+	return 0
+}
+
+func (x *BlockSettings) GetGrantRemainingSeconds() uint32 {
+	if x != nil {
+		return x.GrantRemainingSeconds
+	}
+	return 0
+}
+
 // MergeBlockSettingsRequest is the request of PeerService.MergeBlockSettings.
 type MergeBlockSettingsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1161,7 +1179,7 @@ func (x *MergeBlockSettingsRequest) GetBlocks() []*BlockSettings {
 // MergeBlockSettingsResponse is the response of PeerService.MergeBlockSettings.
 type MergeBlockSettingsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Per block. False if the receiver lacks the block or has no room to pin it.
+	// Per block. False if the receiver lacks the block or has no room for its grant.
 	Applied       []bool `protobuf:"varint,1,rep,packed,name=applied,proto3" json:"applied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3176,7 +3194,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\bsettings\x18\x06 \x01(\v2\x18.kvtier.v1.BlockSettingsR\bsettings\"?\n" +
 	"\x13OfferBlocksResponse\x12\x12\n" +
 	"\x04kept\x18\x01 \x03(\bR\x04kept\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xf7\x01\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xd4\x02\n" +
 	"\rBlockSettings\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1a\n" +
@@ -3187,7 +3205,9 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\vpin_seconds\x18\x05 \x01(\rR\n" +
 	"pinSeconds\x12'\n" +
 	"\x0felapsed_seconds\x18\x06 \x01(\rR\x0eelapsedSeconds\x12\x1a\n" +
-	"\bmirrored\x18\a \x01(\bR\bmirrored\"p\n" +
+	"\bmirrored\x18\a \x01(\bR\bmirrored\x12#\n" +
+	"\rgrant_seconds\x18\b \x01(\rR\fgrantSeconds\x126\n" +
+	"\x17grant_remaining_seconds\x18\t \x01(\rR\x15grantRemainingSeconds\"p\n" +
 	"\x19MergeBlockSettingsRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x120\n" +
 	"\x06blocks\x18\x02 \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06blocks\"6\n" +

@@ -76,7 +76,7 @@ type PeerServiceClient interface {
 	PullBlocks(ctx context.Context, in *PullBlocksRequest, opts ...grpc.CallOption) (*PullBlocksResponse, error)
 	// OfferBlocks asks the receiver to keep blocks that the caller wants to evict.
 	OfferBlocks(ctx context.Context, in *OfferBlocksRequest, opts ...grpc.CallOption) (*OfferBlocksResponse, error)
-	// MergeBlockSettings applies priorities and pins to the receiver's copies of blocks.
+	// MergeBlockSettings applies priorities and grants to the receiver's copies of blocks.
 	MergeBlockSettings(ctx context.Context, in *MergeBlockSettingsRequest, opts ...grpc.CallOption) (*MergeBlockSettingsResponse, error)
 	// ProbeBandwidth discards its payload, so that the caller can time the link.
 	ProbeBandwidth(ctx context.Context, in *ProbeBandwidthRequest, opts ...grpc.CallOption) (*ProbeBandwidthResponse, error)
@@ -481,7 +481,7 @@ type PeerServiceServer interface {
 	PullBlocks(context.Context, *PullBlocksRequest) (*PullBlocksResponse, error)
 	// OfferBlocks asks the receiver to keep blocks that the caller wants to evict.
 	OfferBlocks(context.Context, *OfferBlocksRequest) (*OfferBlocksResponse, error)
-	// MergeBlockSettings applies priorities and pins to the receiver's copies of blocks.
+	// MergeBlockSettings applies priorities and grants to the receiver's copies of blocks.
 	MergeBlockSettings(context.Context, *MergeBlockSettingsRequest) (*MergeBlockSettingsResponse, error)
 	// ProbeBandwidth discards its payload, so that the caller can time the link.
 	ProbeBandwidth(context.Context, *ProbeBandwidthRequest) (*ProbeBandwidthResponse, error)

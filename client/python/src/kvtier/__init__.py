@@ -68,7 +68,7 @@ from kvtier.types import (
 
 logging.getLogger("kvtier").addHandler(logging.NullHandler())
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 __all__ = [
     "BadLayoutError",

@@ -100,6 +100,11 @@ class PagesServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.DropRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_pages__pb2.DropResponse.FromString,
                 _registered_method=True)
+        self.Grant = channel.unary_unary(
+                '/kvtier.v1.PagesService/Grant',
+                request_serializer=kvtier_dot_v1_dot_pages__pb2.GrantRequest.SerializeToString,
+                response_deserializer=kvtier_dot_v1_dot_pages__pb2.GrantResponse.FromString,
+                _registered_method=True)
         self.Pin = channel.unary_unary(
                 '/kvtier.v1.PagesService/Pin',
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.PinRequest.SerializeToString,
@@ -221,9 +226,16 @@ class PagesServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Grant(self, request, context):
+        """Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
+        be stored yet. The call does no I/O. Until the cluster is at version 0.2, it fails as incompatible.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Pin(self, request, context):
-        """Pin keeps blocks in RAM for up to 24 h. Pins are clipped to a quarter of the tier and of the
-        tenant's quota.
+        """Pin gives blocks the highest retention priority for up to 24 h. Use Grant or Retain instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -319,6 +331,11 @@ def add_PagesServiceServicer_to_server(servicer, server):
                     servicer.Drop,
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.DropRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_pages__pb2.DropResponse.SerializeToString,
+            ),
+            'Grant': grpc.unary_unary_rpc_method_handler(
+                    servicer.Grant,
+                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.GrantRequest.FromString,
+                    response_serializer=kvtier_dot_v1_dot_pages__pb2.GrantResponse.SerializeToString,
             ),
             'Pin': grpc.unary_unary_rpc_method_handler(
                     servicer.Pin,
@@ -693,6 +710,33 @@ class PagesService(object):
             '/kvtier.v1.PagesService/Drop',
             kvtier_dot_v1_dot_pages__pb2.DropRequest.SerializeToString,
             kvtier_dot_v1_dot_pages__pb2.DropResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Grant(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtier.v1.PagesService/Grant',
+            kvtier_dot_v1_dot_pages__pb2.GrantRequest.SerializeToString,
+            kvtier_dot_v1_dot_pages__pb2.GrantResponse.FromString,
             options,
             channel_credentials,
             insecure,
