@@ -71,5 +71,6 @@ func (s *Server) startObjectStore() {
 		AdoptPurges: s.purges.Adopt,
 		Changed:     s.tiers.presence.PacksChanged,
 	})
+	s.tiers.store.SetLimits(s.tiers.hier.Limits())
 	s.workers.Go(func() { s.tiers.store.Run(s.ctx) })
 }

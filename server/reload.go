@@ -113,6 +113,7 @@ func (s *Server) applyConfig(cfg *config.Config) error {
 	if err := s.tiers.hier.SetQuotas(cfg.Quotas()); err != nil {
 		return err
 	}
+	s.tiers.store.SetLimits(s.tiers.hier.Limits())
 	s.tiers.ram.SetWritableTenants(cfg.WritableTenants())
 	if !cfg.IsOpen() {
 		s.accounts.Update(tenantAccounts(cfg.Tenants))

@@ -45,6 +45,8 @@ type RemotePage struct {
 
 	// FromStore is set by FetchRemote, before it reports the page, if the object store has delivered it.
 	FromStore bool
+	// LastUsed is set likewise, if the tenant has a maximum age: the last use of the source's copy, in Unix seconds.
+	LastUsed uint32
 }
 
 // locateBatchSize is the batch size for Locate. Batching lets a prefix lookup stop at its first gap.

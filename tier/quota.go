@@ -20,6 +20,28 @@ type Quota struct {
 	RAMOnly bool          // the blocks never reach a disk or the object store
 }
 
+// Limits is what a Quota says about retention. The zero value limits nothing.
+type Limits struct {
+	MaxAgeSeconds uint32
+	RAMOnly       bool
+}
+
+func (q Quota) limits() Limits { return Limits{uint32(q.MaxAge / time.Second), q.RAMOnly} }
+
+// Limits returns the limits of the tenants that have any.
+func (h *Hierarchy) Limits() map[string]Limits {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	limits := map[string]Limits{}
+	for name, q := range h.namespaces.quotas {
+		if q.limits() != (Limits{}) {
+			limits[name] = q.limits()
+		}
+	}
+	return limits
+}
+
 // inTier returns the quota in one tier.
 func (q Quota) inTier(kind paging.Tier) int64 {
 	switch kind {

@@ -13,6 +13,8 @@
 // upload, which prevents duplicates and enforces the budget, and it deletes packs (keeper.go). It keeps no
 // state that a listing cannot replace.
 //
+// The packs of a tenant with a maximum age expire (age.go).
+//
 // All requests share the retry policy of package bucket. A pack that the store does not deliver (unreadable.go)
 // or does not delete (delete.go) holds up no other. Probe tries a store before a node uses it (probe.go).
 //

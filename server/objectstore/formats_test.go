@@ -67,9 +67,14 @@ func checkFrozenPack(t *testing.T, n uploadNode, kind string, keys keyring) {
 	offsets, size := d.offsets(d.layout)
 	frozen.Text(t, kind+" offsets", fmt.Sprint(offsets[0][:2], offsets[1][:2], size))
 	frozen.Text(t, "tag", fmt.Sprintf("%x", d.tag(c.hashes[1], 1, 2, 3)))
-	frozen.Text(t, kind+" pack name", d.name())
-	if id, ok := parsePackName(d.name()); !ok || id != d.packID {
-		t.Errorf("the name is read as %+v, %v", id, ok)
+	aged := d.packID
+	aged.age, aged.salt = packAge{1_800_000_000, 3600}, salt{1, 23: 2}
+	for what, id := range map[string]packID{" pack name": d.packID, " aged pack name": aged} {
+		d.packID = id
+		frozen.Text(t, kind+what, d.name())
+		if id, ok := parsePackName(d.name()); !ok || id != d.packID {
+			t.Errorf("the name is read as %+v, %v", id, ok)
+		}
 	}
 }
 

@@ -34,6 +34,7 @@ type index struct {
 	byMember   map[uint64]*pack // the packs with one memberKey are under consecutive keys from there on
 	count      int
 	keyring    keyring
+	limits     map[label]tenantLimits // replaced, never modified
 }
 
 // setKeys replaces the keys. The next listing hides the packs that need others, and reveals the rest.
@@ -107,6 +108,7 @@ func (x *index) add(id *packID, bytes int64, modified time.Time, listed bool) bo
 	hasRoom := x.count < x.limit
 	if hasRoom {
 		p := &pack{packID: *id, bytes: bytes, used: modified, seen: time.Now(), listed: listed, locked: locked}
+		p.lastUse = id.age.lastUse()
 		x.byAnchor[id.anchor] = append(x.byAnchor[id.anchor], p)
 		x.addMembersLocked(p)
 		x.count++
@@ -189,7 +191,9 @@ func (x *index) len() int {
 }
 
 // isVisibleLocked reports whether readers may use a pack.
-func (x *index) isVisibleLocked(p *pack) bool { return !p.bad && !p.locked && x.unreadable[p] == nil }
+func (x *index) isVisibleLocked(p *pack) bool {
+	return !p.bad && !p.locked && x.unreadable[p] == nil && x.isWithinLimitsLocked(p)
+}
 
 // eachCopy calls f with each readable pack that has a block in one generation of its namespace, and the block's
 // offset there. f runs under the lock.

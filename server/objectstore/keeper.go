@@ -130,7 +130,7 @@ func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
 		return other.node != r.node && other.id.scope == r.id.scope && other.id.parts.Contains(r.id.parts)
 	})
 	k.index.eachCopy(r.id.namespace, r.id.generation, &r.id.anchor, func(p *pack, _ int) {
-		isDuplicate = isDuplicate || p.parts.Contains(r.id.parts)
+		isDuplicate = isDuplicate || (p.parts.Contains(r.id.parts) && p.age.lastUsed >= r.id.age.lastUsed)
 	})
 
 	hasRoom := k.storedBytes+k.inheritedBytes+k.reservedBytes+r.bytes <= k.cfg.BudgetBytes &&
@@ -145,11 +145,21 @@ func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
 	return &kvtierv1.ReservePackResponse{}
 }
 
+// eachKept is index.each without the expired packs that are about to be deleted anyway.
+func (k *keeper) eachKept(f func(*pack)) {
+	hasStuck := len(k.stuckObjects()) > 0
+	k.index.each(func(p *pack) {
+		if hasStuck || !p.isExpired(k.index.limitsOf(p.tenant)) {
+			f(p)
+		}
+	})
+}
+
 // victims returns the packs to evict. Each comes from the tenant that stores the most, so every tenant can
 // keep an equal share. Within a tenant, the least recently used chain goes first, from its end.
 func (k *keeper) victims() (victims []bucket.Object) {
 	bytes, count := k.newerBytes.Load(), 0
-	k.index.each(func(p *pack) { bytes, count = bytes+p.bytes, count+1 })
+	k.eachKept(func(p *pack) { bytes, count = bytes+p.bytes, count+1 })
 	extraBytes := bytes - (k.cfg.BudgetBytes - k.cfg.BudgetBytes/headroomDivisor)
 	extraPacks := count - (k.cfg.MaxPacks - k.cfg.MaxPacks/headroomDivisor)
 	if extraBytes <= 0 && extraPacks <= 0 {
@@ -197,7 +207,7 @@ func (k *keeper) evictionOrder() []*pack {
 		worth tier.Worth
 	}
 	var packs []ranked
-	k.index.each(func(p *pack) {
+	k.eachKept(func(p *pack) {
 		packs = append(packs, ranked{new(*p), tier.Worth{LastUsed: p.used.UnixNano(), Position: p.position}})
 	})
 	tier.SortForSaving(packs,

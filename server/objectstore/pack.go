@@ -29,6 +29,10 @@ const (
 
 	descriptionBytes = 2*len(ids.BlockKey{}) + runs.MembersBytes + 4 + 8*paging.MaxPartWords + 4 + len(salt{})
 
+	// A pack with an age has a later format, in which the age replaces the end of the salt. That is zero.
+	agedFormatVersion = uint64(release.PromptCaching)
+	ageBytes          = 8
+
 	// directoryChars of the encoded description name a directory, and the rest the object. Each path element
 	// then stays within 255 bytes, even with the suffix of an unfinished upload.
 	directoryChars = 240
@@ -88,6 +92,7 @@ type packID struct {
 	parts    paging.PartSet // of each block, including those that have no page at its position
 	key      keyID
 	salt     salt // also makes the name unique, so that no pack is ever overwritten
+	age      packAge
 }
 
 // name returns the name of the pack's object.
@@ -100,8 +105,14 @@ func (p *packID) name() string {
 	}
 	b = binary.LittleEndian.AppendUint32(b, uint32(p.key))
 	b = append(b, p.salt[:]...)
+	version := formatVersion
+	if p.age.maxSeconds != 0 {
+		version = agedFormatVersion
+		b = binary.LittleEndian.AppendUint32(b[:len(b)-ageBytes], p.age.lastUsed)
+		b = binary.LittleEndian.AppendUint32(b, p.age.maxSeconds)
+	}
 	description := nameEncoding.EncodeToString(b)
-	return p.namePrefix(formatVersion) + description[:directoryChars] + "/" + description[directoryChars:]
+	return p.namePrefix(version) + description[:directoryChars] + "/" + description[directoryChars:]
 }
 
 // namePrefix returns the part of the name that all format versions have in common.
@@ -147,8 +158,13 @@ func isNewerPack(name string) bool {
 func parsePackName(name string) (p packID, ok bool) {
 	p, version, rest := parseNamePrefix(name)
 	b, err := nameEncoding.DecodeString(strings.Replace(rest, "/", "", 1))
-	if version != formatVersion || err != nil || len(b) != descriptionBytes {
+	if err != nil || len(b) != descriptionBytes {
 		return p, false
+	}
+	if version == agedFormatVersion {
+		age := b[descriptionBytes-ageBytes:]
+		p.age = packAge{binary.LittleEndian.Uint32(age), binary.LittleEndian.Uint32(age[4:])}
+		clear(age)
 	}
 
 	p.anchor, b = ids.BlockKey(b), b[len(p.anchor):]
@@ -209,7 +225,8 @@ func (p *packID) tag(hash paging.BlockHash, part int, offset int64, checksum uin
 // pack is a stored pack.
 type pack struct {
 	packID
-	bytes int64
+	bytes   int64
+	lastUse time.Time // see packAge.lastUse
 
 	// Guarded by the lock of the index.
 	used   time.Time // when it was written or reported as used

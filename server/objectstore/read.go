@@ -108,23 +108,28 @@ func (s *Store) planRanges(
 	wanted := map[*pack][]wantedPage{}
 	offsets := map[*pack][][paging.RunBlocks]int64{}
 	for i, page := range pages {
-		found := false
+		var youngest *pack
+		var offset int64
 		choose := func(p *pack, block int) {
 			if offsets[p] == nil {
 				offsets[p], _ = p.offsets(&ns.Layout)
 				order = append(order, p)
 			}
-			if offset := offsets[p][page.Part][block]; offset >= 0 && !found {
-				wanted[p], found = append(wanted[p], wantedPage{page, i, offset, p.trailerBytes()}), true
+			isYounger := youngest == nil || p.age.lastUsed > youngest.age.lastUsed
+			if at := offsets[p][page.Part][block]; at >= 0 && isYounger {
+				youngest, offset = p, at
 			}
 		}
 
 		if ns != nil {
 			s.index.eachCopy(id, generation, new(cluster.ClaimKey(id, page.Hash)), choose)
 		}
-		if !found {
+		if youngest == nil {
 			done(i, 0, paging.ErrNotFound)
+			continue
 		}
+		pages[i].LastUsed = youngest.age.lastUsed
+		wanted[youngest] = append(wanted[youngest], wantedPage{page, i, offset, youngest.trailerBytes()})
 	}
 
 	// Reading through a gap is cheaper than another request.

@@ -122,7 +122,9 @@ type Store struct {
 	readErr   error  // set while no pack is readable
 	listErr   error  // see listing.skipped
 
-	purgeWarning string // why the store may keep copies of the erased packs
+	listedAt     time.Time     // start of the latest complete listing
+	listedLag    time.Duration // its erasureLag
+	purgeWarning string        // why the store may keep copies of the erased packs
 }
 
 // New returns a Store that finds nothing until Run has polled the bucket.
@@ -165,6 +167,7 @@ func (s *Store) Run(ctx context.Context) {
 	loops.Go(func() { s.uploadLoop(ctx) })
 	loops.Go(func() { s.deleteLoop(ctx) })
 	loops.Go(func() { s.recheckLoop(ctx) })
+	loops.Go(func() { s.expireLoop(ctx) })
 	s.pollLoop(ctx)
 }
 
@@ -342,11 +345,14 @@ func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList
 
 	s.report(&s.listErr, found.skipped)
 	if !found.hasPurged {
-		s.checkOldVersions(ctx, isErasing)
+		s.checkOldVersions(ctx, isErasing || (isLeader && found.erasureLag > 0))
 	}
 
 	s.mu.Lock()
 	s.listed = true
+	if found.skipped == nil {
+		s.listedAt, s.listedLag = start, found.erasureLag
+	}
 	if found.hasPurged {
 		s.erased = 0
 	} else if uploadsAreNewer && found.skipped == nil {
@@ -389,8 +395,9 @@ func (s *Store) checkOldVersions(ctx context.Context, isErasing bool) {
 type listing struct {
 	bytes      int64           // of all packs and unfinished uploads
 	hasPurged  bool            // some of them belong to a purged generation
+	erasureLag time.Duration   // since the first of them has expired
 	newerBytes int64           // of those in later formats
-	garbage    []bucket.Object // purged, abandoned, or beyond the limit of the index
+	garbage    []bucket.Object // purged, expired, abandoned, or beyond the limit of the index
 	bad        []bucket.Object // found unreadable by this node
 	skipped    error           // why some packs may be missing; the others stay in use, but no purge completes
 }
@@ -442,6 +449,8 @@ func (s *Store) list(ctx context.Context, purges paging.PurgeList) (found listin
 			s.index.remove(&p.packID)
 		} else if p.bad {
 			found.bad = append(found.bad, bucket.Object{Name: p.name(), Bytes: p.bytes})
+		} else if l := s.index.limitsOf(p.tenant); p.isExpired(l) {
+			found.addExpired(p, l)
 		}
 	})
 	return found, nil

@@ -278,6 +278,7 @@ func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID) error {
 	defer u.rounds.Release(allRounds)
 
 	drafts, used := s.cutPacks(s.withAncestors(blocks, nil /* stopsAt */), nil /* victims */)
+	drafts = slices.DeleteFunc(drafts, func(d *draft) bool { return s.index.isExpired(&d.packID) })
 	s.upload(ctx, fairslots.Operator, drafts, used)
 	for _, d := range drafts {
 		if d.err != nil {
@@ -447,9 +448,13 @@ func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft
 			id := packID{scope: current, anchor: key, position: b.Position, parts: parts}
 			d = &draft{packID: id, layout: &ns.Layout, err: errUntried}
 			d.previous = parent.anchor
+			if seconds := s.index.limitsOf(current.tenant).MaxAgeSeconds; seconds != 0 {
+				d.age = packAge{b.LastUsed, seconds}
+			}
 			drafts = append(drafts, d)
 		}
 		d.hashes, d.bytes = append(d.hashes, b.ID.Hash), d.bytes+bytes
+		d.age.lastUsed = min(d.age.lastUsed, b.LastUsed)
 		end.anchor, end.draft = d.anchor, d
 		ends[b.ID] = end
 	}
@@ -461,6 +466,9 @@ func (s *Store) uploadPack(ctx context.Context, d *draft) error {
 	// Each attempt has its own salt, because a block may have been recomputed with other bytes since the last.
 	keys := s.index.keys()
 	d.key, d.salt = keys.active, newSalt()
+	if d.age.maxSeconds != 0 {
+		clear(d.salt[len(d.salt)-ageBytes:])
+	}
 	d.run = runs.MembersOf(cluster.ClaimKeys(d.namespace, d.hashes))
 	_, size := d.offsets(d.layout)
 	if size > s.cfg.inFlightBytes() {
@@ -487,6 +495,10 @@ func (s *Store) uploadPack(ctx context.Context, d *draft) error {
 	}
 	if err := s.awaitRoom(ctx, d.name(), len(data), latestPurge); err != nil {
 		return err
+	}
+
+	if s.index.isExpired(&d.packID) {
+		return errOutdated
 	}
 
 	// Once admitted, the pack counts against the budget whether or not it arrives.
