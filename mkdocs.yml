@@ -46,7 +46,7 @@ nav:
       - guides/disks.md
       - guides/session-routing.md
       - guides/hints.md
-      - Prompt caching: guides/prompt-caching.md
+      - guides/prompt-caching.md
       - guides/routers.md
       - guides/kubernetes.md
       - guides/capacity.md

@@ -54,9 +54,47 @@ func (c *Client) Drop(ctx context.Context, ns paging.NamespaceID, hashes []pagin
 	})
 }
 
-// Pin keeps blocks in RAM for ttl, or unpins them if ttl is 0, and returns one outcome per block.
-// The outcome is ItemClipped if ttl exceeds 24 hours, or if the pinned blocks would exceed a quarter
-// of the tier or of the tenant's quota.
+// GrantResult is the node's answer to Grant.
+type GrantResult struct {
+	Lifetime     time.Duration // 0 if refused; the tenant's maximum age may shorten it
+	Refusal      string        // "space", "write_budget" or "disks"; more may be added
+	StoredBlocks int           // leading blocks that the node has already
+}
+
+// Grant asks that a whole prompt stay cached for lifetime after its last use, up to 72 hours. A refusal is not an
+// error. After a grant, the caller must write the blocks that are not stored, or withdraw it from those with a
+// lifetime of 0. It returns paging.ErrIncompatible until the cluster is at version 0.2.
+func (c *Client) Grant(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	lifetime time.Duration,
+) (GrantResult, error) {
+	if lifetime < 0 {
+		return GrantResult{}, fmt.Errorf("grant: negative lifetime %v: %w", lifetime, paging.ErrInvalid)
+	}
+	packed, err := packHashes(hashes)
+	if err != nil {
+		return GrantResult{}, fmt.Errorf("grant: %w", err)
+	}
+	l, err := c.currentLink()
+	if err != nil {
+		return GrantResult{}, fmt.Errorf("grant: %w", err)
+	}
+
+	var resp *kvtierv1.GrantResponse
+	err = l.Unary(ctx, "grant", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = l.Pages.Grant(ctx,
+			&kvtierv1.GrantRequest{NamespaceId: ns[:], BlockHashes: packed, Lifetime: conn.EncodeDuration(lifetime)})
+		return err
+	})
+	return GrantResult{resp.GetLifetime().AsDuration(), resp.GetRefusal(), int(resp.GetStoredBlocks())}, err
+}
+
+// Pin gives blocks the highest priority for ttl, up to 24 hours, or ends that priority if ttl is 0. It returns
+// one outcome per block.
+//
+// Deprecated: use Grant or Retain.
 func (c *Client) Pin(
 	ctx context.Context,
 	ns paging.NamespaceID,

@@ -90,6 +90,7 @@ var allowedCallers = map[string]roles{
 	"PagesService.Retain":                engines,
 	"PagesService.Demote":                engines,
 	"PagesService.Drop":                  engines,
+	"PagesService.Grant":                 engines,
 	"PagesService.Pin":                   engines,
 	"PagesService.ReadPages":             engines,
 	"PagesService.WritePages":            engines,

@@ -670,6 +670,7 @@ func (s *Server) Serve(ctx context.Context) error {
 
 	s.attachments.Load().StartFDServer(l.fd) //nolint:contextcheck // runs until Close
 	s.workers.Go(s.sweepLoop)
+	s.workers.Go(func() { s.tiers.grants.saveLoop(s.ctx, s.tiers.hier) })
 	s.log.Info("node is serving", "node", s.identity.Node.Short(), "incarnation", s.identity.Incarnation,
 		"socket", s.cfg.Socket)
 

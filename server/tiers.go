@@ -64,6 +64,7 @@ type tierSet struct {
 	ram     attach.RAM
 	devices attach.Devices
 	disks   *disks.Manager
+	grants  *grantFile
 	rdma    rdma.Network       // nil without RDMA
 	store   *objectstore.Store // nil without an object store
 
@@ -121,6 +122,7 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		remote = cluster.StoreOnly{Transport: t.storeOnly}
 	}
 
+	t.grants = readGrantFile(t.cfg.Dir, t.opts.Logger)
 	t.hier, err = tier.Open(ctx, tier.Config{
 		Arena:              t.ram,
 		Disks:              t.disks.Configs(),
@@ -133,6 +135,7 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		RAMPolicy:          t.cfg.Policy,
 		DiskPolicy:         t.cfg.Policy,
 		Learned:            t.readLearned(),
+		GrantEnds:          t.grants.saved.Tenants,
 		Quotas:             t.cfg.Quotas(),
 		MaxPageBytes:       t.ram.MaxPageBytes(),
 		MaxIndexBytes:      int64(t.cfg.IndexBytes),
@@ -242,6 +245,7 @@ func (t *tierSet) close(ctx context.Context) error {
 	if t.hier != nil {
 		errs = append(errs, t.hier.Close(ctx))
 		t.saveLearned()
+		t.grants.save(t.hier)
 	}
 	if t.storeOnly != nil {
 		errs = append(errs, t.storeOnly.Close())

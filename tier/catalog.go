@@ -32,6 +32,7 @@ type catalog struct {
 	changes    changeLog
 	uploads    uploadQueues
 	history    history
+	grants     grantSchedule
 	pool       poolState
 	spaceFreed broadcast // a write-back or offload has ended, so an allocation may succeed now
 	loadEnded  broadcast // a load or a lease has ended, so a waiting load may fit now
@@ -47,6 +48,7 @@ func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 	c.index.extraBytes = cfg.ExtraBytesPerBlock
 	c.changes = changeLog{enabled: cfg.TrackChanges, signal: make(chan struct{}, 1)}
 	c.uploads = uploadQueues{policy: cfg.Uploads, due: make(chan struct{}, 1)}
+	c.grants = grantSchedule{due: map[uint32][]blockRef{}, reviewedAt: nowSeconds(), beforeRestart: cfg.GrantEnds}
 	c.index.onLink = c.blockLinked
 	c.pool.signal = make(chan struct{}, 1)
 
@@ -244,6 +246,9 @@ func (c *catalog) publishQuietly(l *level, b *block, part int, ref Ref, sum uint
 	if l.isLast {
 		c.countStored(b, n.slotBytes[part])
 	}
+	if b.has(granted) {
+		c.updateGrant(b, c.index.grants[b.id])
+	}
 	if l == c.ram {
 		c.markDirty(b, flushEventually)
 		c.onPublish(b, part)
@@ -294,6 +299,9 @@ func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted 
 	// explain a later miss.
 	if bytes = l.freePages(b, parts); bytes > 0 {
 		c.blockChanged(b)
+		if cp.has(holdsGrant) {
+			c.reviewGrantSoon(b)
+		}
 		if c.storedParts(b).IsEmpty() {
 			key := c.index.hash(c.index.namespaceOf(b).current().num, &b.hash)
 			c.history.append(key, removalReasonOf(b, evicted))
@@ -344,7 +352,7 @@ func (c *catalog) discardPage(l *level, b *block, part int) {
 	default:
 		// Hiding a RAM copy would block all writes and loads of the block until its readers finish,
 		// because they all pass through RAM. Dropping the block lets them use a new record.
-		c.drop(b)
+		c.dropFaulty(b)
 	}
 }
 
@@ -353,6 +361,12 @@ func (c *catalog) hideDeviceCopy(l *level, b *block) {
 	l.copyOf(b).flags |= hidden
 	c.blockChanged(b)
 	c.applyPendingRemoval(l, b)
+}
+
+// dropFaulty is drop for a block that is corrupt or incomplete, which breaks its grant.
+func (c *catalog) dropFaulty(b *block) {
+	c.countBrokenGrant(b)
+	c.drop(b)
 }
 
 // drop hides a block and frees its pages. It returns false if some pages stay allocated until their
@@ -412,7 +426,7 @@ func (c *catalog) markDirty(b *block, u urgency) {
 	} else {
 		c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
 	}
-	c.ram.setDirty(b, u)
+	c.setDirty(b, u)
 
 	// If a flush is running, the flusher queues the remaining pages when it ends.
 	if !cp.has(flushing) {
@@ -426,6 +440,17 @@ func (c *catalog) markDirty(b *block, u urgency) {
 	}
 }
 
+// setDirty changes the urgency of b's RAM copy. A granted block is pinned there until it is written.
+func (c *catalog) setDirty(b *block, u urgency) {
+	was := c.ram.copyOf(b).dirty
+	c.ram.setDirty(b, u)
+	if u == flushGranted && was != flushGranted {
+		c.ram.pin(b)
+	} else if u != flushGranted && was == flushGranted {
+		c.unpin(c.ram, b)
+	}
+}
+
 // isRAMFillingUp reports whether half of RAM, or of a tenant's share of it, is in use.
 func (c *catalog) isRAMFillingUp(s *tenantShare) bool {
 	return c.ram.used() > c.ram.budget/2 || s.used() > cmp.Or(s.capacity, s.limit)/2
@@ -435,7 +460,7 @@ func (c *catalog) isRAMFillingUp(s *tenantShare) bool {
 func (c *catalog) markClean(b *block) {
 	if u := c.ram.copyOf(b).dirty; u != notDirty {
 		c.dirty.queue(c.index.namespaceOf(b).tenant, u).remove(b.id)
-		c.ram.setDirty(b, notDirty)
+		c.setDirty(b, notDirty)
 		c.unpin(c.disk, b)
 	}
 }
@@ -495,7 +520,7 @@ func (c *catalog) recordHit(h hit) {
 		c.changes.recordHit(c.index.namespaceOf(b), &b.hash)
 	}
 
-	staleOnDisk := h.refreshesMeta()
+	staleOnDisk := h.refreshesMeta() || c.index.outdatesGrant(b, h.now)
 	b.lastUsed, b.usedAt = h.now, h.at
 	b.hits = min(b.hits, math.MaxUint8-1) + 1
 	if len(c.disks) == 0 {

@@ -31,6 +31,8 @@ type Config struct {
 
 	// Learned is optional. It holds the result of Hierarchy.Learned before a restart, by tenant.
 	Learned map[string]Learned
+	// GrantEnds is optional. It holds the last result of Hierarchy.GrantEnds before a restart.
+	GrantEnds map[string]GrantEnds
 
 	// Quotas lists the tenants and their shares; see Hierarchy.SetQuotas. The arenas must have been
 	// opened with the same ones.

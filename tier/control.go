@@ -2,22 +2,17 @@ package tier
 
 import (
 	"fmt"
-	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // This file implements the calls that let an engine or operator control where stored blocks are
-// kept: Retain, Pin, Demote, Drop and RequestFlush. Each takes a list of block hashes and returns
+// kept: Retain, Demote, Drop and RequestFlush. Each takes a list of block hashes and returns
 // one result per hash. None waits for I/O; transfers continue in the background.
 
-const (
-	// MaxPriority is the highest retention priority.
-	MaxPriority = policy.MaxPriority - 1 // the policies' highest is for handovers
-	// MaxPinTTL is the longest duration of a Pin.
-	MaxPinTTL = 24 * time.Hour
-)
+// MaxPriority is the highest retention priority.
+const MaxPriority = policy.MaxPriority - 2 // the policies' highest are for handovers and grants
 
 // forEachBlock calls visit, under the lock, for each of hashes that is in the index. The lock may
 // be released between blocks.
@@ -113,39 +108,6 @@ func (h *Hierarchy) Retain(
 			h.retention.retain(b, paging.Retention{}, now)
 		}
 		if r.Priority > MaxPriority {
-			return paging.ItemClipped
-		}
-		return paging.ItemAccepted
-	})
-}
-
-// Pin keeps blocks in RAM for ttl, up to MaxPinTTL. A ttl of 0 unpins them. It returns the errors of
-// Lookup.
-//
-// ItemDeferred means that the block is still being loaded, and ItemRejected that there was no space
-// to load it. ItemClipped means that ttl was shortened, or that the block was not pinned because
-// pins already use a quarter of RAM or of the tenant's quota. Parts added later are pinned too; if
-// they exceed that limit, the block is unpinned.
-func (h *Hierarchy) Pin(
-	ns paging.NamespaceID,
-	hashes []paging.BlockHash,
-	ttl time.Duration,
-) ([]paging.ItemOutcome, error) {
-	until := nowSeconds() + secondsOf(min(ttl, MaxPinTTL))
-	loads := backgroundLoads{evictor: h.evictor}
-	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
-		missing := h.catalog.servedParts(b).Minus(h.catalog.ram.parts(b))
-		switch {
-		case ttl <= 0:
-			h.retention.unpin(b)
-		case !h.retention.pin(b, until):
-			return paging.ItemClipped
-		case !loads.startLocked(b, missing):
-			h.retention.unpin(b)
-			return paging.ItemRejected
-		case !missing.IsEmpty():
-			return paging.ItemDeferred
-		case ttl > MaxPinTTL:
 			return paging.ItemClipped
 		}
 		return paging.ItemAccepted

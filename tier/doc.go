@@ -14,6 +14,7 @@
 // A block's rank (rank.go) orders it for every eviction and every save. Low-value blocks are evicted
 // before all others (lowvalue.go). In a cluster, so are cold duplicates and the blocks that were
 // spilled to a peer (pool.go). Blocks that another engine is about to read go last (handover.go).
+// Blocks that have been granted a lifetime are not evicted from the last level at all (grants.go).
 // Blocks that the object store should receive are queued, but never pinned (uploads.go).
 //
 // # Terms
@@ -35,7 +36,7 @@
 //	               and the links from blocks to their parents (parents.go)
 //	level          the copies in RAM, on one device, or on the disks; pins, usage and policy
 //	catalog        changes that span levels: publish, evict, drop, mark dirty
-//	retention      priorities, timed pins and incomplete blocks
+//	retention      priorities, prefetch pins and incomplete blocks
 //	windowTracker  which sliding-window pages are spare
 //	recovery       merges the index of a disk into the catalog
 //	purger         removes and erases the pages of purged namespaces

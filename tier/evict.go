@@ -253,7 +253,7 @@ func (e *evictor) chooseVictimsLocked(
 // because b has a higher rank or was used recently.
 func (e *evictor) protectedFromPrefetchLocked(b *block, priority uint8) bool {
 	now := nowSeconds()
-	return e.catalog.index.rankOf(b, now).rank > Rank(priority) || b.lastUsed+recentUseSeconds > now
+	return e.catalog.index.rankWithoutGrant(b, now).rank > Rank(priority) || b.lastUsed+recentUseSeconds > now
 }
 
 // offloadVictimLocked starts moving an HBM victim to RAM. It returns false if the victim should be

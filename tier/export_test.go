@@ -37,6 +37,15 @@ func (h *Hierarchy) CheckInvariants() {
 		}
 	}
 
+	var grantedBytes int64
+	for _, g := range c.index.grants {
+		grantedBytes += int64(g.units) * paging.UnitBytes
+	}
+	for _, t := range h.namespaces.tenants {
+		grantedBytes -= t.grants.Bytes
+	}
+	assertf(grantedBytes == 0, "%d granted bytes are not charged", grantedBytes)
+
 	// Check each block, and that the write-back queues hold exactly the dirty blocks that are not
 	// being flushed.
 	perNamespace := map[*namespace]int{}
@@ -94,8 +103,11 @@ func (h *Hierarchy) checkBlock(b *block) {
 	reserved, loading := c.index.reserved[id].parts, h.scheduler.arrivingPartsLocked(c.ram, b)
 	assertf(!reserved.Overlaps(c.ram.parts(b)), "block %d: a resident part is reserved", id)
 	assertf(!reserved.Overlaps(loading), "block %d: a reserved part is being loaded", id)
-	if pin, held := h.retention.pins.get(c.ram, b); held {
-		assertf(pin.bytes >= n.slotBytesOf(c.ram.parts(b)), "block %d: parts in RAM that its pin does not count", id)
+	assertf(b.has(granted) == hasKey(c.index.grants, id), "block %d: the granted flag disagrees with index.grants", id)
+	if g, isGranted := c.index.grants[id]; isGranted {
+		assertf(c.holder(&g).copyOf(b).has(holdsGrant), "block %d is granted but not held", id)
+		isWritten := !g.onDisk || c.partsMissingBelow(c.ram, b).IsEmpty()
+		assertf(isWritten || !c.ram.evictable(b), "block %d is granted but may be evicted before it is written", id)
 	}
 	if cp := c.ram.copyOf(b); cp != nil {
 		pinnedAndDirty := cp.pins > 0 && cp.dirty != notDirty
@@ -147,8 +159,7 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 		assertf(blockCopy.block == b.id && blockCopy.bytes() == ns.slotBytesOf(present),
 			"%s: %+v with parts %v", label, *blockCopy, present)
 		assertf(!present.Overlaps(arriving), "%s: a present part is arriving", label)
-		assertf(blockCopy.has(userPinned) == hasKey(h.retention.pins.byCopy, copyKey{b.id, lvl}),
-			"%s: the userPinned flag is wrong", label)
+		assertf(!blockCopy.has(holdsGrant) || (b.has(granted) && blockCopy.pins > 0), "%s holds no grant", label)
 		assertf(blockCopy.has(prefetched) == hasKey(h.retention.prefetches.byCopy, copyKey{b.id, lvl}),
 			"%s: the prefetched flag is wrong", label)
 		if blockCopy.pins == 0 {

@@ -5,7 +5,6 @@ import (
 	"slices"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
@@ -147,7 +146,6 @@ func TestLargeRequestOverQuota(t *testing.T) {
 				}
 				return nil
 			},
-			"pin":    func() error { return checkAllRejected(tenantA.Pin(tenantA.nsID, repeated, time.Hour)) },
 			"demote": func() error { return checkAllRejected(tenantA.Demote(tenantA.nsID, repeated, paging.TierHBM)) },
 			"flush":  func() error { _, err := tenantA.RequestFlush(tenantA.nsID, repeated); return err },
 		} {

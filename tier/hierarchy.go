@@ -140,7 +140,7 @@ func (h *Hierarchy) eachBlockLocked(visit func(b *block)) {
 	}
 }
 
-// Tick expires reservations, incomplete blocks, pins, prefetches and idle namespaces, drains
+// Tick expires reservations, incomplete blocks, grants, prefetches and idle namespaces, drains
 // recalled extents, and notices failed or slow devices and slow disks. Call it a few times per second.
 // Commit enforces reservation deadlines even without it.
 func (h *Hierarchy) Tick() {
@@ -156,6 +156,7 @@ func (h *Hierarchy) Tick() {
 	h.reservations.expireLocked(now)
 	yield := func() { h.mu.maybeYield(4 * lookupCost) }
 	h.retention.expire(uint32(now.Unix()), yield)
+	h.reviewGrantsLocked(uint32(now.Unix()))
 	for _, t := range h.namespaces.tenants {
 		h.catalog.expireHandovers(t, now, yield)
 	}

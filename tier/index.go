@@ -34,7 +34,7 @@ type block struct {
 }
 
 // blockFlags is a bit set that describes the state of a block.
-type blockFlags uint16
+type blockFlags uint32
 
 const (
 	dropped    blockFlags = 1 << iota // no longer found by its hash; freed once unpinned
@@ -44,6 +44,7 @@ const (
 	hitEarly                          // see isNewUse
 	lowValue                          // ranks below priority 0; see lowvalue.go
 	inHandover                        // ranks above every priority; see handover.go
+	granted                           // promised a lifetime; see grants.go
 	hadChild                          // a block is linked to it, or it is forked
 	forked                            // it has had two children at once, so chains share it
 
@@ -105,6 +106,7 @@ type index struct {
 
 	// Attributes that few blocks have.
 	ttls     map[blockID]priorityTTL
+	grants   map[blockID]grant
 	reserved map[blockID]reservedParts
 	mirrored map[blockID]uint32 // when BlockSettings.Mirrored ends, in Unix seconds
 
@@ -123,6 +125,7 @@ func newIndex() *index {
 	return &index{
 		seed:     maphash.MakeSeed(),
 		ttls:     make(map[blockID]priorityTTL),
+		grants:   make(map[blockID]grant),
 		reserved: make(map[blockID]reservedParts),
 		mirrored: make(map[blockID]uint32),
 
@@ -311,7 +314,8 @@ func (idx *index) describePage(b *block, part int) Page {
 		Meta:     idx.packMeta(b),
 		Parent:   parent,
 
-		Generation: n.generation,
+		Generation:   n.generation,
+		GrantSeconds: idx.grants[b.id].seconds,
 	}
 }
 

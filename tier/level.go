@@ -61,7 +61,7 @@ const (
 	hidden                             // corrupt; invisible to new readers and freed once unpinned
 	evictPending                       // evict once unpinned and stored in a lower level
 	flushing                           // being written to disk
-	userPinned                         // held by Pin
+	holdsGrant                         // pinned by a grant
 	prefetched                         // held by a prefetch and not used yet
 	receiving                          // the destination of unfinished transfers
 	unwritten                          // for RAM: its write-back was skipped
@@ -141,23 +141,6 @@ func (l *level) setQuota(s *tenantShare, quota int64) {
 		s.policy.Resize(limit / paging.UnitBytes)
 	}
 	s.quota = quota
-}
-
-// guaranteedBytes returns the bytes that a tenant can count on regardless of other tenants' demand.
-func (l *level) guaranteedBytes(s *tenantShare) int64 {
-	if s.quota > 0 {
-		return s.limit
-	}
-
-	// Tenants without a quota divide the rest of the budget equally.
-	unassignedBytes, tenantsWithoutQuota := l.budget, int64(0)
-	for _, other := range l.shares {
-		unassignedBytes -= other.quota
-		if other.quota == 0 {
-			tenantsWithoutQuota++
-		}
-	}
-	return max(0, unassignedBytes) / tenantsWithoutQuota
 }
 
 // shareOf returns the share of the tenant that owns b.
@@ -380,7 +363,7 @@ func (l *level) addToPolicy(b *block, a policy.Access) bool {
 	a.Key = policyKey(n, &b.hash)
 	a.Weight = n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)) / paging.UnitBytes
 	a.Position = int32(b.position)
-	a.Priority, a.Expires = l.index.rank(b).inPolicyTerms()
+	a.Priority, a.Expires = l.standing(b).inPolicyTerms()
 	a.Uses = max(a.Uses, b.hits)
 
 	// This node sees no reuse of a spilled block after evicting it, so the policy must not learn from it.
@@ -416,7 +399,7 @@ func (l *level) recordHit(h hit) {
 // updatePriority reports a change of b's priority or TTL to the eviction policy.
 func (l *level) updatePriority(b *block) {
 	if c := l.copyOf(b); c != nil && c.has(inPolicy) {
-		priority, expires := l.index.rank(b).inPolicyTerms()
+		priority, expires := l.standing(b).inPolicyTerms()
 		l.shareOf(b).policy.Retain(policy.ID(l.copyID(b)), priority, expires)
 	}
 }

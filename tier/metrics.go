@@ -82,7 +82,6 @@ type Metrics struct {
 	LeasedBytes          int64 // RAM that is pinned for any reason
 	DirtyBytes           int64 // unpinned RAM that waits for write-back
 	InFlightBytes        int64 // RAM reserved or being loaded
-	PinnedBytes          int64 // held by Pin
 	PrefetchPinnedBytes  int64 // held by prefetches
 	DiskBytes            int64
 	RAMBlocks            int64 // blocks with a page in RAM
@@ -127,7 +126,6 @@ func (h *Hierarchy) Metrics() Metrics {
 	m.Namespaces = int64(len(h.namespaces.byID))
 	m.Reservations = int64(len(h.reservations))
 	m.PartialBlocks = int64(len(h.retention.incomplete))
-	m.PinnedBytes = h.retention.pins.totalBytes
 	m.PrefetchPinnedBytes = h.retention.prefetches.totalBytes
 
 	// The gauges are computed from each level: HBM, then RAM, then the disks.
@@ -190,6 +188,7 @@ type TenantUsage struct {
 	DiskBytes         int64
 	DeviceBytes       int64 // on all devices; includes reserved slots
 	Quota             Quota
+	Grants            GrantUsage
 }
 
 // Tenants returns the usage of every tenant, in order of first registration.
@@ -206,7 +205,9 @@ func (h *Hierarchy) Tenants() []TenantUsage {
 			RAMAllocatedBytes: c.ram.arena.AllocatedBytesOf(t.name),
 			DiskBytes:         c.disk.shares[i].stored(),
 			Quota:             t.quota,
+			Grants:            t.grants.GrantUsage,
 		}
+		usages[i].Grants.LimitBytes = h.grantLimitLocked(c.lastLevelOf(t), t)
 		for _, l := range c.devices {
 			usages[i].DeviceBytes += l.shares[i].used()
 		}

@@ -431,9 +431,9 @@ func (m *modelTest) randomCommit(i int) {
 	}
 }
 
-// randomBlockOp applies Drop, Demote, Pin, Retain, Lookup, a peer read or Keep to a random range.
+// randomBlockOp applies Drop, Demote, Grant, Retain, Lookup, a peer read or Keep to a random range.
 func (m *modelTest) randomBlockOp() {
-	hashes, _ := m.randomRange()
+	hashes, first := m.randomRange()
 	hashes = hashes[:1+m.rng.IntN(len(hashes))]
 	var out []paging.ItemOutcome
 	var err error
@@ -447,7 +447,11 @@ func (m *modelTest) randomBlockOp() {
 	case 1:
 		out, err = m.Demote(m.nsID, hashes, []paging.Tier{paging.TierRAM, paging.TierHBM}[m.rng.IntN(2)])
 	case 2:
-		out, err = m.Pin(m.nsID, hashes, time.Duration(m.rng.IntN(4))*time.Second)
+		if first == 0 {
+			_, err = m.Grant(m.nsID, hashes, time.Duration(1+m.rng.IntN(4))*time.Second)
+		} else {
+			err = m.WithdrawGrant(m.nsID, hashes)
+		}
 	case 3:
 		out, err = m.Retain(m.nsID, hashes, paging.Retention{
 			Priority: uint8(m.rng.IntN(120)),

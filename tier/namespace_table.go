@@ -14,6 +14,7 @@ type tenant struct {
 	num   int
 	quota Quota
 
+	grants      tenantGrants
 	namespaces  paging.NamespaceUsage
 	newest      map[string]*namespace // by model: the one that was registered last
 	traffic     map[string]*Traffic   // by ModelName
@@ -168,6 +169,7 @@ func (t *namespaceTable) ensureTenant(name string) *tenant {
 	}
 
 	added := &tenant{name: name, num: len(t.tenants), quota: t.quotas[name], newest: map[string]*namespace{}}
+	added.grants.ends = GrantEnds{}
 	added.traffic = map[string]*Traffic{}
 	t.tenants = append(t.tenants, added)
 	t.catalog.addTenant(added.quota, t.learned[name])

@@ -53,7 +53,7 @@ type OfferedBlock struct {
 	Position uint32
 	Idle     time.Duration
 	Hits     uint8
-	Settings BlockSettings // without a pin
+	Settings BlockSettings
 
 	ref blockRef // on the offering node
 }
@@ -395,7 +395,6 @@ func (list *offerList) addLocked(b *block) {
 
 	offered := OfferedBlock{Hash: b.hash, Position: b.position, Idle: b.idleAt(list.now), Hits: b.hits, ref: b.ref()}
 	offered.Settings, _ = list.h.retention.settingsOf(b, nowSeconds())
-	offered.Settings.Pin = 0
 	if parent := c.index.resolve(b.parent); parent != nil {
 		offered.Parent = parent.hash
 	}

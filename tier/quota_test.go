@@ -7,7 +7,6 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
@@ -106,22 +105,24 @@ func TestDiskQuotaIsGuaranteed(t *testing.T) {
 	}
 }
 
-// A tenant can pin blocks even after another tenant has reached the node's limit on pins.
-func TestPinsOfOneTenantLeaveRoomForAnother(t *testing.T) {
+// A tenant cannot be granted the space of one that has not written yet, and keeps its grants when that one does.
+func TestGrantsOfOneTenantLeaveRoomForAnother(t *testing.T) {
 	t.Parallel()
 	const pageBytes = 64 << 10
-	cache := &testCache{t: t, ns: singlePartNamespace(pageBytes), ram: openSharedRAM(t, "a", "b")}
-	cache.start(tier.Config{Arena: cache.ram})
+	for _, disks := range [][]tier.Durable{nil, {tiertest.NewMap(paging.TierNVMe, 64*pageBytes)}} {
+		ns := singlePartNamespace(pageBytes)
+		ns.Tenant = "a"
+		cache := &testCache{t: t, ns: ns, ram: openSharedRAM(t, "a", "b")}
+		cache.start(tier.Config{Arena: cache.ram, Quotas: map[string]tier.Quota{"a": {}, "b": {}}}, disks...)
+		cache.ask(promptHashes(1, 17), tier.RefusedSpace)
+		cache.putGranted(promptHashes(1, 16))
+		cache.overload(100, 300)
 
-	for _, c := range []struct {
-		tenant string
-		blocks int
-		want   paging.ItemOutcome
-	}{{"a", 80, paging.ItemClipped}, {"b", 8, paging.ItemAccepted}} {
-		tenant, hashes := cache.asTenant(c.tenant), promptHashes(1, c.blocks)
-		tenant.putPrefix(hashes)
-		if out, err := cache.Pin(tenant.nsID, hashes, time.Hour); err != nil || out[c.blocks-1] != c.want {
-			t.Errorf("tenant %s: Pin of %d blocks = %v, %v; want %v last", c.tenant, c.blocks, out, err, c.want)
+		other := cache.asTenant("b")
+		other.putGranted(promptHashes(1, 16))
+		other.overload(100, 300)
+		if got := cache.fetchPrefixLen(promptHashes(1, 16)) + other.fetchPrefixLen(promptHashes(1, 16)); got != 32 {
+			t.Errorf("with %d disks, %d of 32 granted blocks hit", len(disks), got)
 		}
 	}
 }

@@ -17,22 +17,33 @@ const (
 	// RankLow is the rank of low-value blocks and staged copies (lowvalue.go), and of outgoing copies (pool.go).
 	RankLow Rank = -1
 	// RankHandover is the rank of blocks that another engine is about to read (handover.go).
-	RankHandover Rank = policy.MaxPriority
+	RankHandover Rank = policy.MaxPriority - 1
+	// RankGranted is the rank of blocks that have been promised a lifetime (grants.go).
+	RankGranted Rank = policy.MaxPriority
 )
 
 // standing is a block's rank at one time.
 type standing struct {
 	rank Rank
 
-	// The retention priority, which is the rank except during a handover. It decides what is worth storing
-	// for longer than a handover lasts. Both are zero once the priority has expired.
+	// The retention priority, which is the rank except during a handover or a grant. It decides what is worth
+	// storing for longer than a handover lasts. Both are zero once the priority has expired.
 	priority uint8
 	ttl      priorityTTL
 }
 
-// rankOf returns the standing of b at a Unix time. No other function reads a block's priority, or decides
-// anything by its lowValue and inHandover flags.
-func (idx *index) rankOf(b *block, now uint32) (s standing) {
+// rankOf returns the standing of b at a Unix time.
+func (idx *index) rankOf(b *block, now uint32) standing {
+	s := idx.rankWithoutGrant(b, now)
+	if b.has(granted) {
+		s.rank = RankGranted
+	}
+	return s
+}
+
+// rankWithoutGrant is rankOf for the levels above the last. No other function reads a block's priority, or
+// decides anything by its lowValue and inHandover flags.
+func (idx *index) rankWithoutGrant(b *block, now uint32) (s standing) {
 	if !b.has(hasTTL) {
 		s.priority = b.priority
 	} else if ttl := idx.ttls[b.id]; ttl.until > now {
@@ -65,13 +76,23 @@ func (l *level) rank(b *block) Rank {
 	if l.isOutgoing(b) || l.isStaged(b) {
 		return RankLow
 	}
-	return l.index.rank(b).rank
+	return l.standing(b).rank
+}
+
+// standing returns the standing of b in l. A grant counts in only one level.
+func (l *level) standing(b *block) standing {
+	if b.has(granted) {
+		if c := l.copyOf(b); c == nil || !c.has(holdsGrant) {
+			return l.index.rankWithoutGrant(b, nowSeconds())
+		}
+	}
+	return l.index.rank(b)
 }
 
 // inPolicyTerms returns the priority that the eviction policies give a block, and its deadline in Unix
 // seconds or 0. They know no rank below 0; see lowvalue.go.
 func (s standing) inPolicyTerms() (priority uint8, expires int64) {
-	if s.rank > Rank(s.priority) { // in a handover
+	if s.rank > Rank(s.priority) { // in a handover, or granted
 		return uint8(s.rank), 0
 	}
 	return s.priority, int64(s.ttl.until)

@@ -9,20 +9,18 @@ import (
 
 // Timed pins may hold at most a tenant's limit divided by these numbers.
 const (
-	pinLimitDivisor    = 4 // blocks held by Pin; the same fraction applies to all of RAM
 	prefetchDivisor    = 4 // unused prefetched blocks in RAM
 	prefetchHBMDivisor = 2 // unused prefetched blocks in HBM; writes need no HBM, so they may use more
 )
 
 // retention implements the time-based rules that keep or remove a block:
 //   - eviction priorities that expire after a TTL;
-//   - timed pins, with which Pin and Prefetch prevent eviction until a deadline;
+//   - timed pins, with which Prefetch prevents eviction until a deadline;
 //   - the timeout for incomplete blocks, of which only some ranks have written their parts.
 //
 // Hierarchy.Tick calls expire to enforce the deadlines. Guarded by the indexLock.
 type retention struct {
 	catalog    *catalog
-	pins       timedPins
 	prefetches timedPins
 
 	incomplete        map[blockID]incompleteBlock
@@ -38,8 +36,7 @@ type incompleteBlock struct {
 func newRetention(c *catalog, incompleteTimeout time.Duration) *retention {
 	return &retention{
 		catalog:           c,
-		pins:              newTimedPins(c, userPinned),
-		prefetches:        newTimedPins(c, prefetched),
+		prefetches:        newTimedPins(c),
 		incomplete:        make(map[blockID]incompleteBlock),
 		incompleteSeconds: secondsOf(incompleteTimeout),
 	}
@@ -116,31 +113,6 @@ func (r *retention) recordHit(h hit) {
 	}
 }
 
-// pin keeps the stored parts of b in RAM until the given Unix time. It returns false, and changes
-// nothing, if that exceeds the limits on pins.
-func (r *retention) pin(b *block, until uint32) bool {
-	ram := r.catalog.ram
-	share := ram.shareOf(b)
-	bytes := r.catalog.index.namespaceOf(b).slotBytesOf(r.catalog.storedParts(b))
-	old, _ := r.pins.get(ram, b)
-	extraBytes := bytes - old.bytes
-
-	// The node-wide limit only applies once the tenant exceeds the same fraction of its guaranteed
-	// RAM, so other tenants' pins cannot keep it from pinning.
-	tenantBytes := r.pins.bytes[share] + extraBytes
-	nodeFull := r.pins.totalBytes+extraBytes > ram.budget/pinLimitDivisor
-	if tenantBytes > share.limit/pinLimitDivisor ||
-		(nodeFull && tenantBytes > ram.guaranteedBytes(share)/pinLimitDivisor) {
-		return false
-	}
-
-	r.pins.set(ram, b, timedPin{until: until, bytes: bytes})
-	return true
-}
-
-// unpin undoes pin. This may remove the block.
-func (r *retention) unpin(b *block) { r.pins.remove(r.catalog.ram, b) }
-
 // prefetchBytesLeft returns how many more bytes a tenant's prefetches may hold in a level.
 func (r *retention) prefetchBytesLeft(l *level, t *tenant) int64 {
 	share := l.shares[t.num]
@@ -204,12 +176,8 @@ func (r *retention) expectParts(b *block, want paging.PartSet, now uint32) {
 	b.flags |= incomplete
 }
 
-// pageAdded is called when a block gains a page in RAM. It charges the page to the block's Pin, if
-// any, and stops waiting for that part.
+// pageAdded is called when a block gains a page in RAM. It stops waiting for that part.
 func (r *retention) pageAdded(b *block, part int) {
-	if pin, held := r.pins.get(r.catalog.ram, b); held && !r.pin(b, pin.until) {
-		r.unpin(b)
-	}
 	if !b.has(incomplete) {
 		return
 	}
@@ -229,7 +197,7 @@ func (r *retention) blockRemoved(b *block) {
 		delete(r.incomplete, b.id)
 	}
 	r.catalog.endHandover(b)
-	r.unpin(b)
+	r.catalog.endGrant(b)
 	for _, l := range r.catalog.levels {
 		r.endPrefetch(l, b, &r.catalog.metrics.PrefetchWasted)
 	}
@@ -249,19 +217,17 @@ func (r *retention) expire(now uint32, yield func()) {
 		default:
 			c.metrics.IncompleteBlocks++
 			c.index.namespaceOf(b).traffic().IncompleteBlocks++
-			c.drop(b)
+			c.dropFaulty(b)
 		}
 		yield()
 	}
 
-	r.pins.expire(now, yield, func(_ *level, b *block) { r.unpin(b) })
 	r.prefetches.expire(now, yield, func(l *level, b *block) { r.endPrefetch(l, b, &c.metrics.PrefetchWasted) })
 }
 
 // timedPins is a set of expiring pins, with at most one per block and level.
 type timedPins struct {
 	catalog    *catalog
-	flag       copyFlags // marks the copies in byCopy
 	byCopy     map[copyKey]timedPin
 	bytes      map[*tenantShare]int64
 	totalBytes int64
@@ -276,13 +242,13 @@ type timedPin struct {
 	counted bool            // counted in Metrics.PrefetchBlocks
 }
 
-func newTimedPins(c *catalog, flag copyFlags) timedPins {
-	return timedPins{catalog: c, flag: flag, byCopy: make(map[copyKey]timedPin), bytes: make(map[*tenantShare]int64)}
+func newTimedPins(c *catalog) timedPins {
+	return timedPins{catalog: c, byCopy: make(map[copyKey]timedPin), bytes: make(map[*tenantShare]int64)}
 }
 
 // get returns the pin on b's copy in l, if there is one.
 func (t *timedPins) get(l *level, b *block) (pin timedPin, held bool) {
-	if c := l.copyOf(b); c == nil || !c.has(t.flag) {
+	if c := l.copyOf(b); c == nil || !c.has(prefetched) {
 		return timedPin{}, false
 	}
 	return t.byCopy[copyKey{b.id, l}], true
@@ -293,7 +259,7 @@ func (t *timedPins) set(l *level, b *block, pin timedPin) {
 	old, held := t.get(l, b)
 	if !held {
 		l.pin(b)
-		l.copyOf(b).flags |= t.flag
+		l.copyOf(b).flags |= prefetched
 	}
 
 	t.byCopy[copyKey{b.id, l}] = pin
@@ -309,7 +275,7 @@ func (t *timedPins) remove(l *level, b *block) timedPin {
 		delete(t.byCopy, copyKey{b.id, l})
 		t.bytes[l.shareOf(b)] -= pin.bytes
 		t.totalBytes -= pin.bytes
-		l.copyOf(b).flags &^= t.flag
+		l.copyOf(b).flags &^= prefetched
 		t.catalog.unpin(l, b)
 	}
 	return pin

@@ -34,102 +34,6 @@ func requireItemOutcomes(t *testing.T, out []paging.ItemOutcome, err error, want
 	}
 }
 
-// Pinned blocks are not evicted until their TTL ends, and may use at most a quarter of RAM.
-func TestPin(t *testing.T) {
-	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
-		pinned := promptHashes(1, 10)
-		cache.putPrefix(pinned)
-		out, err := cache.Pin(cache.nsID, pinned, time.Hour)
-		requireItemOutcomes(t, out, err, paging.ItemAccepted)
-
-		// Only six more blocks fit under the limit, and their TTL is clipped to 24 hours. The other
-		// four are not pinned, which is also reported as ItemClipped.
-		cache.putDurable(promptHashes(2, 10))
-		out, err = cache.Pin(cache.nsID, promptHashes(2, 10), 48*time.Hour)
-		if err != nil || !allItemsAre(out[:6], paging.ItemClipped) || !allItemsAre(out[6:], paging.ItemClipped) {
-			t.Errorf("Pin beyond the size and TTL limits: got %v, %v; want all clipped", out, err)
-		}
-
-		if got, want := cache.Metrics().PinnedBytes, int64(16*pageBytes); got != want {
-			t.Errorf("%d bytes pinned, want a quarter of RAM: %d", got, want)
-		}
-
-		// Writing twice the size of RAM does not evict the pinned blocks.
-		for c := 3; c < 6; c++ {
-			cache.putPrefix(promptHashes(c, 40))
-		}
-
-		got := cache.fetch(t.Context(), tier.FetchRequest{Hashes: pinned, ResidentOnly: true})
-		if got.UsableBlocks != 10 {
-			t.Errorf("%d of 10 pinned blocks are in RAM", got.UsableBlocks)
-		} else {
-			got.Release()
-		}
-
-		// A TTL of zero unpins a block. The other pins expire.
-		out, err = cache.Pin(cache.nsID, pinned[:1], 0)
-		requireItemOutcomes(t, out, err, paging.ItemAccepted)
-		time.Sleep(time.Hour)
-		cache.Tick()
-		if got, want := cache.Metrics().PinnedBytes, int64(6*pageBytes); got != want {
-			t.Errorf("got %d pinned bytes after an hour, want %d (the 24-hour pins)", got, want)
-		}
-
-		time.Sleep(24 * time.Hour)
-		cache.Tick()
-		if m := cache.Metrics(); m.PinnedBytes != 0 || m.LeasedBytes != 0 {
-			t.Errorf("got %d bytes pinned and %d leased after all pins expired, want 0", m.PinnedBytes, m.LeasedBytes)
-		}
-	})
-}
-
-// Parts added to a pinned block are charged to the pin limit, and end the pin if they exceed it.
-func TestPinCountsLaterParts(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cache := openCache(t, testNamespaces()["ranks"], mib, tier.Config{})
-		hashes := promptHashes(1, 20)
-		cache.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
-		out, err := cache.Pin(cache.nsID, hashes, time.Hour)
-		requireItemOutcomes(t, out, err, paging.ItemAccepted)
-		if got := cache.Metrics().PinnedBytes; got != 20*8192 {
-			t.Errorf("got %d bytes pinned with only part 0 stored, want %d", got, 20*8192)
-		}
-
-		cache.put(hashes, 0, paging.PartsOf(1), tier.CommitOptions{})
-		got := cache.Metrics().PinnedBytes
-		limit := int64(mib) / 4
-		if got > limit || got < limit-3*8192 || got%(2*8192) != 0 {
-			t.Errorf("got %d bytes pinned with both parts stored, want whole blocks totalling nearly %d", got, limit)
-		}
-
-		cache.CheckInvariants()
-		if out, err = cache.Pin(cache.nsID, hashes, 0); err != nil || !allItemsAre(out, paging.ItemAccepted) {
-			t.Errorf("Pin with a zero TTL = %v, %v; want all accepted", out, err)
-		}
-		if got := cache.Metrics().PinnedBytes; got != 0 {
-			t.Errorf("got %d bytes pinned after unpinning, want 0", got)
-		}
-	})
-}
-
-// allItemsAre reports whether every outcome is want.
-func allItemsAre(out []paging.ItemOutcome, want paging.ItemOutcome) bool {
-	return !slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want })
-}
-
-// Pinning a block that is only on disk loads it into RAM.
-func TestPinLoadsFromDisk(t *testing.T) {
-	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
-		cache.putOnDiskOnly(promptHashes(1, 3))
-		out, err := cache.Pin(cache.nsID, promptHashes(1, 3), time.Minute)
-		requireItemOutcomes(t, out, err, paging.ItemDeferred)
-		synctest.Wait()
-		if ram, _ := cache.inRAMAndOnDisk(promptHashesFrom(1, 2, 1)[0]); !ram {
-			t.Error("a pinned block was not loaded")
-		}
-	})
-}
-
 // Priorities determine eviction order until their TTL expires.
 func TestRetainOrdersEviction(t *testing.T) {
 	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
@@ -575,13 +479,11 @@ func TestIdleNamespacesExpire(t *testing.T) {
 	})
 }
 
-// A cancelled Fetch does not cancel loads that a prefetch or Pin needs.
+// A cancelled Fetch does not cancel loads that a prefetch needs.
 func TestCancelledFetchKeepsSharedLoads(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		hashes := promptHashes(1, 12)
-		pinned := promptHashes(2, 12)
 		cache.putOnDiskOnly(hashes)
-		cache.putOnDiskOnly(pinned)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
 		p, err := cache.Prefetch(tier.PrefetchRequest{
 			Namespace: cache.nsID,
@@ -597,15 +499,6 @@ func TestCancelledFetchKeepsSharedLoads(t *testing.T) {
 			t.Errorf("got ready blocks %v and reason %v, want all 12 and no reason", rows, reason)
 		}
 
-		out, err := cache.Pin(cache.nsID, pinned, time.Hour)
-		requireItemOutcomes(t, out, err, paging.ItemDeferred)
-		cache.fetch(timeoutContext(t, time.Millisecond), tier.FetchRequest{Hashes: pinned}).Release()
-		time.Sleep(5 * time.Second)
-		for i, hash := range pinned {
-			if ram, _ := cache.inRAMAndOnDisk(hash); !ram {
-				t.Errorf("pinned block %d is not in RAM", i)
-			}
-		}
 	})
 }
 

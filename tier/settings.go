@@ -6,16 +6,18 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// This file exports and imports the retention priorities and pins of blocks, so that they follow
+// This file exports and imports the retention priorities and grants of blocks, so that they follow
 // the blocks when those move to another node.
 
-// BlockSettings is what Retain and Pin have set on a block, in a form that another node can apply.
+// BlockSettings is what Retain and Grant have set on a block, in a form that another node can apply.
 type BlockSettings struct {
 	Hash paging.BlockHash
 	// Retention.TTL is the remaining time, or the full TTL if hits refresh it.
 	Retention paging.Retention
 	Elapsed   time.Duration // the part of a full TTL that has passed
-	Pin       time.Duration // remaining time; 0 if the block is not pinned
+
+	Grant          time.Duration // the granted lifetime, or 0
+	GrantRemaining time.Duration // without another use
 
 	// Mirrored says that the block must not share a node with its other copy. That lasts for MirrorRetention.TTL.
 	Mirrored bool
@@ -56,10 +58,10 @@ func (r *retention) settingsOf(b *block, now uint32) (BlockSettings, bool) {
 		}
 		s.Mirrored = r.catalog.index.mirrored[b.id] > now
 	}
-	if pin, held := r.pins.get(r.catalog.ram, b); held {
-		s.Pin = remaining(pin.until)
+	if g := r.catalog.index.grants[b.id]; g.arrived {
+		s.Grant, s.GrantRemaining = time.Duration(g.seconds)*time.Second, remaining(b.lastUsed+g.seconds)
 	}
-	return s, s.Retention.Priority > 0 || s.Pin > 0
+	return s, s.Retention.Priority > 0 || s.Grant > 0
 }
 
 // Settings returns the settings of the given blocks, omitting blocks that have none. It returns the
@@ -92,7 +94,7 @@ func (h *Hierarchy) AllSettings() map[paging.NamespaceID][]BlockSettings {
 }
 
 // MergeSettings applies settings without weakening any that a block already has. applied[i] is
-// false if that block is not stored, or its pin exceeds the limits of Pin. It returns the errors of
+// false if that block is not stored, or its grant is refused. It returns the errors of
 // Lookup.
 func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSettings) (applied []bool, err error) {
 	hashes := make([]paging.BlockHash, len(settings))
@@ -100,40 +102,32 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 		hashes[i] = settings[i].Hash
 	}
 
-	catalog := h.catalog
+	n, err := h.beginAdmission(ns)
+	if err != nil {
+		return nil, err
+	}
+	defer n.tenant.grants.admitting.Unlock()
+
 	now := nowSeconds()
-	loads := backgroundLoads{evictor: h.evictor}
 	applied = make([]bool, len(settings))
 	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
-		if catalog.storedParts(b).IsEmpty() {
-			return
+		if want := &settings[i]; !h.catalog.storedParts(b).IsEmpty() {
+			h.retention.merge(b, want, now)
+			applied[i] = want.Grant == 0 || h.mergeGrantLocked(b, want, now)
 		}
-
-		want := &settings[i]
-		if have := h.retention.merge(b, want, now); want.Pin > have.Pin {
-			if !h.retention.pin(b, now+secondsOf(min(want.Pin, MaxPinTTL))) {
-				return
-			}
-			if !loads.startLocked(b, catalog.servedParts(b).Minus(catalog.ram.parts(b))) {
-				h.retention.unpin(b)
-				return
-			}
-		}
-		applied[i] = true
 	})
 	return applied, err
 }
 
-// merge applies want, except for its pin, without weakening b's settings. It returns those that b had.
-func (r *retention) merge(b *block, want *BlockSettings, now uint32) (had BlockSettings) {
-	had, _ = r.settingsOf(b, now)
+// merge applies want, except for its grant, without weakening b's settings.
+func (r *retention) merge(b *block, want *BlockSettings, now uint32) {
+	had, _ := r.settingsOf(b, now)
 	if outranks(want.remaining(), had.remaining()) {
 		r.retain(b, want.Retention, now-secondsOf(want.Elapsed))
 	}
 	if want.Mirrored {
 		r.catalog.index.mirrored[b.id] = now + secondsOf(MirrorRetention.TTL)
 	}
-	return had
 }
 
 // outranks reports whether a has a higher priority than b, or the same one for longer.

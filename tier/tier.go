@@ -23,7 +23,8 @@ type Page struct {
 	Meta     uint64     // a Durable persists it and returns it from Recover; see MetaRank
 	Parent   uint64     // identifies the previous block of its chain, or 0; persisted like Meta
 
-	Generation uint64 // of its namespace; see paging.PurgeList
+	Generation   uint64 // of its namespace; see paging.PurgeList
+	GrantSeconds uint32 // its granted lifetime, or 0; persisted like Meta
 }
 
 // MetaRank maps a Page.Meta to a number that is higher for a more valuable block: by priority, then
@@ -61,6 +62,10 @@ type Tier interface {
 	// Close ends running calls within a bounded time and releases all resources. It is idempotent.
 	Close() error
 }
+
+// GuaranteeDivisor sets what an Arena guarantees to the tenants without a quota: equal parts of
+// 1/GuaranteeDivisor of the capacity that the quotas leave.
+const GuaranteeDivisor = 4
 
 // AnyNUMANode means that a caller of Arena.Alloc has no preference.
 const AnyNUMANode = -1
@@ -174,7 +179,7 @@ type Durable interface {
 
 	// UpdateMeta replaces the Meta and Parent of the stored page at r without blocking. p.ID, p.Bytes and
 	// p.Checksum must be those of the stored page; p.Key is ignored. The update is persisted by the
-	// next group commit or by Close, but is dropped if too many are pending.
+	// next group commit or by Close, but is dropped if too many are pending. One with GrantSeconds starts a commit.
 	UpdateMeta(p Page, r Ref)
 
 	// Recover calls keep, from one goroutine, for each page that an earlier run committed. keep

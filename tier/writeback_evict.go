@@ -119,7 +119,11 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 	skip := func(b *block) bool { return freesNothingNeeded(b) || c.isContinuedInRAM(b) }
 
 	for shortage[batch.disk.num] > 0 {
-		victim, parts := c.disk.chooseVictim(f.victimTenantLocked(c.disk.shareOf(first)), skip)
+		share := f.victimTenantLocked(c.disk.shareOf(first))
+		victim, parts := c.disk.chooseVictim(share, skip)
+		if victim == nil && first.has(granted) {
+			victim, parts = c.disk.chooseVictim(share, freesNothingNeeded)
+		}
 		if victim == nil {
 			break
 		}
@@ -171,12 +175,15 @@ func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, i
 	return evicted
 }
 
-// evictForQuotaLocked evicts a tenant's own blocks until the given bytes fit in its disk quota, and
+// evictForQuotaLocked evicts a tenant's own blocks until the given bytes of b fit in its disk quota, and
 // reports whether they do.
-func (f *flusher) evictForQuotaLocked(s *tenantShare, bytes int64) bool {
-	c := f.catalog
+func (f *flusher) evictForQuotaLocked(b *block, bytes int64) bool {
+	c, s := f.catalog, f.catalog.disk.shareOf(b)
 	for tries := 0; s.quota > 0 && s.used()+bytes > s.quota; tries++ {
 		victim, parts := c.disk.chooseVictim(s, c.isContinuedInRAM)
+		if victim == nil && b.has(granted) {
+			victim, parts = c.disk.chooseVictim(s, nil)
+		}
 		if victim == nil || tries == maxEvictions {
 			return false
 		}

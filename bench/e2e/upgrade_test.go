@@ -4,8 +4,10 @@ package e2e
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"hash/crc32"
+	"io"
 	"io/fs"
 	"maps"
 	"net/http"
@@ -243,13 +245,58 @@ func (u *upgradeCluster) tooNew() string {
 	return fmt.Sprintf("is at version %v, which kvtier %v cannot use", u.newer.version, u.older.version)
 }
 
+// grantedPrompt returns the first durable blocks of an engine.
+func grantedPrompt(e *steadyEngine) []paging.BlockHash {
+	durable, _ := e.progress()
+	return durable[:10]
+}
+
+// expectNoGrants checks that each node, of either build, rejects a grant with an error that contains want.
+func (u *upgradeCluster) expectNoGrants(want string) {
+	for _, e := range u.engines {
+		_, err := e.client.Grant(u.t.Context(), e.ns, grantedPrompt(e), time.Hour)
+		if !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), want) {
+			u.t.Errorf("a grant before the finalization: got %v, want ErrIncompatible with %q", err, want)
+		}
+	}
+}
+
+func (u *upgradeCluster) grantPrompts() {
+	for _, e := range u.engines {
+		if got, err := e.client.Grant(u.t.Context(), e.ns, grantedPrompt(e), time.Hour); got.Lifetime != time.Hour {
+			u.t.Fatalf("Grant = %+v, %v; want an hour", got, err)
+		}
+	}
+}
+
+// checkGrants checks that each node still has the grants of grantPrompts.
+func (u *upgradeCluster) checkGrants() {
+	for i := range u.Nodes {
+		resp, err := http.Get("http://" + u.Nodes[i].Daemon.ReadyField("metrics") + "/metrics")
+		u.must(err)
+		text, err := io.ReadAll(resp.Body)
+		u.must(errors.Join(err, resp.Body.Close()))
+		for _, want := range []string{`held_tokens{tenant="default"} 160`, `broken_tokens_total{tenant="default"} 0`} {
+			if !strings.Contains(string(text), want) {
+				u.t.Errorf("%s lacks the metric kvtier_grant_%s", harness.NodeName(i), want)
+			}
+		}
+	}
+}
+
 func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	t.Parallel()
 	u := startUpgradeCluster(t, 10)
+	if u.older.version >= release.PromptCaching {
+		u.grantPrompts()
+	}
 	for _, to := range []build{u.newer, u.older, u.newer} {
 		u.must(u.roll(to, func() {
 			u.expectEverywhere(cliFails, u.older.version.String(), "cluster", "finalize")
 			u.checkAt(u.older.version)
+			if u.older.version < release.PromptCaching {
+				u.expectNoGrants("")
+			}
 		}))
 		for i := range u.Nodes {
 			if u.newCommands(i) > 0 {
@@ -258,6 +305,9 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 		}
 	}
 
+	if u.older.version < release.PromptCaching {
+		u.expectNoGrants("cluster finalize")
+	}
 	u.expectCLIOn(0, cliSucceeds, "is not finalized", "status")
 	u.expectCLIOn(0, cliSucceeds, "raised the cluster version", "cluster", "finalize")
 	for i := range u.Nodes {
@@ -267,6 +317,9 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 		})
 	}
 	u.checkAt(u.newer.version)
+	if u.older.version < release.PromptCaching {
+		u.grantPrompts()
+	}
 
 	// The way back is closed, and trying it does no harm.
 	u.must(harness.StopDaemon(t.Context(), u.Nodes[0].Daemon))
@@ -282,6 +335,7 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	for i := range u.Nodes {
 		u.must(u.replace(i, u.newer))
 	}
+	u.checkGrants()
 	if newerIsOverlay {
 		format := fmt.Sprint(int(u.newer.version))
 		disk, err := os.ReadFile(filepath.Join(u.Nodes[0].Config.Dir, "data", "nvme", "FORMAT"))

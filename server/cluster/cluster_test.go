@@ -271,7 +271,7 @@ func TestRollingRestart(t *testing.T) {
 				return err
 			})
 			node.withTiers(func(h *tier.Hierarchy) error {
-				_, err := h.Pin(tc.NamespaceID, pinnedChain[20*i:20*i+20], time.Hour)
+				_, err := h.Grant(tc.NamespaceID, pinnedChain[20*i:20*i+20], time.Hour)
 				return err
 			})
 		}

@@ -15,9 +15,9 @@ import (
 
 const copySettingsTimeout = 10 * time.Second
 
-// CopySettings applies the priorities and pins of local blocks to the copies of those blocks on a
+// CopySettings applies the priorities and grants of local blocks to the copies of those blocks on a
 // peer. It returns the settings that the peer did not apply, because it lacks the block, has no room
-// for the pin or did not respond.
+// for the grant or did not respond.
 func (n *Node) CopySettings(
 	ctx context.Context,
 	node ids.NodeID,
@@ -82,8 +82,10 @@ func encodeSettings(s *tier.BlockSettings) *kvtierv1.BlockSettings {
 		TtlSeconds:     uint32(s.Retention.TTL / time.Second),
 		RefreshOnHit:   s.Retention.RefreshOnHit,
 		ElapsedSeconds: uint32(s.Elapsed / time.Second),
-		PinSeconds:     uint32(s.Pin / time.Second),
 		Mirrored:       s.Mirrored,
+
+		GrantSeconds:          uint32(s.Grant / time.Second),
+		GrantRemainingSeconds: uint32(s.GrantRemaining / time.Second),
 	}
 }
 
@@ -96,10 +98,13 @@ func decodeSettings(hash paging.BlockHash, b *kvtierv1.BlockSettings) tier.Block
 			TTL:          time.Duration(b.GetTtlSeconds()) * time.Second,
 			RefreshOnHit: b.GetRefreshOnHit(),
 		},
-		Pin:      time.Duration(b.GetPinSeconds()) * time.Second,
-		Mirrored: b.GetMirrored(),
+		Grant:          time.Duration(b.GetGrantSeconds()) * time.Second,
+		GrantRemaining: time.Duration(b.GetGrantRemainingSeconds()) * time.Second,
+		Mirrored:       b.GetMirrored(),
 	}
-	if b.GetElapsedSeconds() < b.GetTtlSeconds() {
+	if pin := time.Duration(b.GetPinSeconds()) * time.Second; pin > 0 { // from release 0.1
+		s.Retention = paging.Retention{Priority: tier.MaxPriority, TTL: pin}
+	} else if b.GetElapsedSeconds() < b.GetTtlSeconds() {
 		s.Elapsed = time.Duration(b.GetElapsedSeconds()) * time.Second
 	}
 	return s

@@ -222,7 +222,7 @@ func (r *reconciler) onDeparture(rec *dirstate.Session) {
 	for _, ns := range r.familyIDs(rec) {
 		settings, _ := r.tier.Settings(ns, hashes) // fails only if no block is here
 		settings = slices.DeleteFunc(settings, func(s tier.BlockSettings) bool {
-			return s.Pin == 0 && uint32(s.Retention.Priority) <= rec.GetRetention().GetPriority()
+			return s.Grant == 0 && uint32(s.Retention.Priority) <= rec.GetRetention().GetPriority()
 		})
 		if len(settings) > 0 {
 			r.migrator.copySettings(rec, ns, settings)

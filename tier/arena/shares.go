@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // This file divides an arena's capacity among tenants and chooses the sizes of their extents
@@ -21,9 +22,6 @@ const (
 	overheadDivisor = 32
 	overheadBytes   = 4 * paging.UnitBytes
 
-	// Tenants without a quota are guaranteed equal parts of 1/guaranteeDivisor of the capacity that the
-	// quotas leave.
-	guaranteeDivisor  = 4
 	minGuaranteeBytes = 128 << 10
 
 	// An equal share consists of this many extents, so that shares can be balanced finely.
@@ -100,7 +98,7 @@ func SharedExtentBytes(capacity int64, tenants int, preferredMin int64) int64 {
 		return capacity
 	}
 	share := capacity / int64(tenants)
-	size := max(share/extentsPerShare, min(preferredMin, share/guaranteeDivisor), capacity/maxSmallExtents)
+	size := max(share/extentsPerShare, min(preferredMin, share/tier.GuaranteeDivisor), capacity/maxSmallExtents)
 	return roundUp(size, paging.UnitBytes)
 }
 
@@ -170,7 +168,7 @@ func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 			numWithoutQuota++
 		}
 	}
-	equalGuarantee := remaining / guaranteeDivisor / max(numWithoutQuota, 1)
+	equalGuarantee := remaining / tier.GuaranteeDivisor / max(numWithoutQuota, 1)
 	equalGuarantee -= equalGuarantee % max(a.fixedBytes(), paging.UnitBytes)
 
 	a.mu.Lock()

@@ -14,8 +14,8 @@ type ID uint32
 // Default is the name of the default policy.
 const Default = "default"
 
-// MaxPriority is the highest priority. It is one above those that clients can set.
-const MaxPriority = 101
+// MaxPriority is the highest priority. It is two above those that clients can set.
+const MaxPriority = 102
 
 // Access describes one access to a block.
 type Access struct {

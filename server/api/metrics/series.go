@@ -102,8 +102,6 @@ var nodeSeries = []series[Snapshot]{
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.LeasedBytes) }),
 	scalar("tier_dirty_bytes", "RAM slot bytes that wait for write-back.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.DirtyBytes) }),
-	scalar("tier_pinned_bytes", "Slot bytes of pinned blocks.",
-		func(m *Snapshot) float64 { return float64(m.Hierarchy.PinnedBytes) }),
 	scalar("tier_writeback_queue_blocks", "Blocks queued for write-back.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.WritebackQueueBlocks) }),
 	scalar("tier_dropped_writebacks_total", "Dirty blocks that were evicted before they reached a disk.",

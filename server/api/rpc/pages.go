@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
@@ -402,7 +404,31 @@ func (p *pagesService) Drop(ctx context.Context, m *kvtierv1.DropRequest) (*kvti
 	return &kvtierv1.DropResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 
-// Pin keeps blocks in RAM. The hierarchy caps the TTL.
+// Grant promises a lifetime to a prompt, or withdraws that promise.
+func (p *pagesService) Grant(ctx context.Context, m *kvtierv1.GrantRequest) (*kvtierv1.GrantResponse, error) {
+	lifetime, err := decodeDuration("lifetime", m.GetLifetime(), 0, tier.MaxLifetime)
+	if err != nil {
+		return nil, err
+	}
+	c, err := p.resolveRetentionTarget(ctx, m)
+	if err != nil {
+		return nil, err
+	}
+	if lifetime == 0 {
+		return &kvtierv1.GrantResponse{}, p.Hierarchy.WithdrawGrant(c.namespace, c.hashes)
+	}
+
+	result, err := p.Hierarchy.Grant(c.namespace, c.hashes, lifetime)
+	return &kvtierv1.GrantResponse{
+		Lifetime:     durationpb.New(result.Lifetime),
+		Refusal:      result.Refusal.String(),
+		StoredBlocks: uint32(result.StoredBlocks),
+	}, err
+}
+
+const maxPinTTL = 24 * time.Hour
+
+// Pin serves the clients of release 0.1, by setting or ending the highest priority.
 func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtierv1.PinResponse, error) {
 	ttl, err := decodeDuration("ttl", m.GetTtl(), 0, math.MaxInt64)
 	if err != nil {
@@ -412,11 +438,16 @@ func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtier
 	if err != nil {
 		return nil, err
 	}
-	outcomes, err := p.Hierarchy.Pin(c.namespace, c.hashes, ttl)
+
+	retention, mode := paging.Retention{Priority: tier.MaxPriority, TTL: min(ttl, maxPinTTL)}, tier.RetainRaise
+	if ttl == 0 {
+		mode = tier.RetainRelease
+	}
+	outcomes, err := p.Hierarchy.Retain(c.namespace, c.hashes, retention, mode)
 	return &kvtierv1.PinResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 
-// resolveRetentionTarget returns the blocks that a Retain, Demote, Drop or Pin request refers to.
+// resolveRetentionTarget returns the blocks that a Retain, Demote, Drop, Grant or Pin request refers to.
 func (p *pagesService) resolveRetentionTarget(ctx context.Context, m chainRequest) (chain, error) {
 	caller := auth.CallerFrom(ctx)
 	if err := p.Attachments.CheckServing(); err != nil {

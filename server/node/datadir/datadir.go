@@ -27,6 +27,7 @@ const (
 	StoreEpochFile  = "store-epoch"       // the cluster's latest epoch in the object store
 	AliasFile       = "aliases.json"      // other names of models
 	EvictionFile    = "eviction.json"     // statistics of the eviction policies
+	GrantFile       = "grants.json"       // totals of the granted lifetimes
 	NVMeDir         = "nvme"              // the default cache disk
 	RaftDir         = "directory"         // Raft replica of the cluster's directory
 	SessionsDir     = "sessions"          // block hashes of sessions
@@ -141,6 +142,7 @@ func isOwnEntry(name string) bool {
 	files := []string{
 		IdentityFile, IdentityFile + copySuffix, ClusterFile, ClusterFile + copySuffix,
 		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile, TenantsMarker, StoreEpochFile, AliasFile, EvictionFile,
+		GrantFile,
 	}
 	return slices.Contains(dirs, name) ||
 		slices.ContainsFunc(files, func(file string) bool { return name == file || atomicfile.IsTemp(name, file) })

@@ -741,7 +741,7 @@ func TestDrainCopiesABlockThatAClaimListsByMistake(t *testing.T) {
 	})
 }
 
-// Retention and pins follow blocks to their new node.
+// Retention and grants follow blocks to their new node.
 func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
@@ -753,11 +753,11 @@ func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 		retention := paging.Retention{Priority: 90, TTL: time.Hour, RefreshOnHit: true}
 		for _, c := range []int{1, 3, 4} {
 			drained.Tiers.Retain(tc.NamespaceID, chain(c, 2), retention, tier.RetainReplace)
-			drained.Tiers.Pin(tc.NamespaceID, chain(c, 1), time.Hour)
+			drained.Tiers.Grant(tc.NamespaceID, chain(c, 1), time.Hour)
 		}
 		hasSettings := func(c int) bool {
 			got, _ := target.Tiers.Settings(tc.NamespaceID, chain(c, 3))
-			return len(got) == 2 && got[0].Retention == retention && got[0].Pin > 50*time.Minute && got[1].Pin == 0
+			return len(got) == 2 && got[0].Retention == retention && got[0].Grant == time.Hour && got[1].Grant == 0
 		}
 
 		id, err := target.runner.Apply(t.Context(), []*kvtierv1.PlanStep{{

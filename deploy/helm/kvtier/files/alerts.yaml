@@ -89,6 +89,24 @@ groups:
           summary: "An engine of tenant {{ $labels.tenant }} on {{ $labels.instance }} found wrong pages and {{ $labels.action }}: check the model's weights, purge it and restart its engines."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditfailed
 
+      # A counter may also appear with the tokens that a restart has lost.
+      - alert: KvtierGrantsBroken
+        expr: |-
+          increase(kvtier_grant_broken_tokens_total[15m]) > 0
+            or (kvtier_grant_broken_tokens_total > 0 unless kvtier_grant_broken_tokens_total offset 15m)
+        labels: {severity: warning}
+        annotations:
+          summary: "Prompts of tenant {{ $labels.tenant }} on {{ $labels.instance }} were lost before their granted lifetime ended."
+          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsbroken
+
+      - alert: KvtierGrantsUnavailable
+        expr: last_over_time(kvtier_grant_held_tokens[30m]) > 0 unless on (job, instance) kvtier_node_info
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is gone with {{ $value }} granted tokens of tenant {{ $labels.tenant }}."
+          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsunavailable
+
       - alert: KvtierStoredBlocksMiss
         expr: |-
           sum by (job, instance) (rate(kvtier_cache_missed_tokens_total{reason!~"not_found|in_flight|part_missing"}[5m]))

@@ -1,0 +1,47 @@
+package metrics
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Metrics of each tenant's grants.
+var (
+	grantTokens = newFamily("grant_held_tokens", "Tokens that have a granted lifetime now.", "tenant")
+	grantBytes  = newFamily("grant_held_bytes", "Space of the last tier that grants hold.", "tenant")
+	grantLimit  = newFamily("grant_limit_bytes", "Space of the last tier that grants may hold.", "tenant")
+
+	grantedTokens = newFamily("grant_granted_tokens_total",
+		"Tokens that got a lifetime, or a longer one. Renewals do not count.", "tenant")
+	refusedTokens = newFamily("grant_refused_tokens_total",
+		"Tokens that were refused a lifetime, by reason: space, write_budget or disks.", "tenant", "reason")
+	brokenTokens = newFamily("grant_broken_tokens_total",
+		"Granted tokens that were lost before their time, or that their engine never stored.", "tenant")
+	tokenHours = newFamily("grant_token_hours_total", "Granted tokens times the hours that they were held.", "tenant")
+)
+
+func collectGrants(emit emitFunc, tenant string, u *tier.GrantUsage) {
+	emit(grantTokens, float64(u.Tokens), tenant)
+	emit(grantBytes, float64(u.Bytes), tenant)
+	emit(grantLimit, float64(u.LimitBytes), tenant)
+	emit(grantedTokens, float64(u.GrantedTokens), tenant)
+	emit(brokenTokens, float64(u.BrokenTokens), tenant)
+	emit(tokenHours, float64(u.TokenSeconds)/time.Hour.Seconds(), tenant)
+	for reason := tier.NotRefused + 1; reason < tier.NumRefusals; reason++ {
+		emit(refusedTokens, float64(u.RefusedTokens[reason]), tenant, reason.String())
+	}
+}
+
+// brokenGrants returns a warning for each tenant of which a grant has broken in the last hour.
+func (m *Monitor) brokenGrants() (warnings []string) {
+	for _, t := range m.Hierarchy.Tenants() {
+		if ago := time.Since(t.Grants.LastBroken); ago < time.Hour {
+			warnings = append(warnings, fmt.Sprintf("tenant %q has lost %d granted tokens, most recently %v ago; "+
+				"check the disks and the engines' logs, and drain a node before a restart if its grants are in RAM",
+				t.Tenant, t.Grants.BrokenTokens, ago.Round(time.Second)))
+		}
+	}
+	return warnings
+}
