@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
+	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -21,7 +22,7 @@ const grantSaveInterval = 2 * time.Second
 // grantFile records how many tokens are granted, so that the next start can count those that it has lost. The
 // grants themselves are stored with their pages. The file does not exist before the first grant.
 type grantFile struct {
-	path string // empty without a data directory
+	path string
 	log  *slog.Logger
 
 	mu      sync.Mutex
@@ -34,13 +35,11 @@ type savedGrants struct {
 	Tenants map[string]tier.GrantEnds `json:"tenants"`
 }
 
-func readGrantFile(dir string, log *slog.Logger) *grantFile {
-	f := &grantFile{log: log}
-	if dir == "" {
-		return f
+func readGrantFile(cfg *config.Config, log *slog.Logger) *grantFile {
+	f := &grantFile{path: filepath.Join(cfg.Dir, datadir.GrantFile), log: log}
+	if cfg.Dir == "" {
+		f.path = cfg.Socket + "." + datadir.GrantFile
 	}
-
-	f.path = filepath.Join(dir, datadir.GrantFile)
 	if err := atomicfile.ReadJSON(f.path, &f.saved); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		log.Warn("cannot tell whether the restart has broken grants", "error", err)
 	}
@@ -64,7 +63,7 @@ func (f *grantFile) save(h *tier.Hierarchy) {
 	defer f.mu.Unlock()
 
 	current := savedGrants{h.GrantEnds()}
-	if f.path == "" || maps.EqualFunc(current.Tenants, f.saved.Tenants, maps.Equal) {
+	if maps.EqualFunc(current.Tenants, f.saved.Tenants, maps.Equal) {
 		return
 	}
 

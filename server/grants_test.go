@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 )
@@ -49,7 +50,7 @@ func TestGrantsSurviveARestartButNotAPurge(t *testing.T) {
 
 	must(node.adminClient(t).Purge(t.Context(), paging.Selector{Model: layout.Layout.Model}))
 	testutil.Eventually(t, "the purge frees the share", func() bool { return grant(other).Lifetime > 0 })
-	if node.reportsBrokenGrants(t) {
+	if reportsBrokenGrants(t, node.adminClient(t)) {
 		t.Error("the restart or the purge counts as breaking grants")
 	}
 }
@@ -57,7 +58,7 @@ func TestGrantsSurviveARestartButNotAPurge(t *testing.T) {
 func TestRestartReportsTheGrantsThatWereInRAM(t *testing.T) {
 	t.Parallel()
 	cfg := ramAndDiskConfig(t)
-	cfg.NVMeBytes = 0
+	cfg.Dir, cfg.NVMeBytes = "", 0
 	node := startNode(t, cfg)
 	engine := node.client(t, client.Config{})
 	ns, prompt := writeAndFlush(t, node, engine, 10)
@@ -66,11 +67,11 @@ func TestRestartReportsTheGrantsThatWereInRAM(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	node = startNode(t, cfg)
-	testutil.Eventually(t, "a warning", func() bool { return node.reportsBrokenGrants(t) })
+	operator := startNode(t, cfg).adminClient(t)
+	testutil.Eventually(t, "a warning", func() bool { return reportsBrokenGrants(t, operator) })
 }
 
-func (n testNode) reportsBrokenGrants(t *testing.T) bool {
-	status := must(n.adminClient(t).Status(t.Context()))
+func reportsBrokenGrants(t *testing.T, operator *admin.Client) bool {
+	status := must(operator.Status(t.Context()))
 	return strings.Contains(strings.Join(status.Warnings, " "), "granted tokens")
 }

@@ -122,7 +122,7 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		remote = cluster.StoreOnly{Transport: t.storeOnly}
 	}
 
-	t.grants = readGrantFile(t.cfg.Dir, t.opts.Logger)
+	t.grants = readGrantFile(&t.cfg, t.opts.Logger)
 	t.hier, err = tier.Open(ctx, tier.Config{
 		Arena:              t.ram,
 		Disks:              t.disks.Configs(),

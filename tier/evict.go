@@ -367,6 +367,9 @@ func (e *evictor) addBlockLocked(n *namespace, hash *paging.BlockHash, position 
 	}
 
 	b := c.index.insert(n, hash)
+	if c.wasEvicted(n, hash) {
+		b.flags |= returned
+	}
 	b.position = uint32(position)
 	b.lastUsed, b.usedAt = now, preciseTimeOf(time.Now())
 	return b

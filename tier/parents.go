@@ -96,8 +96,7 @@ func (c *catalog) linkByHash(b *block, hash *paging.BlockHash) {
 	}
 
 	key := policyKey(n, hash)
-	wasEvicted := c.ram.shareOf(b).policy.WasEvicted(key) || c.disk.shareOf(b).policy.WasEvicted(key)
-	if parent == nil && wasEvicted {
+	if parent == nil && c.wasEvicted(n, hash) {
 		b.parent = evictedParent
 	}
 

@@ -29,6 +29,10 @@ type Traffic struct {
 	StoreHitTokens          int64   // those of HitTokens[paging.TierRemote] that needed the object store
 	PrefillSavedSeconds     float64 // estimated seconds that computing the hits would have taken
 
+	// The missed tokens that were never stored, and those that eviction has cost, as far as the policies remember.
+	// The others were stored, but not delivered.
+	NewTokens, EvictedTokens int64
+
 	Reads        int64 // lookups and fetches of any rank
 	ReadBytes    int64 // of the pages returned to any rank
 	Writes       int64 // calls of Reserve that include part 0
@@ -69,6 +73,8 @@ func (t *Traffic) addScaled(other *Traffic, sign int64) {
 	addEach(t.WriteWait[:], other.WriteWait[:], sign)
 	t.PrefillSavedSeconds += float64(sign) * other.PrefillSavedSeconds
 	t.StoreHitTokens += sign * other.StoreHitTokens
+	t.NewTokens += sign * other.NewTokens
+	t.EvictedTokens += sign * other.EvictedTokens
 	t.HitBlocks += sign * other.HitBlocks
 	t.MissedBlocks += sign * other.MissedBlocks
 	t.Reads += sign * other.Reads
@@ -251,6 +257,7 @@ func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []
 	// A lookup stores its total under its first missed block. Those blocks may span several ranges
 	// here, so the remainder carries over to the next range. A fetch consumes the entry.
 	alreadyCounted, total := 0, 0
+	absent := make([]paging.MissRange, 0, 4)
 	for _, miss := range misses {
 		key := h.catalog.index.hash(n.num, &hashes[miss.Block])
 		alreadyCounted = max(alreadyCounted, h.lookupMisses.find(key, now, !isLookup))
@@ -263,11 +270,48 @@ func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []
 		t.MissedTokens[miss.Reason] += newMisses * int64(n.spec.Layout.BlockTokens)
 		t.MissedBlocks += newMisses
 		n.reads.MissedBlocks += newMisses
+		if isAbsence(miss.Reason) {
+			miss.Block, miss.Count = miss.Block+repeated, miss.Count-repeated
+			absent = append(absent, miss)
+		}
 	}
 
 	if isLookup {
 		h.lookupMisses.add(h.catalog.index.hash(n.num, &hashes[misses[0].Block]), now, total)
 	}
+	for _, miss := range absent {
+		h.classifyMissesLocked(n, hashes[miss.Block:][:miss.Count], miss.Reason, misses[0].Reason)
+	}
+}
+
+// isAbsence reports whether a miss means that a page was not stored, rather than that it could not be delivered.
+func isAbsence(r paging.Reason) bool {
+	return r == paging.ReasonNotFound || r == paging.ReasonInFlight || r == paging.ReasonPartMissing
+}
+
+// classifyMissesLocked counts missed blocks as new or evicted. firstReason is why their prompt stopped hitting. It
+// releases the lock periodically.
+func (h *Hierarchy) classifyMissesLocked(n *namespace, hashes []paging.BlockHash, reason, firstReason paging.Reason) {
+	c, t, tokens := h.catalog, n.traffic(), int64(n.spec.Layout.BlockTokens)
+	for i := range hashes {
+		// A lookup may be reported after the engine has begun to store its misses.
+		b := c.index.find(n, &hashes[i])
+		isBehindGap := b != nil && reason == paging.ReasonPartMissing && c.storedParts(b).Contains(n.requiredParts(b))
+		switch {
+		case isBehindGap && !isAbsence(firstReason):
+		case isBehindGap, b != nil && b.has(returned), b == nil && c.wasEvicted(n, &hashes[i]):
+			t.EvictedTokens += tokens
+		default:
+			t.NewTokens += tokens
+		}
+		h.mu.maybeYield(2 * lookupCost)
+	}
+}
+
+// wasEvicted reports whether the policy of RAM or of the disks remembers evicting a block.
+func (c *catalog) wasEvicted(n *namespace, hash *paging.BlockHash) bool {
+	key, tenant := policyKey(n, hash), n.tenant.num
+	return c.ram.shares[tenant].policy.WasEvicted(key) || c.disk.shares[tenant].policy.WasEvicted(key)
 }
 
 // missTable remembers how many blocks recent lookups have counted as misses, by the index.hash of the

@@ -223,3 +223,35 @@ func TestModelName(t *testing.T) {
 		}
 	}
 }
+
+// A miss is new or evicted, also if the engine reports it only after storing the block.
+func TestMissesAreNewOrEvicted(t *testing.T) {
+	t.Parallel()
+	for _, diskBlocks := range []int64{0, 100} {
+		synctest.Test(t, func(t *testing.T) {
+			cache := openForGrants(t, diskBlocks, tier.Config{})
+			const prompts, turns, turnBlocks = 20, 5, 4
+			for turn := range turns {
+				for id := range prompts {
+					req := tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(id, (turn+1)*turnBlocks)}
+					isReportedLate := id%2 == 0
+					req.SkipHitStats = isReportedLate
+					seen, _ := cache.Lookup(req)
+					cache.putPrefix(req.Hashes)
+					if req.SkipHitStats = false; isReportedLate {
+						cache.RecordLookup(req, seen)
+					}
+					time.Sleep(time.Minute)
+				}
+			}
+
+			got, want := cache.Traffic()[0], prompts*turns*turnBlocks*int64(cache.ns.Layout.BlockTokens)
+			isClose := got.NewTokens >= want*95/100 && got.NewTokens <= want*105/100
+			if !isClose || got.EvictedTokens < want/2 || got.NewTokens+got.EvictedTokens != got.Requested() {
+				t.Errorf("disk of %d blocks: of %d missed tokens, %d are new and %d evicted; want %d new",
+					diskBlocks, got.Requested(), got.NewTokens, got.EvictedTokens, want)
+			}
+			t.Logf("%d new tokens counted, of %d; %d evicted", got.NewTokens, want, got.EvictedTokens)
+		})
+	}
+}

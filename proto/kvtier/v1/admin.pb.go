@@ -212,7 +212,9 @@ type GetStatusResponse struct {
 	// Attached and orphaned clients, oldest first.
 	Clients []*AttachmentInfo `protobuf:"bytes,16,rep,name=clients,proto3" json:"clients,omitempty"`
 	// Absent without an object store.
-	ObjectStore   *ObjectStoreStatus `protobuf:"bytes,17,opt,name=object_store,json=objectStore,proto3" json:"object_store,omitempty"`
+	ObjectStore *ObjectStoreStatus `protobuf:"bytes,17,opt,name=object_store,json=objectStore,proto3" json:"object_store,omitempty"`
+	// The traffic of all models.
+	Usage         *CacheUsage `protobuf:"bytes,31,opt,name=usage,proto3" json:"usage,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -390,6 +392,13 @@ func (x *GetStatusResponse) GetClients() []*AttachmentInfo {
 func (x *GetStatusResponse) GetObjectStore() *ObjectStoreStatus {
 	if x != nil {
 		return x.ObjectStore
+	}
+	return nil
+}
+
+func (x *GetStatusResponse) GetUsage() *CacheUsage {
+	if x != nil {
+		return x.Usage
 	}
 	return nil
 }
@@ -3127,8 +3136,12 @@ type CacheUsage struct {
 	WriteWait *WaitTimes `protobuf:"bytes,11,opt,name=write_wait,json=writeWait,proto3" json:"write_wait,omitempty"`
 	// Tokens read from the object store.
 	StoreHitTokens uint64 `protobuf:"varint,12,opt,name=store_hit_tokens,json=storeHitTokens,proto3" json:"store_hit_tokens,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Missed tokens that the node does not remember ever storing. Their prefill is unavoidable.
+	NewTokens uint64 `protobuf:"varint,13,opt,name=new_tokens,json=newTokens,proto3" json:"new_tokens,omitempty"`
+	// Missed tokens that it remembers evicting, or that follow such a gap. More space would have served them.
+	EvictedTokens uint64 `protobuf:"varint,14,opt,name=evicted_tokens,json=evictedTokens,proto3" json:"evicted_tokens,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CacheUsage) Reset() {
@@ -3241,6 +3254,20 @@ func (x *CacheUsage) GetWriteWait() *WaitTimes {
 func (x *CacheUsage) GetStoreHitTokens() uint64 {
 	if x != nil {
 		return x.StoreHitTokens
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetNewTokens() uint64 {
+	if x != nil {
+		return x.NewTokens
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetEvictedTokens() uint64 {
+	if x != nil {
+		return x.EvictedTokens
 	}
 	return 0
 }
@@ -6699,7 +6726,7 @@ var File_kvtier_v1_admin_proto protoreflect.FileDescriptor
 const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x15kvtier/v1/admin.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x12\n" +
-	"\x10GetStatusRequest\"\x8b\a\n" +
+	"\x10GetStatusRequest\"\xb8\a\n" +
 	"\x11GetStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
@@ -6725,7 +6752,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05tiers\x18\x0e \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\x122\n" +
 	"\acluster\x18\x0f \x01(\v2\x18.kvtier.v1.ClusterStatusR\acluster\x123\n" +
 	"\aclients\x18\x10 \x03(\v2\x19.kvtier.v1.AttachmentInfoR\aclients\x12?\n" +
-	"\fobject_store\x18\x11 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\x1a;\n" +
+	"\fobject_store\x18\x11 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\x12+\n" +
+	"\x05usage\x18\x1f \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\x1a;\n" +
 	"\rCountersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xbe\x03\n" +
@@ -6967,7 +6995,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"ModelUsage\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05model\x18\x02 \x01(\tR\x05model\x12+\n" +
-	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\xec\x04\n" +
+	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\xb2\x05\n" +
 	"\n" +
 	"CacheUsage\x12)\n" +
 	"\x10requested_tokens\x18\x01 \x01(\x04R\x0frequestedTokens\x12$\n" +
@@ -6984,7 +7012,10 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	" \x01(\v2\x14.kvtier.v1.WaitTimesR\breadWait\x123\n" +
 	"\n" +
 	"write_wait\x18\v \x01(\v2\x14.kvtier.v1.WaitTimesR\twriteWait\x12(\n" +
-	"\x10store_hit_tokens\x18\f \x01(\x04R\x0estoreHitTokens\x1a?\n" +
+	"\x10store_hit_tokens\x18\f \x01(\x04R\x0estoreHitTokens\x12\x1d\n" +
+	"\n" +
+	"new_tokens\x18\r \x01(\x04R\tnewTokens\x12%\n" +
+	"\x0eevicted_tokens\x18\x0e \x01(\x04R\revictedTokens\x1a?\n" +
 	"\x11MissedTokensEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x01\n" +
@@ -7402,138 +7433,139 @@ var file_kvtier_v1_admin_proto_depIdxs = []int32{
 	4,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
 	17,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
 	3,   // 6: kvtier.v1.GetStatusResponse.object_store:type_name -> kvtier.v1.ObjectStoreStatus
-	8,   // 7: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	88,  // 8: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
-	10,  // 9: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
-	8,   // 10: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	9,   // 11: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
-	88,  // 12: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	15,  // 13: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
-	15,  // 14: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
-	16,  // 15: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	88,  // 16: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	89,  // 17: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	89,  // 18: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	88,  // 19: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	89,  // 20: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	89,  // 21: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	28,  // 22: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	87,  // 23: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
-	8,   // 24: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	89,  // 25: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
-	29,  // 26: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	3,   // 27: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
-	32,  // 28: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
-	31,  // 29: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
-	30,  // 30: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
-	32,  // 31: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
-	86,  // 32: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
-	33,  // 33: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
-	33,  // 34: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
-	89,  // 35: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
-	89,  // 36: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
-	89,  // 37: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
-	89,  // 38: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
-	87,  // 39: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
-	36,  // 40: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
-	0,   // 41: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	36,  // 42: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
-	90,  // 43: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	39,  // 44: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
-	87,  // 45: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
-	91,  // 46: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
-	92,  // 47: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	44,  // 48: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	45,  // 49: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
-	89,  // 50: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	89,  // 51: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	93,  // 52: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	47,  // 53: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	94,  // 54: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	46,  // 55: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	48,  // 56: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	94,  // 57: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	46,  // 58: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	92,  // 59: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	94,  // 60: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	48,  // 61: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	48,  // 62: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	48,  // 63: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	87,  // 64: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	95,  // 65: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	90,  // 66: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	89,  // 67: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
-	67,  // 68: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	90,  // 69: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	75,  // 70: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	74,  // 71: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	79,  // 72: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	78,  // 73: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
-	87,  // 74: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
-	74,  // 75: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	90,  // 76: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	84,  // 77: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
-	1,   // 78: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	6,   // 79: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	11,  // 80: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	13,  // 81: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	26,  // 82: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	18,  // 83: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	22,  // 84: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	20,  // 85: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
-	24,  // 86: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	34,  // 87: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	37,  // 88: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
-	40,  // 89: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	42,  // 90: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	49,  // 91: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	51,  // 92: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	53,  // 93: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	55,  // 94: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	57,  // 95: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	59,  // 96: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	61,  // 97: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	63,  // 98: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	72,  // 99: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	76,  // 100: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	80,  // 101: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	82,  // 102: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	65,  // 103: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	68,  // 104: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	70,  // 105: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	2,   // 106: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	7,   // 107: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	12,  // 108: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	14,  // 109: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	27,  // 110: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	19,  // 111: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	23,  // 112: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	21,  // 113: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
-	25,  // 114: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	35,  // 115: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	38,  // 116: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
-	41,  // 117: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	43,  // 118: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	50,  // 119: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	52,  // 120: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	54,  // 121: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	56,  // 122: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	58,  // 123: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	60,  // 124: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	62,  // 125: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	64,  // 126: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	73,  // 127: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	77,  // 128: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	81,  // 129: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	83,  // 130: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	66,  // 131: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	69,  // 132: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	71,  // 133: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	106, // [106:134] is the sub-list for method output_type
-	78,  // [78:106] is the sub-list for method input_type
-	78,  // [78:78] is the sub-list for extension type_name
-	78,  // [78:78] is the sub-list for extension extendee
-	0,   // [0:78] is the sub-list for field type_name
+	32,  // 7: kvtier.v1.GetStatusResponse.usage:type_name -> kvtier.v1.CacheUsage
+	8,   // 8: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
+	88,  // 9: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	10,  // 10: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
+	8,   // 11: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
+	9,   // 12: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
+	88,  // 13: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	15,  // 14: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
+	15,  // 15: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
+	16,  // 16: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
+	88,  // 17: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	89,  // 18: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	89,  // 19: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	88,  // 20: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	89,  // 21: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	89,  // 22: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	28,  // 23: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	87,  // 24: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	8,   // 25: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
+	89,  // 26: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
+	29,  // 27: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	3,   // 28: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
+	32,  // 29: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
+	31,  // 30: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
+	30,  // 31: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
+	32,  // 32: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
+	86,  // 33: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	33,  // 34: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
+	33,  // 35: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
+	89,  // 36: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	89,  // 37: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	89,  // 38: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	89,  // 39: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	87,  // 40: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
+	36,  // 41: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	0,   // 42: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
+	36,  // 43: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
+	90,  // 44: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	39,  // 45: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
+	87,  // 46: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
+	91,  // 47: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
+	92,  // 48: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	44,  // 49: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	45,  // 50: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
+	89,  // 51: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	89,  // 52: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	93,  // 53: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	47,  // 54: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	94,  // 55: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	46,  // 56: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	48,  // 57: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	94,  // 58: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	46,  // 59: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	92,  // 60: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	94,  // 61: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	48,  // 62: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	48,  // 63: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	48,  // 64: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	87,  // 65: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	95,  // 66: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	90,  // 67: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	89,  // 68: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	67,  // 69: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	90,  // 70: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	75,  // 71: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	74,  // 72: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	79,  // 73: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	78,  // 74: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
+	87,  // 75: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
+	74,  // 76: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	90,  // 77: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	84,  // 78: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	1,   // 79: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	6,   // 80: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	11,  // 81: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	13,  // 82: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	26,  // 83: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	18,  // 84: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
+	22,  // 85: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	20,  // 86: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
+	24,  // 87: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	34,  // 88: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	37,  // 89: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
+	40,  // 90: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	42,  // 91: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	49,  // 92: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	51,  // 93: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	53,  // 94: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	55,  // 95: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	57,  // 96: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	59,  // 97: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	61,  // 98: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	63,  // 99: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	72,  // 100: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	76,  // 101: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	80,  // 102: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	82,  // 103: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	65,  // 104: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	68,  // 105: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	70,  // 106: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	2,   // 107: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	7,   // 108: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	12,  // 109: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	14,  // 110: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	27,  // 111: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	19,  // 112: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	23,  // 113: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	21,  // 114: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
+	25,  // 115: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	35,  // 116: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	38,  // 117: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
+	41,  // 118: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	43,  // 119: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	50,  // 120: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	52,  // 121: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	54,  // 122: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	56,  // 123: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	58,  // 124: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	60,  // 125: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	62,  // 126: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	64,  // 127: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	73,  // 128: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	77,  // 129: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	81,  // 130: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	83,  // 131: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	66,  // 132: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	69,  // 133: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	71,  // 134: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	107, // [107:135] is the sub-list for method output_type
+	79,  // [79:107] is the sub-list for method input_type
+	79,  // [79:79] is the sub-list for extension type_name
+	79,  // [79:79] is the sub-list for extension extendee
+	0,   // [0:79] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }

@@ -77,6 +77,7 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 		ObjectStore:     m.ObjectStore,
 		Cluster:         s.clusterStatus(),
 		Clients:         s.Attachments.List(),
+		Usage:           s.nodeTraffic(&m).GetUsage(),
 	}
 
 	out.State, out.Problems = s.Monitor.Health()

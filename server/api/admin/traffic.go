@@ -40,6 +40,8 @@ func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 		PeerHitTokens:       uint64(t.PeerHits()),
 		StoreHitTokens:      uint64(t.StoreHitTokens),
 		MissedTokens:        map[string]uint64{},
+		NewTokens:           uint64(t.NewTokens),
+		EvictedTokens:       uint64(t.EvictedTokens),
 		ReadBytes:           uint64(t.ReadBytes),
 		WrittenBytes:        uint64(t.WrittenBytes),
 		PrefillSecondsSaved: t.PrefillSavedSeconds,

@@ -10,6 +10,8 @@ var (
 	requestedTokens = perModel("requested_tokens_total", "Prompt tokens that engines asked for: hits plus misses.")
 	hitTokens       = perModel("hit_tokens_total", "Tokens served, by source: hbm, ram, nvme, peer or store.", "tier")
 	missedTokens    = perModel("missed_tokens_total", "Tokens that missed, by reason.", "reason")
+	newTokens       = perModel("new_tokens_total", "Missed tokens that the node does not remember: unavoidable prefill.")
+	evictedTokens   = perModel("evicted_tokens_total", "Missed tokens that more space would have served; a lower bound.")
 	readBytes       = perModel("read_bytes_total", "Page bytes that engines fetched.")
 	writtenBytes    = perModel("written_bytes_total", "Page bytes that engines committed.")
 	prefillSaved    = perModel("prefill_saved_seconds_total",
@@ -56,6 +58,8 @@ func collectTraffic(emit emitFunc, m *Snapshot) {
 			}
 		}
 
+		emitForModel(newTokens, float64(t.NewTokens))
+		emitForModel(evictedTokens, float64(t.EvictedTokens))
 		emitForModel(readBytes, float64(t.ReadBytes))
 		emitForModel(writtenBytes, float64(t.WrittenBytes))
 		emitForModel(prefillSaved, t.PrefillSavedSeconds)

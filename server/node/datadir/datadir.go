@@ -158,7 +158,7 @@ func isEmptyFile(e fs.DirEntry) bool {
 func isSocketEntry(path string, e fs.DirEntry) bool {
 	if !e.IsDir() {
 		suffix := filepath.Ext(e.Name())
-		isCompanion := suffix == SocketLockSuffix || suffix == "."+TenantsMarker
+		isCompanion := suffix == SocketLockSuffix || suffix == "."+TenantsMarker || suffix == "."+GrantFile
 		return e.Type() == fs.ModeSocket || suffix == "."+StoreEpochFile || (isCompanion && isEmptyFile(e))
 	}
 	inside, err := os.ReadDir(path)

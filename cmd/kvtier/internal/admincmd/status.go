@@ -78,6 +78,16 @@ func statusWithLeader(ctx context.Context, a *admin.Client) (*kvtierv1.GetStatus
 	}
 }
 
+// describePrefill compares the tokens that missed with those that any cache would miss.
+func describePrefill(u *kvtierv1.CacheUsage) string {
+	var missed uint64
+	for _, tokens := range u.MissedTokens {
+		missed += tokens
+	}
+	return fmt.Sprintf("at least %.2f times the unavoidable: of %d missed tokens, %d look new and %d were evicted",
+		float64(missed)/float64(u.NewTokens), missed, u.NewTokens, u.EvictedTokens)
+}
+
 // describePool summarizes what a node has exchanged with its peers instead of evicting it.
 func describePool(p *kvtierv1.PoolStatus) string {
 	size := func(bytes uint64) string { return units.FormatBytes(int64(bytes)) }
@@ -113,6 +123,10 @@ func printStatus(out *cli.Output, s *kvtierv1.GetStatusResponse) error {
 		{"leases", fmt.Sprintf("%d, %d overdue", s.Leases, s.OverdueLeases)},
 		{"writes", fmt.Sprintf("%d in progress", s.Reservations)},
 		{"attachments", fmt.Sprintf("%d, plus %d orphaned", s.Attachments, s.OrphanedClients)},
+	}
+
+	if s.Usage.GetNewTokens() > 0 {
+		rows = append(rows, []string{"prefill", describePrefill(s.Usage)})
 	}
 
 	// Only the NVMe tier has disks, and so a write-back queue.

@@ -35,6 +35,8 @@ export function usageCounters(usage) {
     ...hits,
     hits: sum(Object.values(hits), (tokens) => tokens),
     tokens: number("requestedTokens"),
+    newTokens: number("newTokens"),
+    evictedTokens: number("evictedTokens"),
     readBytes: number("readBytes"),
     writtenBytes: number("writtenBytes"),
     prefillSecondsSaved: number("prefillSecondsSaved"),

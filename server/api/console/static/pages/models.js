@@ -49,6 +49,13 @@ function missReasons({ usage, missed }) {
   );
 }
 
+/** Compares a model's missed tokens with those that any cache would miss. */
+function prefillRatio({ usage }) {
+  if (!usage.newTokens) return NONE;
+  const missed = usage.tokens - usage.hits;
+  return `${(missed / usage.newTokens).toFixed(2)}×, ${percent(usage.evictedTokens / missed)} evicted`;
+}
+
 function modelTable(all) {
   const models = modelTotals(all);
   const legend = [
@@ -67,6 +74,7 @@ function modelTable(all) {
         ["Prompt tokens", (m) => compact(m.usage.tokens), "number"],
         [["Hit rate", legend.map(([title, tier]) => el(`span.key.${tier}`, title))], hitMeter],
         ["Misses", missReasons, "wrap"],
+        ["Prefill ÷ unavoidable", prefillRatio, "wrap"],
         ["Prefill saved", (m) => duration(m.usage.prefillSecondsSaved), "number"],
         ["Read", (m) => bytes(m.usage.readBytes), "number"],
         ["Written", (m) => bytes(m.usage.writtenBytes), "number"],
