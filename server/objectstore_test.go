@@ -85,6 +85,9 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"KeyWithBadPacks":           encrypted(testStoreForgetsBadPacks),
 	"KeyWithChangedPages":       encrypted(testStoreRejectsChangedPages),
 	"KeyWithARAMOnlyNode":       encrypted(testStoreServesARAMOnlyNode),
+	"ErasesExpiredPages":        testStoreErasesExpiredPages,
+	"LacksRAMOnlyTenants":       testStoreLacksRAMOnlyTenants,
+	"KeyWithAnInheritedAge":     encrypted(testStorePassesOnTheAge),
 	"AppearsLate":               testStoreAppearsLate,
 }
 

@@ -11,7 +11,9 @@ import (
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/server/api/metrics"
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // configPollInterval is how often the configuration is read to detect changes. Unlike file
@@ -109,8 +111,20 @@ func (s *Server) applyConfig(cfg *config.Config) error {
 		return err
 	}
 
+	if cfg.MinVersion() > s.cfg.MinVersion() {
+		if err := s.tiers.gate.Require(cfg.MinVersion(), config.LimitSettings); err != nil {
+			return err
+		}
+	}
+
+	// An unlisted tenant would keep its maximum age.
+	quotas := cfg.Quotas()
+	if cfg.IsOpen() && cfg.MaxAge == 0 && s.live.current().MaxAge != 0 {
+		quotas[auth.DefaultTenant] = tier.Quota{}
+	}
+
 	// A new tenant needs its share of memory before it can authenticate.
-	if err := s.tiers.hier.SetQuotas(cfg.Quotas()); err != nil {
+	if err := s.tiers.hier.SetQuotas(quotas); err != nil {
 		return err
 	}
 	s.tiers.store.SetLimits(s.tiers.hier.Limits())
@@ -177,6 +191,7 @@ func (s *Server) WatchConfig(ctx context.Context, load func() (*config.Config, e
 	type loadResult struct {
 		cfg       config.Config
 		loadError string
+		isEarly   bool // it is tried again once the upgrade is finalized
 	}
 
 	// applied is the result that was last acted on, and previous is the result of the last poll.
@@ -205,6 +220,7 @@ func (s *Server) WatchConfig(ctx context.Context, load func() (*config.Config, e
 			latest.loadError = err.Error()
 		} else {
 			latest.cfg = cfg.WithDefaults()
+			latest.isEarly = cfg.MinVersion() > s.tiers.gate.Active()
 		}
 
 		// A half-written file can be valid, and applying it would revoke the tokens in the missing

@@ -150,6 +150,11 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	}
 	s.dir.RepairRecords(s.log)
 	s.tiers.gate = s.dir.Gate()
+	if s.tiers.gate.Saved() != 0 { // a new member is checked when it joins
+		if err := s.tiers.gate.Require(s.cfg.MinVersion(), config.LimitSettings); err != nil {
+			return err
+		}
+	}
 
 	record, err := datadir.ReadCluster(s.cfg.Dir)
 	if err != nil {

@@ -29,6 +29,7 @@ type catalog struct {
 	disks   diskSet
 
 	dirty      dirtyQueues
+	expiry     expirySchedule
 	changes    changeLog
 	uploads    uploadQueues
 	history    history
@@ -400,7 +401,7 @@ func (c *catalog) drop(b *block) (freedNow bool) {
 // given urgency.
 func (c *catalog) markDirty(b *block, u urgency) {
 	cp := c.ram.copyOf(b)
-	if len(c.disks) == 0 || cp == nil || b.has(dropped) {
+	if c.lastLevelOf(c.index.namespaceOf(b).tenant) == c.ram || cp == nil || b.has(dropped) {
 		return
 	}
 

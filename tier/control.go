@@ -25,8 +25,9 @@ func (h *Hierarchy) forEachBlock(ns paging.NamespaceID, hashes []paging.BlockHas
 		return err
 	}
 
+	now := nowSeconds()
 	for i := range hashes {
-		if b := h.catalog.index.find(n, &hashes[i]); b != nil {
+		if b := h.findLocked(n, &hashes[i], now); b != nil {
 			visit(i, b)
 		}
 		h.mu.maybeYield((1 + n.numParts) * lookupCost)
@@ -138,7 +139,7 @@ func (h *Hierarchy) Demote(
 			if !loads.startLocked(b, catalog.partsOnlyOnDevices(b)) {
 				return paging.ItemRejected
 			}
-		case len(catalog.disks) == 0:
+		case catalog.lastLevelOf(catalog.index.namespaceOf(b).tenant) == catalog.ram:
 			return paging.ItemRejected
 		default:
 			catalog.markDirty(b, flushNow)
@@ -174,13 +175,13 @@ func (h *Hierarchy) Drop(ns paging.NamespaceID, hashes []paging.BlockHash) ([]pa
 }
 
 // RequestFlush starts flushing blocks and returns the parts that are already on disk, or all stored
-// parts if there is no disk. Callers poll it until the flush is complete.
+// parts if they may reach no disk. Callers poll it until the flush is complete.
 func (h *Hierarchy) RequestFlush(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 ) (flushed []paging.PartSet, err error) {
 	c := h.catalog
-	if len(c.disks) == 0 {
+	if _, limits := h.LimitsOf(ns); len(c.disks) == 0 || limits.RAMOnly {
 		flushed, _, err = h.StoredParts(ns, hashes, paging.PartSet{})
 		return flushed, err
 	}

@@ -45,6 +45,8 @@ type disk struct {
 	// zero hash stands for a whole namespace.
 	droppedBlocks map[paging.BlockID]bool
 
+	erasure eraseSchedule // of expired pages
+
 	eraseAfter  uint64 // the purge request (see purger.requested) that needs an erase of this disk, or 0
 	erasing     bool
 	eraseFailed bool // the last erase failed

@@ -16,6 +16,7 @@
 // spilled to a peer (pool.go). Blocks that another engine is about to read go last (handover.go).
 // Blocks that have been granted a lifetime are not evicted from the last level at all (grants.go).
 // Blocks that the object store should receive are queued, but never pinned (uploads.go).
+// A tenant's maximum age overrides every rank (age.go).
 //
 // # Terms
 //

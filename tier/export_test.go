@@ -270,3 +270,10 @@ func (h *Hierarchy) RestoreOrder() {
 	defer h.mu.Unlock()
 	h.recovery.restoreOrderLocked()
 }
+
+// FollowClock does what Tick does when it finds that the wall clock was set back, which fake time cannot be.
+func (h *Hierarchy) FollowClock(seconds uint32) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.followClockLocked(seconds)
+}

@@ -294,7 +294,7 @@ func (f *fetch) blockLocked(i int) *block {
 		return b
 	}
 
-	b := index.find(f.ns, &f.req.Hashes[i])
+	b := f.h.findLocked(f.ns, &f.req.Hashes[i], f.now)
 	if b != nil {
 		row.ref = b.ref()
 	}

@@ -95,7 +95,7 @@ func (h *Hierarchy) Grant(
 	var cost grantCost
 	var tokens int64
 	for i := range hashes {
-		b := c.index.find(n, &hashes[i])
+		b := h.findLocked(n, &hashes[i], n.lastUsed)
 		cost.add(c, n, b, i)
 		if b == nil || c.index.grants[b.id].seconds < seconds {
 			tokens += int64(n.spec.Layout.BlockTokens)

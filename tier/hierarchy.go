@@ -40,6 +40,7 @@ type Hierarchy struct {
 	retention    *retention
 	recovery     *recovery
 	purger       *purger
+	ramErasure   eraseSchedule
 	windows      windowTracker
 	prompts      promptTable
 	lookupMisses missTable
@@ -104,6 +105,7 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 		h.retention.recordHit(buffered)
 	}
 
+	catalog.expiry.disksChanged = len(h.Limits()) > 0 // an earlier run may have left anything
 	if len(cfg.Disks) > 0 {
 		h.lifecycle.workers.Go(h.flusher.run)
 	}
@@ -160,6 +162,9 @@ func (h *Hierarchy) Tick() {
 	for _, t := range h.namespaces.tenants {
 		h.catalog.expireHandovers(t, now, yield)
 	}
+
+	h.expireBlocksLocked()
+	h.startErasuresLocked(now)
 
 	// Empty the extents that the arenas are moving to other tenants.
 	h.evictor.evictRecalledLocked(h.catalog.ram)

@@ -60,6 +60,7 @@ type Metrics struct {
 	EvictedLastCopies   int64 // evictions that lost the only copy of a page
 	SkippedWritebacks   int64 // blocks not written because the full disks would have evicted them next
 	DroppedWritebacks   int64 // dirty blocks that were evicted before they reached a disk
+	ExpiredBlocks       int64 // dropped because of their tenant's Limits
 	IndexEvictedBlocks  int64 // evicted, or not recovered, because of Config.MaxIndexBytes
 	DiskEvictedBlocks   int64 // evicted from the disk
 	DiskEvictedBytes    int64 // slot bytes

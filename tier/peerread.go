@@ -34,6 +34,7 @@ type peerRow struct {
 	pinned   []*level       // the levels (RAM, disk or a device) in which the block is pinned
 	inFlight bool           // being written or loaded
 	stored   paging.PartSet // the requested parts that this node has
+	lastUsed uint32
 
 	// Copies of the block's RAM refs and checksums, indexed by part. They are taken when the reader
 	// is opened, so that Page needs no lock.
@@ -78,7 +79,7 @@ func (h *Hierarchy) openReader(id paging.NamespaceID, blocks []paging.BlockParts
 	for i, want := range blocks {
 		h.mu.maybeYield(8 * lookupCost)
 		row := &reader.rows[i]
-		blk := catalog.index.find(ns, &want.Hash)
+		blk := h.findLocked(ns, &want.Hash, ns.lastUsed)
 		if blk != nil {
 			row.inFlight = h.isInFlightLocked(blk)
 			row.stored = catalog.servedParts(blk).Intersect(want.Parts)
@@ -103,7 +104,7 @@ func (h *Hierarchy) openReader(id paging.NamespaceID, blocks []paging.BlockParts
 
 		// Take the copies that Page reads without the lock. A peer's read also counts as a use of the
 		// block for the eviction policies.
-		row.block = blk
+		row.block, row.lastUsed = blk, blk.lastUsed
 		row.ramRefs = slices.Clone(catalog.ram.refsOf(blk))
 		row.sums = slices.Clone(catalog.index.sumsOf(blk))
 		if isUse {
@@ -121,6 +122,9 @@ func (r *PeerReader) Layout() *paging.Layout { return &r.ns.spec.Layout }
 
 // Generation returns the generation of the pages; see paging.PurgeList.
 func (r *PeerReader) Generation() uint64 { return r.ns.generation }
+
+// LastUsed returns the last use of block i before this read, in Unix seconds.
+func (r *PeerReader) LastUsed(i int) uint32 { return r.rows[i].lastUsed }
 
 // Page returns one part of block i. A page in RAM is returned directly; its bytes are read-only and
 // valid until Close. Otherwise, either needsLoad is true and the caller must use Load, or reason

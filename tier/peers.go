@@ -43,6 +43,8 @@ type RemotePage struct {
 	Part int
 	Dst  []byte // destination slot
 
+	IsCopy bool // for a prefetch or a migration; the same in all pages of a call
+
 	// FromStore is set by FetchRemote, before it reports the page, if the object store has delivered it.
 	FromStore bool
 	// LastUsed is set likewise, if the tenant has a maximum age: the last use of the source's copy, in Unix seconds.

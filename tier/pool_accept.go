@@ -22,7 +22,7 @@ func (h *Hierarchy) AdmitsSpill(o *Offer) (bool, error) {
 	defer h.mu.Unlock()
 
 	n, err := h.offeredNamespaceLocked(o)
-	if err != nil {
+	if err != nil || h.catalog.lastLevelOf(n.tenant) != h.catalog.lastLevel() {
 		return false, err
 	}
 
@@ -90,7 +90,7 @@ func (h *Hierarchy) PromiseToKeep(o *Offer, takeBack PromiseOptions) (kept []boo
 	kept = make([]bool, len(o.Blocks))
 	for i := range o.Blocks {
 		h.mu.maybeYield((1 + n.numParts) * lookupCost)
-		b := c.index.find(n, &o.Blocks[i].Hash)
+		b := h.findLocked(n, &o.Blocks[i].Hash, uint32(now.Unix()))
 		if b == nil || c.index.rank(b).rank == RankLow || l.copyID(b) == 0 || !c.readableParts(b).Contains(o.Parts) {
 			continue
 		}
@@ -111,7 +111,9 @@ func (h *Hierarchy) PromiseToKeep(o *Offer, takeBack PromiseOptions) (kept []boo
 		// This copy stands for both from now on, so it inherits a much later use of the other.
 		if idle := o.Blocks[i].Idle; b.idleAt(preciseTimeOf(now))-idle > max(o.Horizon/4, preciseTick) {
 			b.usedAt = preciseTimeOf(now.Add(-idle))
-			b.lastUsed = max(b.lastUsed, uint32(now.Add(-idle).Unix()))
+			if n.tenant.quota.MaxAge == 0 { // idle is too inexact for an age
+				b.lastUsed = max(b.lastUsed, uint32(now.Add(-idle).Unix()))
+			}
 			l.recordHit(hit{block: b, now: uint32(now.Unix())})
 			if o.Blocks[i].Hits > b.hits {
 				b.flags &^= spilledIn

@@ -61,6 +61,7 @@ func (h *Hierarchy) ChargeIndex(tenant string, bytes int64) {
 // blockChanged notifies the change feed and the watcher after b has gained or lost pages.
 func (c *catalog) blockChanged(b *block) {
 	c.changes.record(c.index.namespaceOf(b), &b.hash)
+	c.watchExpiry(b)
 	c.reportPresence(b)
 }
 

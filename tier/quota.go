@@ -20,28 +20,6 @@ type Quota struct {
 	RAMOnly bool          // the blocks never reach a disk or the object store
 }
 
-// Limits is what a Quota says about retention. The zero value limits nothing.
-type Limits struct {
-	MaxAgeSeconds uint32
-	RAMOnly       bool
-}
-
-func (q Quota) limits() Limits { return Limits{uint32(q.MaxAge / time.Second), q.RAMOnly} }
-
-// Limits returns the limits of the tenants that have any.
-func (h *Hierarchy) Limits() map[string]Limits {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	limits := map[string]Limits{}
-	for name, q := range h.namespaces.quotas {
-		if q.limits() != (Limits{}) {
-			limits[name] = q.limits()
-		}
-	}
-	return limits
-}
-
 // inTier returns the quota in one tier.
 func (q Quota) inTier(kind paging.Tier) int64 {
 	switch kind {
@@ -91,7 +69,7 @@ func (h *Hierarchy) CheckQuotas(quotas map[string]Quota) error {
 // and changes nothing.
 //
 // No block is evicted at once. A tenant above its new share shrinks when it writes, or when another
-// tenant needs the space.
+// tenant needs the space. A tenant that is no longer listed keeps its Limits.
 func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
 	if err := h.CheckQuotas(quotas); err != nil {
 		return err
@@ -100,10 +78,24 @@ func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	h.namespaces.quotas = maps.Clone(quotas)
+	before, after := h.namespaces.quotas, map[string]Quota{}
+	for name, q := range before {
+		if q.limits() != (Limits{}) {
+			after[name] = Quota{MaxAge: q.MaxAge, RAMOnly: q.RAMOnly}
+		}
+	}
+	maps.Copy(after, quotas)
+	for name, q := range after {
+		if !before[name].limits().Satisfies(q.limits()) {
+			clear(h.catalog.expiry.due)
+			h.catalog.expiry.disksChanged = true
+		}
+	}
+
+	h.namespaces.quotas = after
 	h.catalog.disks.shareWriteBudgets(quotas)
 	for _, t := range h.namespaces.tenants {
-		t.quota = quotas[t.name]
+		t.quota = after[t.name]
 	}
 	for _, l := range h.catalog.levels {
 		for _, t := range h.namespaces.tenants {

@@ -236,7 +236,7 @@ func (res *Reservation) checkRowLocked(
 	// Only the parts without a readable copy need writing. A page on a disk that is not responding
 	// counts as missing, so the engine can store it again.
 	missing := res.ns.pagesAt(res.first+i, res.parts)
-	blk := catalog.index.find(res.ns, hash)
+	blk := h.findLocked(res.ns, hash, uint32(now.Unix()))
 	if blk != nil {
 		res.rows[i].block = blk.ref()
 		missing = missing.Minus(catalog.readableParts(blk))

@@ -360,13 +360,13 @@ func (s *scheduler) hostBytes(t *transfer) []byte {
 func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 	// A batch belongs to one flow, and so all its pages are in one namespace.
 	f := batch.queue.flow
-	ns := s.catalog.index.namespaceOf(batch.transfers[0].block).id
+	ns, isCopy := s.catalog.index.namespaceOf(batch.transfers[0].block), f.priority != demandPriority
 
 	s.lifecycle.goAfterUnlock(func() {
 		// The transfers pin their blocks and own their slots, so this needs no lock.
 		pages := make([]RemotePage, len(batch.transfers))
 		for i, t := range batch.transfers {
-			pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t)}
+			pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t), IsCopy: isCopy}
 		}
 
 		start := time.Now()
@@ -374,10 +374,18 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 			if t := batch.transfers[a.index]; a.err == nil && !t.onlyInStore {
 				f.peerMeter.record(start, a.at, t.bytes, true /* hasBacklog */)
 			}
+			if a.err == nil && ns.tenant.quota.MaxAge > 0 {
+				lastUsed := pages[a.index].LastUsed
+				if ns.tenant.quota.limits().expiry(lastUsed, false) > nowSeconds() {
+					s.catalog.inheritLastUse(batch.transfers[a.index].block, lastUsed)
+				} else {
+					a.err = paging.ErrNotFound
+				}
+			}
 			batch.transfers[a.index].fromStore = pages[a.index].FromStore
 			s.finishLocked(batch.transfers[a.index], f, a.sum, a.err)
 		}}
-		s.peers.FetchRemote(f.ctx, ns, pages, arrivals.add)
+		s.peers.FetchRemote(f.ctx, ns.id, pages, arrivals.add)
 
 		s.mu.Lock()
 		defer s.mu.Unlock()

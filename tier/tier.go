@@ -105,6 +105,9 @@ type Arena interface {
 	// caller should free them. Those that it does not free are returned again later.
 	TakeRecalled() (owners []uint32)
 
+	// Erase zeroes the slots that a tenant has freed, if the CPU can access them. The only error is ctx's.
+	Erase(ctx context.Context, tenant string) error
+
 	// AllocatedBytesOf returns the bytes of extents that are charged to a tenant.
 	AllocatedBytesOf(tenant string) int64
 

@@ -584,7 +584,7 @@ func (f *flusher) startDurableLocked(
 ) []durableWrite {
 	c := f.catalog
 	b := c.index.resolve(ref)
-	if b == nil || len(c.disks) == 0 {
+	if b == nil || c.lastLevelOf(c.index.namespaceOf(b).tenant) == c.ram {
 		*outcome = paging.OutcomeNotDurable
 		c.metrics.NotDurableBlocks++
 		return writes

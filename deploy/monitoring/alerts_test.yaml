@@ -249,6 +249,20 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'kvtier_tier_erasure_lag_seconds{job="kvtier", instance="a"}'
+        values: 0+60x90
+    alert_rule_test:
+      - {alertname: KvtierErasureOverdue, eval_time: 29m}
+      - alertname: KvtierErasureOverdue
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvtier, instance: a}
+            exp_annotations:
+              summary: "a has not erased expired pages within 30 minutes."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiererasureoverdue
+
+  - interval: 1m
+    input_series:
       - series: 'kvtier_plan_copied_bytes{job="kvtier", instance="a", kind="drain"}'
         values: 0+1x29 29x60
       - series: 'kvtier_plan_migrated_sessions{job="kvtier", instance="a", kind="drain"}'

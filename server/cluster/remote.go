@@ -142,6 +142,8 @@ func (n *Node) FetchRemote(
 	sink := &fetchSink{hints: n.hints, pages: pages, keys: make([]ids.BlockKey, len(pages)), done: done}
 	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: sink}
 	req.Generation = n.tier.Load().Generation(ns)
+	_, req.Terms.Limits = n.tier.Load().LimitsOf(ns)
+	req.Terms.IsCopy = req.Terms.Limits.MaxAgeSeconds != 0 && len(pages) > 0 && pages[0].IsCopy
 	reachability := reachabilityCache{n: n}
 
 	var inStore []paging.PartSet
@@ -229,5 +231,6 @@ func (s *fetchSink) Done(i int, r transport.Result) {
 		s.hints.recordPeerMiss(s.keys[i], pageErr.From)
 	}
 	s.pages[i].FromStore = r.Err == nil && r.From == transport.StoreID
+	s.pages[i].LastUsed = r.LastUsed
 	s.done(i, r.Checksum, r.Err)
 }

@@ -23,7 +23,18 @@ func (s *pageSource) Open(_ context.Context, from ids.NodeID, r *transport.PageR
 		return nil, errStarting
 	}
 
-	reader, err := h.OpenPeerReader(r.Namespace, r.Blocks)
+	tenant, limits := h.LimitsOf(r.Namespace)
+	if !r.Terms.Limits.Satisfies(limits) {
+		n.laxPeers.Store(laxPeer{from, tenant}, time.Now())
+		return nil, paging.ErrIncompatible
+	}
+	n.laxPeers.Delete(laxPeer{from, tenant})
+
+	open := h.OpenPeerReader
+	if r.Terms.IsCopy {
+		open = h.OpenBackupReader
+	}
+	reader, err := open(r.Namespace, r.Blocks)
 	if err != nil {
 		return nil, err
 	}
@@ -113,7 +124,7 @@ func (p *servedPages) Page(i int) transport.Content {
 		return transport.Content{Reason: transport.ReasonMismatch}
 	}
 	b, sum, disk, reason := p.reader.Page(block, part)
-	return transport.Content{Bytes: b, Checksum: sum, Stored: disk, Reason: reason}
+	return transport.Content{Bytes: b, Checksum: sum, Stored: disk, Reason: reason, LastUsed: p.reader.LastUsed(block)}
 }
 
 // Load implements transport.Pages.

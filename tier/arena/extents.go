@@ -48,6 +48,7 @@ type extent[M Memory] struct {
 	state     extentState
 	tenant    *tenant[M] // nil for a spare, and then set once
 	slots     int        // allocated slots
+	unerased  unitSet    // free units that have held a page
 	mappers   int        // processes that have not confirmed unmapping it
 	shared    bool       // a process has received its descriptor
 	forfeited bool       // see Arena.Forfeit
@@ -177,6 +178,7 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 		size:        step.bytes,
 		mem:         mem,
 		generations: mem.Generations(),
+		unerased:    make(unitSet, step.bytes/paging.UnitBytes/64+1),
 	}
 	a.setTableLocked(created.tableKey(), created)
 	a.mu.growError = ""

@@ -43,6 +43,7 @@ type segmentSlots struct {
 	bounds    hole // spans the entire segment
 	slotCount int
 	zones     [][]slot
+	unerased  []bool // by zone: its free space may hold bytes of pages
 }
 
 const zoneUnits = 8192
@@ -75,6 +76,7 @@ func (a *allocator) addSegment(id paging.ExtentID, bytes int64) {
 	start := refOf(paging.Location{Extent: id})
 	bounds := hole{start, start + unitsOf(bytes)}
 	a.segments[id] = &segmentSlots{bounds: bounds, zones: make([][]slot, bounds.units()/zoneUnits+1)}
+	a.segments[id].unerased = slices.Repeat([]bool{true}, len(a.segments[id].zones))
 	a.addHole(bounds)
 }
 
@@ -174,6 +176,16 @@ func (a *allocator) allocAt(r tier.Ref, bytes, owner uint32) bool {
 
 // free releases the slot at r, which must exist.
 func (a *allocator) free(r tier.Ref) {
+	s := a.segments[locationOf(r).Extent]
+	first := r - s.bounds.start
+	for zone := first / zoneUnits; zone*zoneUnits < first+unitsOf(a.slotAt(r).bytes); zone++ {
+		s.unerased[zone] = true
+	}
+	a.freeErased(r)
+}
+
+// freeErased is free for a slot that holds no bytes of a page.
+func (a *allocator) freeErased(r tier.Ref) {
 	bytes := a.slotAt(r).bytes
 	s := a.segments[locationOf(r).Extent]
 	zone, i, _ := s.search(r)

@@ -19,7 +19,8 @@ const (
 )
 
 // Erase implements tier.Durable. It zeroes all free space, so that the bytes of freed pages cannot
-// be read from the disk, and scrubs their block hashes from the index.
+// be read from the disk, and scrubs their block hashes from the index. After the first call, it visits
+// only the zones in which a slot was freed.
 //
 // Space that a Store allocates in the meantime is skipped, because the Store overwrites all of it.
 // A failed write may leave old bytes there, so any write error also fails Erase.
@@ -88,10 +89,17 @@ func (t *Tier) eraseBadSlots() (err error) {
 }
 
 // eraseSegment zeroes the free space of one segment, in steps of at most eraseStepBytes.
-func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) error {
+func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) (err error) {
 	if err := t.awaitDeletes(ctx, id); err != nil {
 		return err
 	}
+
+	zones := t.resetUnerased(id, false)
+	defer func() {
+		if err != nil {
+			t.resetUnerased(id, true)
+		}
+	}()
 
 	// Each step allocates the range that it zeroes as a temporary slot. That keeps writers out of
 	// the range and prevents the deletion of the segment.
@@ -100,7 +108,7 @@ func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) error {
 
 	var seg *segment
 	for from := refOf(paging.Location{Extent: id}); ctx.Err() == nil; {
-		next, bytes, nextSeg, err := t.allocFreeSpace(from)
+		next, bytes, nextSeg, err := t.allocFreeSpace(from, zones)
 		if err != nil {
 			return err
 		}
@@ -126,6 +134,16 @@ func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) error {
 		return segmentError("sync", id, err)
 	}
 	return nil
+}
+
+// resetUnerased sets all of a segment's segmentSlots.unerased, and returns the previous values.
+func (t *Tier) resetUnerased(id paging.ExtentID, to bool) (zones []bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if s := t.alloc.segments[id]; s != nil {
+		zones, s.unerased = s.unerased, slices.Repeat([]bool{to}, len(s.unerased))
+	}
+	return zones
 }
 
 // awaitDeletes waits until the slots of a segment's freed pages have become free space. That
@@ -166,14 +184,21 @@ func (t *Tier) awaitDeletes(ctx context.Context, id paging.ExtentID) error {
 	}
 }
 
-// allocFreeSpace allocates the first free space at or after from in the same segment. It returns ref
-// 0 if there is none.
-func (t *Tier) allocFreeSpace(from tier.Ref) (r tier.Ref, bytes uint32, seg *segment, err error) {
+// allocFreeSpace allocates the first free space at or after from in the given zones of the same segment.
+// It returns ref 0 if there is none.
+func (t *Tier) allocFreeSpace(from tier.Ref, zones []bool) (r tier.Ref, bytes uint32, seg *segment, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
 	id := locationOf(from).Extent
 	h, ok := t.alloc.holeFrom(from)
+	for start := refOf(paging.Location{Extent: id}); ok && locationOf(h.start).Extent == id; {
+		zone := (h.start - start) / zoneUnits
+		if zones[zone] {
+			break
+		}
+		h, ok = t.alloc.holeFrom(start + (zone+1)*zoneUnits)
+	}
 	if err := t.stateErrorLocked(); err != nil || !ok || locationOf(h.start).Extent != id {
 		return 0, 0, nil, err
 	}
@@ -195,6 +220,6 @@ func (t *Tier) releaseErased(r tier.Ref) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.deadBytes -= int64(t.alloc.slotAt(r).bytes)
-	t.alloc.free(r)
+	t.alloc.freeErased(r)
 	t.notifySpaceLocked()
 }

@@ -6333,8 +6333,12 @@ type TenantStatus struct {
 	RamQuotaBytes uint64 `protobuf:"varint,5,opt,name=ram_quota_bytes,json=ramQuotaBytes,proto3" json:"ram_quota_bytes,omitempty"`
 	// Disk quota on the responding node, in bytes. 0: none.
 	NvmeQuotaBytes uint64 `protobuf:"varint,6,opt,name=nvme_quota_bytes,json=nvmeQuotaBytes,proto3" json:"nvme_quota_bytes,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Maximum age of its blocks on the responding node. 0: none.
+	MaxAgeSeconds uint32 `protobuf:"varint,7,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
+	// Whether the responding node keeps its blocks off the disks and the object store.
+	RamOnly       bool `protobuf:"varint,8,opt,name=ram_only,json=ramOnly,proto3" json:"ram_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TenantStatus) Reset() {
@@ -6407,6 +6411,20 @@ func (x *TenantStatus) GetNvmeQuotaBytes() uint64 {
 		return x.NvmeQuotaBytes
 	}
 	return 0
+}
+
+func (x *TenantStatus) GetMaxAgeSeconds() uint32 {
+	if x != nil {
+		return x.MaxAgeSeconds
+	}
+	return 0
+}
+
+func (x *TenantStatus) GetRamOnly() bool {
+	if x != nil {
+		return x.RamOnly
+	}
+	return false
 }
 
 // PurgeRequest is the request for Purge.
@@ -7223,7 +7241,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x03url\x18\x03 \x01(\tR\x03url\x12\x12\n" +
 	"\x04node\x18\x04 \x01(\tR\x04node\x12#\n" +
 	"\rregistered_by\x18\x05 \x01(\tR\fregisteredBy\x124\n" +
-	"\aexpires\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\aexpires\"\xeb\x01\n" +
+	"\aexpires\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\aexpires\"\xae\x02\n" +
 	"\fTenantStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -7232,7 +7250,9 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05usage\x18\x03 \x01(\v2\x17.kvtier.v1.StorageUsageR\x05usage\x12&\n" +
 	"\x0fhbm_quota_bytes\x18\x04 \x01(\x04R\rhbmQuotaBytes\x12&\n" +
 	"\x0fram_quota_bytes\x18\x05 \x01(\x04R\rramQuotaBytes\x12(\n" +
-	"\x10nvme_quota_bytes\x18\x06 \x01(\x04R\x0envmeQuotaBytes\"Z\n" +
+	"\x10nvme_quota_bytes\x18\x06 \x01(\x04R\x0envmeQuotaBytes\x12&\n" +
+	"\x0fmax_age_seconds\x18\a \x01(\rR\rmaxAgeSeconds\x12\x19\n" +
+	"\bram_only\x18\b \x01(\bR\aramOnly\"Z\n" +
 	"\fPurgeRequest\x128\n" +
 	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x12\x10\n" +
 	"\x03all\x18\x02 \x01(\bR\x03all\"/\n" +

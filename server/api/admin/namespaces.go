@@ -316,6 +316,10 @@ func (s *Service) ListTenants(
 		status.RamQuotaBytes = uint64(t.RAMBytes)
 		status.NvmeQuotaBytes = uint64(t.NVMeBytes)
 	}
+	for name, limits := range s.Hierarchy.Limits() {
+		status := totals.get(name)
+		status.MaxAgeSeconds, status.RamOnly = limits.MaxAgeSeconds, limits.RAMOnly
+	}
 
 	slices.Sort(out.UnreachableNodes)
 	slices.SortFunc(out.EngineUrls, func(a, b *kvtierv1.EngineURL) int {

@@ -67,6 +67,9 @@ func (m *Monitor) Warnings() (warnings []string) {
 	for _, failed := range m.Attachments.FailedAudits() {
 		warnings = append(warnings, failed.String())
 	}
+	if _, warning := m.ObjectStore.ErasureLag(); warning != "" {
+		warnings = append(warnings, "expired packs may survive their deletion: "+warning)
+	}
 	for _, copies := range m.Attachments.CPUCopies() {
 		warnings = append(warnings, copies.String())
 	}

@@ -34,6 +34,7 @@ func (m *Monitor) Health() (state string, problems []string) {
 	problems = slices.Concat(
 		m.configProblems(),
 		m.tierProblems(),
+		m.erasureProblems(),
 		m.certificateProblems(),
 		m.clusterProblems(),
 		m.Attachments.Problems(),
@@ -139,6 +140,24 @@ func (m *Monitor) tierProblems() (out []string) {
 	return out
 }
 
+// erasureLag is tier.Hierarchy.ErasureLag including the object store.
+func (m *Monitor) erasureLag() (lag time.Duration, where string) {
+	lag, where = m.Hierarchy.ErasureLag()
+	if inStore, _ := m.ObjectStore.ErasureLag(); inStore > lag {
+		return inStore, "the object store"
+	}
+	return lag, where
+}
+
+// erasureProblems reports expired pages that have missed their deadline.
+func (m *Monitor) erasureProblems() (out []string) {
+	if lag, where := m.erasureLag(); lag > tier.ErasureDeadline {
+		out = append(out, fmt.Sprintf("erasure is overdue: %s may have held expired pages for %v; repair or wipe it",
+			where, lag.Round(time.Minute)))
+	}
+	return out
+}
+
 // certificateProblems reports a failed certificate reload and an expired or expiring certificate.
 func (m *Monitor) certificateProblems() (out []string) {
 	if m.Certs == nil {
@@ -206,6 +225,7 @@ func (m *Monitor) clusterProblems() (out []string) {
 		out = append(out, "network: "+link)
 	}
 	out = append(out, m.Cluster.Node().SlowPeers()...)
+	out = append(out, m.Cluster.Node().LaxPeers()...)
 	if m.Cluster.Node().Members().GossipBlocked() {
 		out = append(out, "gossip: peers are reachable but do not gossip; "+
 			"check that gossip-key matches and that the gossip-listen port is open for UDP and TCP")

@@ -89,6 +89,7 @@ type Snapshot struct {
 	Cluster   *ClusterSnapshot      // nil unless the node is in a cluster
 
 	ObjectStore *kvtierv1.ObjectStoreStatus // nil without one
+	ErasureLag  time.Duration
 }
 
 // ConfigStatus describes the reloads of the configuration.
@@ -133,6 +134,7 @@ func (m *Monitor) Snapshot() Snapshot {
 		Disks:       m.Disks.Statuses(),
 		ObjectStore: m.ObjectStore.Status(),
 	}
+	s.ErasureLag, _ = m.erasureLag()
 	s.NVMe = disks.Total(s.Disks)
 	s.Denied, s.DeniedAdmin = m.Denials.Counts()
 

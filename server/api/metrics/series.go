@@ -110,6 +110,10 @@ var nodeSeries = []series[Snapshot]{
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.SkippedWritebacks) }),
 	scalar("tier_write_budget_exhausted", "1 while the disks' write budgets hold back dirty blocks.",
 		func(m *Snapshot) float64 { return boolValue(m.Hierarchy.WriteBudgetExhausted) }),
+	scalar("tier_expired_blocks_total", "Blocks dropped because of their tenant's max-age or ram-only setting.",
+		func(m *Snapshot) float64 { return float64(m.Hierarchy.ExpiredBlocks) }),
+	scalar("tier_erasure_lag_seconds", "How long RAM, a disk or the object store may have held expired pages.",
+		func(m *Snapshot) float64 { return m.ErasureLag.Seconds() }),
 	scalar("tier_index_evicted_blocks_total", "Blocks evicted because the index reached its memory limit.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.IndexEvictedBlocks) }),
 }

@@ -59,6 +59,7 @@ type batchPage struct {
 	received uint32 // bytes read so far
 	hashed   uint32 // bytes hashed so far
 	sum      uint64 // expected checksum
+	lastUsed uint32
 	hasher   *paging.Hasher
 	done     bool // received or failed
 }
@@ -69,7 +70,8 @@ type batchPage struct {
 const budgetReleaseBytes = maxBatchBytes / 4
 
 func newBatch(c *fetchCall, q *sourceQueue) *pageBatch {
-	return &pageBatch{call: c, queue: q, req: &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation}}
+	req := &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation, Terms: c.req.Terms}
+	return &pageBatch{call: c, queue: q, req: req}
 }
 
 // add appends page i of the call, which must fit the request.
@@ -123,7 +125,7 @@ func (b *pageBatch) deliver(p *batchPage, sum uint64) (corrupt bool) {
 
 	metrics.pagesReceived.Add(1)
 	metrics.bytesReceived.Add(int64(len(p.slot)))
-	b.call.finishPage(p.index, Result{Checksum: p.sum, From: from})
+	b.call.finishPage(p.index, Result{Checksum: p.sum, From: from, LastUsed: p.lastUsed})
 	return false
 }
 

@@ -119,6 +119,7 @@ func (d *download) send(b *pageBatch, timeout time.Duration) bool {
 		d.resetDeadlineLocked(b.sentAt)
 	}
 	h := header{kind: frameRequest, request: b.id}
+	b.req.Terms.putIn(&h)
 	if b.allowsRDMA {
 		h.flags = requestAllowsRDMA
 	}
@@ -245,6 +246,8 @@ func (d *download) readFrames() error {
 			err = d.handlePageFrame(&h)
 		case frameMissing:
 			err = d.handleMissingFrame(&h)
+		case frameLastUses:
+			err = d.handleLastUsesFrame(&h)
 		case frameAnswer:
 			err = d.handleAnswerFrame(&h)
 		case frameGrant:

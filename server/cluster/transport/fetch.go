@@ -27,6 +27,7 @@ type FetchRequest struct {
 	Generation uint64       // sources in another generation serve nothing; see paging.PurgeList
 	Pages      []WantedPage // at most paging.MaxCallPages; borrowed until return
 	Sink       Sink
+	Terms      Terms
 }
 
 // validate returns paging.ErrInvalid if the request is malformed.

@@ -8,6 +8,7 @@ import (
 	"github.com/kvtier/kvtier/internal/check/frozen"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/rdma"
+	"github.com/kvtier/kvtier/tier"
 )
 
 func TestFrozenFormats(t *testing.T) {
@@ -31,6 +32,14 @@ func TestFrozenFormats(t *testing.T) {
 	request.add(frozen.ID(2), 70, 8192)
 	request.add(frozen.ID(3), 200, 100)
 	frozen.Codec(t, "request", request, request.encode(request.timeout), decodeRequest)
+
+	terms, withTerms := Terms{tier.Limits{MaxAgeSeconds: 60, RAMOnly: true}, true}, header{kind: frameRequest}
+	terms.putIn(&withTerms)
+	frozen.Codec(t, "terms", terms, appendFrame(nil, withTerms, nil), func(b []byte) (Terms, error) {
+		h, err := parseHeader(b)
+		return termsIn(&h), err
+	})
+	frozen.Text(t, "last uses", fmt.Sprint(frameLastUses, lastUseBytes, termRAMOnly, termIsCopy))
 
 	missing := missingPage{index: 3, reason: ReasonBusy}
 	frozen.Codec(t, "missing", missing, appendMissing(nil, missing), func(b []byte) (got missingPage, err error) {

@@ -23,7 +23,7 @@ type frameKind uint8
 // Bulk frames. The fetching node sends requests, cancellations, releases, offers and receipts; the source
 // sends the rest.
 const (
-	frameRequest frameKind = 1 // payload: PageRequest; flags: requestAllowsRDMA or 0
+	frameRequest frameKind = 1 // payload: PageRequest; flags: requestAllowsRDMA or 0; see also Terms
 	frameCancel  frameKind = 2 // cancels a request
 	framePage    frameKind = 3 // payload: a page fragment; value: the whole page's checksum
 	frameMissing frameKind = 4 // payload: unavailable pages with reasons
@@ -40,6 +40,8 @@ const (
 	// index, which counts the loaded pages that it has granted or sent for the request.
 	frameGrant   frameKind = 10
 	frameReceipt frameKind = 11 // answers frameGrant: the pages granted so far are no longer being read
+	// frameLastUses precedes the pages if the request has a maximum age. Its payload has each block's last use.
+	frameLastUses frameKind = 12
 )
 
 // Flags.
@@ -151,6 +153,8 @@ func (r role) maxPayload(k frameKind) (bytes uint32, ok bool) {
 			return framePageBytes, true
 		case frameMissing:
 			return maxMissingBytes, true
+		case frameLastUses:
+			return lastUseBytes * maxRequestBlocks, true
 		case frameAnswer:
 			return maxAnswerBytes, true
 		case frameGrant:

@@ -410,10 +410,12 @@ func (p *fakePages) Page(i int) Content {
 	case len(page.bytes) != int(length):
 		return Content{Reason: ReasonMismatch}
 	case page.disk:
-		return Content{Stored: true}
+		return Content{Stored: true, LastUsed: lastUseOf(p.request.Blocks[block].Hash)}
 	}
-	return Content{Bytes: page.bytes, Checksum: page.sum}
+	return Content{Bytes: page.bytes, Checksum: page.sum, LastUsed: lastUseOf(p.request.Blocks[block].Hash)}
 }
+
+func lastUseOf(hash paging.BlockHash) uint32 { return uint32(paging.Checksum(hash[:])) }
 
 // Load reads the pages one after another, in the background.
 func (p *fakePages) Load(indexes []int, done func(i int, data []byte, sum uint64, err error)) {

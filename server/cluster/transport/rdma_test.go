@@ -274,6 +274,20 @@ func TestRDMANeedsBothEnds(t *testing.T) {
 	}
 }
 
+func TestRDMAPassesOnLastUses(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newRDMAPair(t, defaultTimeouts, 1, 2)
+		sink := newSink(t, p.pages...)
+		sink.req.Terms.Limits.MaxAgeSeconds = 60
+		mustFetch(t, p.local, sink)
+		for i, page := range p.pages {
+			if got := sink.result(i); got.LastUsed != lastUseOf(page.Hash) || p.local.Metrics().RDMABytesReceived == 0 {
+				t.Errorf("page %d: %+v", i, got)
+			}
+		}
+	})
+}
+
 func TestRDMAFallsBackToTCP(t *testing.T) {
 	for _, fault := range []fabricFault{readsHang, readsFail, readsCorrupt, noReaderPair, noSourcePair, notRegistered} {
 		synctest.Test(t, func(t *testing.T) {

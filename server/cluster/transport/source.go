@@ -36,6 +36,7 @@ type Pages interface {
 type Content struct {
 	Bytes    []byte        // the page, if it is in RAM; valid until Pages.Close
 	Checksum uint64        // its checksum
+	LastUsed uint32        // of its block, in Unix seconds; valid even with a Reason
 	Stored   bool          // the page is on a disk or device and must be loaded
 	Reason   paging.Reason // if set, the page is unavailable and the other fields are ignored
 }
@@ -60,4 +61,6 @@ type Result struct {
 	Checksum uint64
 	// From is the node that sent the page.
 	From ids.NodeID
+	// LastUsed is the last use of that node's copy in Unix seconds, if the Terms have a maximum age.
+	LastUsed uint32
 }

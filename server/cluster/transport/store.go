@@ -305,11 +305,12 @@ func (r *storeStream) send(b *pageBatch, _ time.Duration) bool {
 	r.reading.Add(1)
 	b.call.t.running.Go(func() {
 		defer stop()
-		r.carrier.read(ctx, b.req, b.remotePages(), func(i int, sum uint64, err error) {
+		pages := b.remotePages()
+		r.carrier.read(ctx, b.req, pages, func(i int, sum uint64, err error) {
 			if p := &b.pages[i]; err != nil {
 				b.fail(p, reasonOf(err))
 			} else if b.finish(p) {
-				b.call.finishPage(p.index, Result{Checksum: sum, From: StoreID})
+				b.call.finishPage(p.index, Result{Checksum: sum, From: StoreID, LastUsed: pages[i].LastUsed})
 			}
 		})
 		r.reading.Done()

@@ -70,6 +70,7 @@ type servedRequest struct {
 	endReason    paging.Reason // why the whole request failed
 	unsentInRAM  []uint16      // indexes of the unsent pages that are in RAM
 	missing      []byte        // unsent frameMissing payload
+	lastUses     []byte        // unsent frameLastUses payload
 	grants       []byte        // unsent frameGrant payload
 	grantedBytes int64         // size of the pages in it
 	granted      bool          // the peer may read this request's pages
@@ -162,6 +163,7 @@ func (u *upload) readRequests() error {
 		if err != nil {
 			return err
 		}
+		req.Terms = termsIn(&h)
 		if err := u.enqueue(
 			&servedRequest{id: h.request, req: req, allowsRDMA: h.flags == requestAllowsRDMA},
 		); err != nil {
@@ -365,7 +367,7 @@ func (u *upload) pinPages(s *servedRequest) {
 		return
 	}
 
-	s.pages = pages
+	s.pages, s.lastUses = pages, encodeLastUses(s.req, pages)
 	var toLoad []int
 	var bytesInRAM int64
 	for i := range s.req.Len() {
@@ -455,6 +457,9 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 	case len(s.missing) > 0:
 		u.batch.addFrame(header{kind: frameMissing, request: s.id}, s.missing)
 		s.missing = nil
+	case len(s.lastUses) > 0:
+		u.batch.addFrame(header{kind: frameLastUses, request: s.id}, s.lastUses)
+		s.lastUses = nil
 	case len(s.grants) > 0:
 		u.batch.addFrame(header{kind: frameGrant, request: s.id, index: s.buffers.granted}, s.grants)
 		u.t.metrics.pagesSent.Add(int64(len(s.grants) / grantBytes))

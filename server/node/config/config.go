@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
@@ -42,6 +43,7 @@ type Config struct {
 	IndexBytes   units.Size    `yaml:"index-memory"`
 	Policy       string        `yaml:"policy"`
 	FlushAfter   time.Duration `yaml:"flush-after"`
+	MaxAge       time.Duration `yaml:"max-age"`
 	StagingBytes units.Size    `yaml:"staging"`
 	HugePages    bool          `yaml:"huge-pages"`
 	SealMemory   bool          `yaml:"seal-memory"`
@@ -126,6 +128,9 @@ type Tenant struct {
 	HBMBytes  units.Size `yaml:"hbm" help:"HBM that is guaranteed to the tenant, and its limit, on each device"`
 
 	WritableMemory bool `yaml:"writable-memory" help:"leave the write seal off the tenant's RAM, as most GPU drivers need for DMA; a change needs a restart"`
+
+	MaxAge  time.Duration `yaml:"max-age" help:"time after its last use at which a block expires and is then erased (default: the node's max-age)"`
+	RAMOnly bool          `yaml:"ram-only" help:"keep the tenant's blocks off all disks and out of the object store"`
 }
 
 // Token is a bearer token.
@@ -247,9 +252,27 @@ func (c *Config) Quotas() map[string]tier.Quota {
 			RAMBytes:    int64(t.RAMBytes),
 			DiskBytes:   int64(t.NVMeBytes),
 			DeviceBytes: int64(t.HBMBytes),
+			MaxAge:      cmp.Or(t.MaxAge, c.MaxAge),
+			RAMOnly:     t.RAMOnly,
 		}
 	}
+	if c.IsOpen() && c.MaxAge > 0 {
+		quotas[auth.DefaultTenant] = tier.Quota{MaxAge: c.MaxAge}
+	}
 	return quotas
+}
+
+// LimitSettings names the settings that raise MinVersion.
+const LimitSettings = "setting max-age or ram-only"
+
+// MinVersion returns the cluster version that the settings need, or 0 for any.
+func (c *Config) MinVersion() release.Version {
+	for _, q := range c.Quotas() {
+		if q.MaxAge > 0 || q.RAMOnly {
+			return release.PromptCaching
+		}
+	}
+	return 0
 }
 
 // DiskPaths returns the directory of each disk: NVMeDirs, or else one under Dir. It is empty without

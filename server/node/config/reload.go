@@ -10,7 +10,7 @@ import (
 // Reload.
 var liveSettings = []string{
 	"log-level", "migration-bandwidth", "nvme-write-budget", "max-calls-in-flight", "max-connections", "request-memory",
-	"spill-bandwidth",
+	"spill-bandwidth", "max-age",
 }
 
 // Reload merges next into c, the configuration of a running node. merged takes the tenants and the

@@ -346,7 +346,16 @@ func IsLoopback(addr string) (bool, error) {
 	return ip != nil && ip.IsLoopback(), nil
 }
 
+// validateMaxAge checks one setting. Ages are kept in whole seconds, and blocks may expire two seconds early.
+func validateMaxAge(p *problems, name string, age time.Duration) {
+	const lowest, highest = 3 * time.Second, 365 * 24 * time.Hour
+	if age != 0 && (age < lowest || age > highest || age%time.Second != 0) {
+		p.add(name, "%v: want whole seconds from %v to %v, or 0", age, lowest, highest)
+	}
+}
+
 func (c *Config) validateTenants(p *problems) {
+	validateMaxAge(p, "max-age", c.MaxAge)
 	if len(c.Tenants) > maxTenants {
 		p.add("tenants", "%d tenants, at most %d", len(c.Tenants), maxTenants)
 		return
@@ -386,6 +395,10 @@ func (c *Config) validateTenants(p *problems) {
 		}
 
 		names[tag] = t.Name
+		validateMaxAge(p, path+".max-age", t.MaxAge)
+		if t.RAMOnly && t.NVMeBytes != 0 {
+			p.add(path+".nvme", "cannot be combined with ram-only")
+		}
 		if len(t.UIDs) > 0 && c.AdminSocket != "" {
 			p.add(path+".uids", "with admin-socket, a UID does not identify an engine; use tokens")
 		}

@@ -329,7 +329,8 @@ func (e *evacuation) skipRefused(blocks []unreplicatedBlock) (remaining []unrepl
 
 	e.reportRemaining(remaining)
 	return remaining, fmt.Sprintf("skipped %s of tenant %s that no other node accepts: the pages are too large there, "+
-		"or the tenant has too many namespaces", units.Count(len(blocks)-len(remaining), "block"),
+		"or the tenant has too many namespaces, or a less strict max-age or ram-only",
+		units.Count(len(blocks)-len(remaining), "block"),
 		strings.Join(slices.Sorted(maps.Keys(tenants)), ", "))
 }
 
@@ -355,6 +356,20 @@ func (e *evacuation) upload(
 			if !e.isPlanActive() {
 				cancel()
 			}
+		}
+	}()
+
+	var ramOnly []unreplicatedBlock
+	blocks = slices.DeleteFunc(blocks, func(b unreplicatedBlock) bool {
+		_, limits := e.r.tier.LimitsOf(b.id.Namespace)
+		if limits.RAMOnly {
+			ramOnly = append(ramOnly, b)
+		}
+		return limits.RAMOnly
+	})
+	defer func() {
+		if remaining = append(remaining, ramOnly...); len(ramOnly) > 0 {
+			outcome += "; " + units.Count(len(ramOnly), "block") + " of ram-only tenants cannot go there"
 		}
 	}()
 

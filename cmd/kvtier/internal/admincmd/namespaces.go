@@ -189,6 +189,12 @@ func quotaCell(t *kvtierv1.TenantStatus) string {
 			quotas = append(quotas, []string{"hbm ", "ram ", "nvme "}[i]+units.FormatBytes(int64(bytes)))
 		}
 	}
+	if t.MaxAgeSeconds > 0 {
+		quotas = append(quotas, fmt.Sprint("max-age ", time.Duration(t.MaxAgeSeconds)*time.Second))
+	}
+	if t.RamOnly {
+		quotas = append(quotas, "ram-only")
+	}
 	if len(quotas) == 0 {
 		return "none"
 	}

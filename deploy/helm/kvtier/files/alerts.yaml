@@ -135,6 +135,14 @@ groups:
           summary: "Over 5% of the calls to {{ $labels.instance }} are failing."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercallsfailing
 
+      - alert: KvtierErasureOverdue
+        expr: kvtier_tier_erasure_lag_seconds > 1800
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has not erased expired pages within 30 minutes."
+          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiererasureoverdue
+
       - alert: KvtierPlanStalled
         expr: changes(kvtier_plan_copied_bytes[10m]) + changes(kvtier_plan_migrated_sessions[10m]) == 0
         for: 15m

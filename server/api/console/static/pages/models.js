@@ -103,6 +103,8 @@ function quotas(tenant) {
     all
       .filter(([, n]) => n > 0)
       .map(([tier, n]) => `${tier} ${bytes(n)}`)
+      .concat(tenant.maxAgeSeconds > 0 ? [`maximum age ${duration(tenant.maxAgeSeconds)}`] : [])
+      .concat(tenant.ramOnly ? ["RAM only"] : [])
       .join(", ") || "fair share",
   );
 }
