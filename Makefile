@@ -218,11 +218,12 @@ test-wheel: build
 # groups have private packages in $(ENGINES)/GROUP.
 ENGINE_GROUPS      := scheduling vllm inplace audit models transformers tier lmcache sglang examples sessions events pinned
 tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py engine_vllm_parallel.py engine_vllm_identity.py \
-	engine_vllm_weights.py engine_vllm_usage.py engine_vllm_audit.py
+	engine_vllm_weights.py engine_vllm_usage.py engine_vllm_audit.py engine_vllm_grants.py
 tests-audit        := engine_vllm_audit_model.py
 tests-inplace      := engine_vllm_inplace.py
 tests-models       := engine_vllm_models.py
-tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py engine_vllm_serve_weights.py
+tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py engine_vllm_serve_weights.py \
+	engine_vllm_serve_caching.py
 tests-transformers := engine_transformers.py engine_transformers_kinds.py engine_pool.py engine_tensors.py
 tests-tier         := engine_vllm_tier.py engine_vllm_tier_config.py engine_vllm_tier_serve.py
 tests-lmcache      := engine_lmcache.py engine_lmcache_serve.py

@@ -7,6 +7,7 @@ import gc
 import threading
 from typing import Any
 
+import grpc
 import numpy as np
 import pytest
 from conftest import (
@@ -258,6 +259,26 @@ def test_exception_in_fill_aborts_reservation(client: kvtier.Client) -> None:
         client.write(ns, chain(62 + client.streamed, 2), fill)
     assert not client._reconnector.conn.reservations
     write(client, ns, chain(62 + client.streamed, 2))
+
+
+def test_grant(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    with local_client(nodes()) as client:
+        ns = client.register(LAYOUT)
+        write(client, ns, chain(1, 3))
+        assert client.grant(ns, chain(1, 8), 60) == kvtier.Grant(60, "", 3)
+        assert client.grant(ns, chain(1, 8), 0) == client.grant(ns, [], 60) == kvtier.Grant(0, "", 0)
+        assert client.grant(ns, chain(2, 20_000), 60) == kvtier.Grant(0, "space", 0)
+        for lifetime in (-1, float("nan"), 73 * 3600):
+            with pytest.raises(kvtier.InvalidError, match="lifetime"):
+                client.grant(ns, chain(1, 8), lifetime)
+
+        # A node of release 0.1 does not know the method.
+        with grpc.insecure_channel(f"unix://{client.socket}") as channel:
+            unknown = channel.unary_unary("/kvtier.v1.PagesService/Unknown", lambda m: m.SerializeToString())
+            monkeypatch.setattr(client._reconnector.conn.pages, "Grant", unknown)
+            with pytest.raises(kvtier.IncompatibleError, match=r"release 0\.2"):
+                client.grant(ns, chain(1, 8), 60)
+        assert client.attached
 
 
 def test_prefetch_and_retention(nodes: Nodes) -> None:

@@ -28,6 +28,7 @@ ENGINES = ("vllm", "sglang", "lmcache")
 # The modules that each adapter starts from, and the tables that it checks.
 ADAPTERS = {
     "connector": (["vllm.connector", "vllm.untested", "vllm.plugin", "vllm.inplace.plugin"], [requirements.CONNECTOR]),
+    "middleware": (["vllm.middleware"], [requirements.MIDDLEWARE]),
     "tier": (["vllm_tier"], [requirements.TIER]),
     "LMCache connector": (["vllm_lmcache"], [compat.LMCACHE_CONNECTOR, compat.LMCACHE, requirements.IDENTITY]),
     "LMCache": (["lmcache"], [compat.LMCACHE]),
@@ -44,6 +45,7 @@ ONLY_TIER = {
 }
 UNUSED = {
     "connector": ONLY_TIER,
+    "middleware": {"state", "engine_client"},  # Starlette's, which it checks by using them
     "LMCache connector": ONLY_TIER,
     "SGLang linker": {"_compute_prefix_hash"},
     "SGLang storage": {
@@ -175,7 +177,7 @@ def result() -> Any:
 
 @pytest.mark.parametrize("adapter", ADAPTERS)
 def test_tables_are_complete(result: Any, adapter: str) -> None:
-    uses_vllm = ADAPTERS[adapter][0][0].startswith("vllm")
+    uses_vllm = ADAPTERS[adapter][0][0].startswith("vllm") and adapter != "middleware"
     differences = unlisted(result, adapter, CHANGED) ^ (PLANTED_NAMES if uses_vllm else set())
     assert not differences, "add these to the tables:\n" + "\n".join(sorted(differences))
 

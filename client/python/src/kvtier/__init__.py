@@ -52,6 +52,7 @@ from kvtier.session import (
 )
 from kvtier.types import (
     EngineInstance,
+    Grant,
     ItemOutcome,
     Layout,
     MissRange,
@@ -80,6 +81,7 @@ __all__ = [
     "ExpiredError",
     "ForkedError",
     "FrozenError",
+    "Grant",
     "IdentityMismatchError",
     "IncompatibleError",
     "InvalidError",

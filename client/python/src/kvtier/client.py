@@ -34,6 +34,7 @@ from kvtier.errors import (
     InvalidError,
     KvtierError,
     UnavailableError,
+    VersionError,
     copy_error,
 )
 from kvtier.lease import Lease, LeaseState
@@ -41,8 +42,10 @@ from kvtier.prefetch import Ticket
 from kvtier.reservation import PendingCommit, Reservation, Writer, check_lengths, reservation_from_response
 from kvtier.types import (
     BLOCK_HASH_BYTES,
+    MAX_LIFETIME,
     PROTOCOL_VERSION,
     EngineInstance,
+    Grant,
     Hashes,
     ItemOutcome,
     Layout,
@@ -1038,13 +1041,43 @@ class Client:
         request = pb.DropRequest(namespace_id=ns.id)
         return self._call_per_block(conn, conn.pages.Drop, request, "drop", hashes)
 
+    def grant(self, ns: Namespace, hashes: Hashes, lifetime: float) -> Grant:
+        """Ask the node to keep a prompt for a time after its last use, whatever its load.
+
+        After a grant, the caller must write or fetch the blocks that the node does not store yet.
+
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes from the start of the chain.
+            lifetime: At most 72 hours. 0 withdraws a grant from those of the blocks that have not arrived.
+
+        Returns:
+            The node's decision. A refusal is not an error.
+
+        Raises:
+            InvalidError: An argument is invalid.
+            IncompatibleError: The node runs release 0.1, or the upgrade from it has not been finalized.
+        """
+        if not 0 <= lifetime <= MAX_LIFETIME:
+            raise InvalidError(f"grant: lifetime is {lifetime}, want 0 to {MAX_LIFETIME} seconds")
+        conn = self._connection()
+        if not hashes:
+            return Grant(0, "", 0)
+
+        request = pb.GrantRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), lifetime=to_duration(lifetime))
+        try:
+            response: pb.GrantResponse = conn.unary(conn.pages.Grant, request, "grant", self.timeouts.call)
+        except VersionError as e:
+            raise VersionError("grant: lifetimes need a node of release 0.2 or later") from e
+        return Grant(from_duration(response.lifetime), response.refusal, response.stored_blocks)
+
     def pin(self, ns: Namespace, hashes: Sequence[bytes], ttl: float) -> list[ItemOutcome]:
-        """Keep blocks in RAM. Pins may use a quarter of the tier and of the tenant's quota.
+        """Give blocks the highest retention priority. Deprecated: use `grant` or `retain`.
 
         Args:
             ns: A registered namespace.
             hashes: Block hashes.
-            ttl: Duration of the pin, at most 24 hours. 0 unpins.
+            ttl: Duration of the priority, at most 24 hours. 0 ends it.
 
         Returns:
             One outcome per block.

@@ -18,6 +18,7 @@ from kvtier.v1 import pages_pb2, types_pb2
 PROTOCOL_VERSION = 2
 PREVIOUS_PROTOCOL_VERSION = 1
 BLOCK_HASH_BYTES = 32
+MAX_LIFETIME = 72 * 3600  # seconds, of a grant
 MAX_CALL_BLOCKS = 1 << 20
 MAX_CALL_PAGES = 1 << 24  # blocks times parts
 MAX_MESSAGE_BYTES = 37 << 20
@@ -272,6 +273,15 @@ class Prefix:
     usable_blocks: int
     usable_tokens: int
     tiers: tuple[Tier, ...]  # one per block; NONE means not stored
+
+
+@dataclass(frozen=True)
+class Grant:
+    """The result of `Client.grant`. It covers all blocks or none."""
+
+    lifetime: float  # seconds, which the tenant's maximum age may have shortened; 0 if nothing was granted
+    refusal: str  # such as "space", "write_budget" or "disks"; empty unless the node has refused
+    stored_blocks: int  # leading blocks that the node has already
 
 
 class RetainMode(enum.IntEnum):

@@ -14,6 +14,7 @@ from kvtier.errors import InvalidError
 
 KEY = "kvtier_handover"  # in kv_transfer_params
 REMOTE_PREFILL = "do_remote_prefill"
+REMOTE_CACHED_TOKENS = "remote_prefill_cached_tokens"
 
 # Connectors that never return REMOTE_PREFILL.
 _CACHE_CONNECTORS = {

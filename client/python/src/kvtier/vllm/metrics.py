@@ -33,6 +33,7 @@ COUNTERS = {
     "failed_fetches": "Lookups that became misses because the node was unavailable or slow.",
     "failed_loads": "Loads that a worker could not complete.",
     "failed_handovers": "Prefill handovers that did not arrive completely.",
+    "refused_tokens": "Prompt tokens whose lifetime the node or the engine refused, or the engine gave up.",
     "audits": "Stored pages that were compared with a block that vLLM computed.",
     "audit_mismatches": "Audits that found a relative error above 0.1, or NaN.",
     "audit_tokens": "Stored tokens that vLLM computed for audits instead of loading them.",

@@ -28,6 +28,8 @@ class PrefillRate:
     def tokens_per_second(self) -> float:
         return self._configured or (self._tokens / self._seconds if self._seconds else _ASSUMED_RATE)
 
-    def load_timeout(self, tokens: int) -> float:
+    def load_timeout(self, tokens: int, has_lifetime: bool = False) -> float:
         """Return the seconds after which computing the tokens would have been faster than loading them."""
+        if has_lifetime:  # the client was promised a hit
+            return _MAX_TIMEOUT
         return min(max(tokens / self.tokens_per_second, _MIN_TIMEOUT), _MAX_TIMEOUT)

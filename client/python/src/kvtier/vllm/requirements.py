@@ -133,8 +133,10 @@ _CONNECTOR: Requirements = {
     "vllm.v1.request:Request": (
         *("num_tokens", "num_prompt_tokens", "num_computed_tokens", "num_in_flight_tokens"),
         *("num_output_tokens", "num_preemptions", "max_tokens", "all_token_ids", "block_hashes"),
-        *("session_id", "kv_hints", "has_failed_kv_load>=0.36"),
+        *("session_id", "kv_hints", "has_failed_kv_load>=0.36", "sampling_params", "prefill_stats"),
     ),
+    "vllm.sampling_params:SamplingParams": ("extra_args",),
+    "vllm.v1.metrics.stats:PrefillStats": ("set", "num_local_cached_tokens"),
     "vllm.lora.request:LoRARequest": ("adapter_id", "name"),
     "vllm.v1.core.kv_cache_manager:KVCacheManager": ("get_blocks", "block_pool", "reset_prefix_cache"),
     "vllm.v1.core.kv_cache_manager:KVCacheBlocks": ("blocks",),
@@ -209,6 +211,16 @@ _TIER: Requirements = {
     "vllm.v1.kv_offload.config:OffloadingCacheConfig": ("tokens_per_hash", "blocks_per_chunk"),
     "vllm.v1.kv_offload.config:OffloadingParallelConfig": ("tp_size", "pp_size", "pcp_size", "dcp_size", "world_size"),
     "vllm.v1.kv_offload.config:OffloadingGroupConfig": ("group_id", "layer_names", "tokens_per_block"),
+}
+
+MIDDLEWARE: Requirements = {
+    "vllm.v1.engine.async_llm:AsyncLLM": ("generate", "vllm_config", "engine_core"),
+    "vllm.v1.engine.core_client:AsyncMPClient": ("call_utility_all_async",),
+    "vllm.config:VllmConfig": ("kv_transfer_config",),
+    "vllm.sampling_params:SamplingParams": ("n", "extra_args"),
+    "vllm.outputs:RequestOutput": (
+        *("finished", "prompt_token_ids", "num_cached_tokens", "num_cache_creation_tokens", "kv_transfer_params"),
+    ),
 }
 
 IDENTITY = merge(_CONFIG, _WEIGHTS)

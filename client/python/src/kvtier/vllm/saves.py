@@ -14,14 +14,17 @@ record of one conversation's block hashes, which it uses to prefetch and migrate
 from __future__ import annotations
 
 import itertools
+import math
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kvtier._integration.jobs import SaveJob
 from kvtier._integration.logs import log_failure
 from kvtier._integration.sessions import SessionRequest
+from kvtier.client import Client
 from kvtier.types import Retention
 from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.layout import Group
@@ -31,6 +34,8 @@ from kvtier.vllm.salts import salted_hashes
 MAX_LAG_TOKENS = 256  # computed after a generated block is complete, before it is sent to the workers
 _MIN_RETRY_DELAY = 0.1  # seconds; doubles with each retry
 _MAX_RETRY_DELAY = 5.0
+_GRANTED_RETRY_DELAY = 0.25
+_GRANTED_RETRY_TIME = 30.0  # seconds for which a failed save keeps granted blocks from being reused
 
 
 @dataclass(eq=False)
@@ -45,6 +50,9 @@ class RequestSaveState:
     session: SessionRequest | None = None
     store: bool = True  # False if the request has asked not to be stored
     hands_over: bool = False  # a decode engine will read its blocks
+    has_lifetime: bool = False  # it asks for a grant
+    granted_blocks: int = 0  # leading blocks that must reach this node; 0 once that is refused or has failed
+    owed_states: set[int] = field(default_factory=set)  # recurrent groups whose state after those is unsaved
     on_saved: Callable[[], None] | None = None  # called once it has finished and no save is pending
     next_block_to_save: int = 0  # all earlier blocks were loaded, are in the backlog or were sent to the workers
     loaded_blocks: int = 0  # length of the loaded prefix, if that is saved again; see on_loaded
@@ -71,6 +79,7 @@ class _Save:
     retried: int  # mask of the job's hashes that an earlier job failed to store
     publish: bool  # append the blocks to the session and publish KV events
     failed: int = 0  # mask of the job's hashes that some worker did not store
+    retry_until: float = math.inf  # for granted blocks; set at their first failure
 
     def holds_last_reference(self) -> bool:
         return any(block.ref_cnt == 1 for block in self.blocks)
@@ -87,9 +96,9 @@ class SavePlanner:
         num_workers: int,
         metrics: Metrics,
         event_publisher: EventPublisher | None,
-        latest_purge: Callable[[], int],
+        client: Client,
     ) -> None:
-        self._latest_purge = latest_purge
+        self._client = client
         self._manager = manager
         self._pool = manager.block_pool
         self._groups = {group.index: group for group in groups}
@@ -99,6 +108,7 @@ class SavePlanner:
         self._event_publisher = event_publisher
         self._ids = itertools.count(1)
         self._unsent: list[SaveJob] = []
+        self._delayed: deque[tuple[float, _Save]] = deque()  # retries of granted blocks, and when they are due
         self._saves: dict[int, _Save] = {}
         self._backlogs: set[RequestSaveState] = set()  # the requests that have one
         self._idle = False  # if set, pending saves hold no block references; see set_idle
@@ -132,10 +142,13 @@ class SavePlanner:
     def save_mamba_state(self, state: RequestSaveState, group: int, block: int, end: int) -> None:
         """Save the Mamba state in `block`, which covers the request's first `end` blocks.
 
-        vLLM frees the state soon afterwards, so a failed save is not retried.
+        vLLM frees the state soon afterwards, so a failed save is retried only for a grant.
         """
         if group not in self._groups or end % self._groups[group].span or end > len(state.request.block_hashes):
             return
+
+        if end == state.granted_blocks:
+            state.owed_states.discard(group)
 
         # The state joins its attention blocks if they are still in the backlog.
         save = state.backlog
@@ -208,6 +221,8 @@ class SavePlanner:
 
     def take_jobs(self) -> list[SaveJob]:
         """Return the jobs to send with this step."""
+        while self._delayed and self._delayed[0][0] <= time.monotonic():
+            self._unsent.append(self._delayed.popleft()[1].job)
         jobs = self._unsent
         self._unsent = []
         return jobs
@@ -221,30 +236,61 @@ class SavePlanner:
             return
 
         del self._saves[job_id]
-        if not self._idle:
-            self._pool.free_blocks(save.blocks)
         self._metrics.add("skipped_blocks", (save.failed & ~save.retried).bit_count())
         self._metrics.add("retried_blocks", (save.retried & ~save.failed).bit_count())
 
         state = save.save_state
         state.pending_saves -= 1
-        if save.failed and self._latest_purge() > state.began_after:
+        if save.failed and self._client.latest_purge() > state.began_after:
             state.purged = True  # the node would refuse every retry
+        is_retried = self._retry_granted(save)
+        if not is_retried and not self._idle:
+            self._pool.free_blocks(save.blocks)
         if save.publish and not state.purged:
             if save.failed and not state.failed_mask:
                 state.retry_at = time.monotonic() + state.retry_delay
-            state.failed_mask |= save.failed << save.job.first
+            if not is_retried:
+                state.failed_mask |= save.failed << save.job.first
             self._publish(state, save.job.first, save.job.hashes, ~save.failed)
         if state.finished:
             self.finish(state)
+
+    def _retry_granted(self, save: _Save) -> bool:
+        """Repeat a save that has failed for granted blocks, and return whether the retry has taken its references.
+
+        Unlike other retries, it outlives its request. An unreachable node gets none, so it cannot tie up blocks.
+        """
+        state, now = save.save_state, time.monotonic()
+        if state.purged or not save.failed & ((1 << max(state.granted_blocks - save.job.first, 0)) - 1):
+            return False
+        if now >= save.retry_until or not self._client.attached:
+            log_failure("storing a granted prompt", "the node did not take its blocks in time, so the grant is broken")
+            state.granted_blocks = 0
+            return False
+
+        job = replace(save.job, id=next(self._ids))
+        retry = self._saves[job.id] = _Save(job, state, save.blocks, self._num_workers, save.failed, save.publish)
+        retry.retry_until = min(save.retry_until, now + _GRANTED_RETRY_TIME)
+        self._delayed.append((now + _GRANTED_RETRY_DELAY, retry))
+        state.pending_saves += 1
+        return True
+
+    def _cancel_retries(self) -> None:
+        for save in self._saves.values():
+            save.retry_until = 0
+        while self._delayed:
+            _, save = self._delayed.popleft()
+            save.pending_reports = 1
+            self.on_report(save.job.id, save.retried)
 
     def on_loaded(self, state: RequestSaveState, hashes: list[bytes], first: int) -> None:
         """Record that hashes[first:] were loaded from the node, and start saving after that prefix.
 
         A handover also offers the prefix. The node then protects it, or takes it again if it has just evicted it.
+        So does a grant, since the prefix may be only in vLLM's cache or at another tensor-parallel size.
         """
         self.flush(state)  # a backlog must end at next_block_to_save
-        if state.hands_over and first < len(hashes):
+        if state.granted_blocks or (state.hands_over and first < len(hashes)):
             state.loaded_blocks = len(hashes)
         else:
             state.next_block_to_save = max(state.next_block_to_save, len(hashes))
@@ -290,7 +336,8 @@ class SavePlanner:
         return any(save.holds_last_reference() for save in self._saves.values())
 
     def drop_backlogs(self) -> None:
-        """Release the backlogs' blocks unsaved. Those that a request still has are collected again."""
+        """Release the blocks of backlogs and retries unsaved. Those that a request still has are collected again."""
+        self._cancel_retries()
         while self._backlogs:
             state = self._backlogs.pop()
             assert state.backlog is not None
@@ -312,5 +359,8 @@ class SavePlanner:
         self.drop_backlogs()
         for job in self._unsent:
             job.blocks = {}
+            state = self._saves[job.id].save_state
+            if job.first < state.granted_blocks:
+                state.granted_blocks = 0
         for save in self._saves.values():
             save.publish = False

@@ -17,10 +17,11 @@ from kvtier._integration.jobs import LoadJob
 from kvtier._integration.logs import log_failure
 from kvtier._integration.sessions import SessionParams, SessionTracker, low_value_retention, may_store
 from kvtier.errors import IncompatibleError, InvalidError
-from kvtier.types import EngineInstance, Tier
-from kvtier.vllm import compat, handover, hints, identity
+from kvtier.types import LOW_VALUE, EngineInstance, Tier
+from kvtier.vllm import compat, handover, hints, identity, plugin, usage
 from kvtier.vllm.audit import Audit, Auditor
 from kvtier.vllm.events import EventPublisher
+from kvtier.vllm.grants import Grants, Receipt
 from kvtier.vllm.inplace.virtual_blocks import VirtualBlockPool
 from kvtier.vllm.layout import layout_builder, stored_groups
 from kvtier.vllm.link import connect
@@ -46,6 +47,9 @@ class _Request:
 
     save_state: RequestSaveState
     handover: handover.Handover | None = None
+    receipt: Receipt | None = None  # if it has a lifetime or a ticket
+    read_tokens: int = 0  # of the prompt, that it has never computed
+    reached_tokens: int = 0  # the furthest that its prefill has come, across preemptions
     has_params: bool = False  # see _apply_params
     prefetch: Prefetch | None = None  # while it is queued
     match: Match | None = None  # until vLLM allocates blocks
@@ -145,11 +149,14 @@ class Scheduler:
             self._worker_count,
             self.metrics,
             self.event_publisher,
-            self.link.client.latest_purge,
+            self.link.client,
         )
         self._auditor = Auditor(
             vllm_config, settings.audit, self._groups, self._block_tokens, manager, self.link.client, self.metrics
         )
+        self._grants = Grants(self.link, self._groups, self._block_tokens, settings.max_lifetime, self.metrics)
+        if (core := plugin.engine_core(vllm_config)) is not None:
+            setattr(core, usage.METHOD, self._grants.usage_of)
         self._virtual_blocks = VirtualBlockPool(manager)
         self._intercept_resets()
 
@@ -184,6 +191,8 @@ class Scheduler:
         tracked = self._requests[request.request_id] = _Request(RequestSaveState(request, salt=None))
         tracked.save_state.began_after = self.link.client.latest_purge()
         self._queued[request.request_id] = tracked
+        tracked.receipt = self._grants.open_receipt(request)
+        tracked.save_state.has_lifetime = tracked.receipt is not None and tracked.receipt.ticket.lifetime > 0
         if self._weights.is_identified(request):
             self._update_salt(tracked)
 
@@ -216,6 +225,8 @@ class Scheduler:
 
         # The proxy routes by X-Session-ID, which vLLM passes on. Clients never close such sessions.
         fields = params.get("kvtier")
+        if isinstance(fields, dict):
+            fields = {name: value for name, value in fields.items() if name != "lifetime"}
         if self._opens_header_sessions and state.request.session_id and isinstance(fields, dict | None):
             fields = {"session": state.request.session_id, "ttl": self._session_ttl} | (fields or {})
         if self._mirror_sessions and isinstance(fields, dict):
@@ -337,6 +348,11 @@ class Scheduler:
         tracked.has_stale_blocks &= request.num_computed_tokens > 0
         match, tracked.match = tracked.match, None
         audited = self._begin_audit(tracked, match, external_tokens) if match is not None else 0
+        if tracked.receipt is not None and tracked.receipt.answer is None:
+            tracked.receipt.audited_tokens = audited * self._block_tokens
+            blocks = self._max_loadable_blocks(request.num_prompt_tokens)
+            blocks = min(blocks, len(request.block_hashes) // self._alignment * self._alignment)
+            self._grants.ask(tracked.receipt, tracked.save_state, blocks, self._grant_obstacle(tracked))
         self._report_engine_hit(tracked, loads=external_tokens + audited > 0)
         if not external_tokens:
             self._cancel_prefetch(tracked)
@@ -356,7 +372,7 @@ class Scheduler:
         end = first + (external_tokens + surplus_tokens) // self._block_tokens
         tables = self._manager.get_blocks(request.request_id).blocks
         tiers = match.prefix.tiers[first - match.first : end - match.first]
-        derived_timeout = self._prefill.load_timeout(external_tokens)
+        derived_timeout = self._prefill.load_timeout(external_tokens, tracked.save_state.has_lifetime)
         job = LoadJob(
             request.request_id,
             first,
@@ -378,6 +394,20 @@ class Scheduler:
         tracked.prefetch = None  # the load releases its pages
         tracked.loads += 1
         tracked.has_unused_load = True
+
+    def _grant_obstacle(self, tracked: _Request) -> str:
+        """Return why the engine could not keep a grant's promise for a request, or ""."""
+        state = tracked.save_state
+        is_low_value = state.retention is not None and state.retention.priority == LOW_VALUE
+        is_shared = state.salt is not None and self._weights.is_shared(state.salt) and not tracked.has_stale_blocks
+        obstacles = {
+            "the engine has stopped using the cache": self._disabled,
+            "an engine in the role kv_consumer stores nothing": self._role == "kv_consumer",
+            "the engine's ranks run on several hosts": len({worker.host for worker in self._workers}) > 1,
+            "the request's pages are not shared, because its weights have changed or are unknown": not is_shared,
+            "the request is marked as one-time": is_low_value or not state.store,
+        }
+        return next((reason for reason, applies in obstacles.items() if applies), "")
 
     def _begin_audit(self, tracked: _Request, match: Match, external_tokens: int) -> int:
         """Begin the proposed audit if vLLM has accepted the blocks before it, and return its length in blocks."""
@@ -472,10 +502,15 @@ class Scheduler:
         self._saves.finish(tracked.save_state)
         self._saves.set_idle(not self._requests)
 
-        # A prefill engine tells the decode engine which blocks to wait for.
+        params = self._grants.finish(tracked.receipt, tracked.save_state) if tracked.receipt is not None else {}
+        return params | self._handover_params(tracked) or None
+
+    def _handover_params(self, tracked: _Request) -> dict[str, Any]:
+        """Return the parameters with which a prefill engine tells the decode engine which blocks to wait for."""
+        request = tracked.save_state.request
         node = self.link.client.node
         if not (tracked.save_state.hands_over and node and self._may_save(tracked)):
-            return None
+            return {}
         blocks = min(self._max_loadable_blocks(request.num_prompt_tokens), tracked.save_state.next_block_to_save)
         params = handover.Handover(node.hex(), self.link.fingerprint(), blocks).to_params()
         if handover.may_set_flag(self._workers[0].connectors, request.kv_transfer_params):
@@ -509,6 +544,7 @@ class Scheduler:
         try:
             self._update_salts(output)
             self._plan_saves(output)
+            self._grants.poll()
             if self._queued and self.link.layout is not None:
                 self._matcher.prefetch(self._queued_prefetches)
         except Exception as e:  # loads must still be sent, because requests wait for them
@@ -547,12 +583,17 @@ class Scheduler:
             if output.has_sync_kv_loads and not tracked.computed_tokens and request.num_computed_tokens:
                 tracked.sync_load_at = request.num_output_tokens
 
+            if request.prefill_stats is not None:
+                self._count_reads(tracked, tokens)
+
             tracked.has_unused_load = False
             tracked.computed_tokens = request.num_computed_tokens + tokens
             if (audit := self._auditor.on_scheduled(tracked.save_state, tokens)) is not None:
                 self._plan.audits.append(audit)
             if self._may_save(tracked):
                 self._saves.save_blocks(tracked.save_state, tracked.computed_tokens)
+                if tracked.save_state.owed_states:
+                    self._save_hit_states(tracked.save_state)
                 saving.append(tracked)
 
         # Recurrent states are updated in place. vLLM reports the blocks that hold a final one.
@@ -574,6 +615,30 @@ class Scheduler:
         batch_has_room = len(output.num_scheduled_tokens) < self._max_running
         if self._frees_early and self._queued and batch_has_room and not output.scheduled_new_reqs:
             self._saves.will_free_blocks()
+
+    def _count_reads(self, tracked: _Request, tokens: int) -> None:
+        """Correct vLLM's count of cached tokens in a step of the prefill. It takes a match for a hit."""
+        request = tracked.save_state.request
+        start = min(request.num_computed_tokens, request.num_prompt_tokens)
+        if not request.num_preemptions:  # another connector's load can fail after a step
+            tracked.read_tokens = min(tracked.read_tokens, start)
+        tracked.read_tokens += max(start - tracked.reached_tokens, 0)
+        tracked.reached_tokens = max(tracked.reached_tokens, start + tokens)
+
+        local = min(request.prefill_stats.num_local_cached_tokens, tracked.read_tokens)
+        request.prefill_stats.set(request.num_prompt_tokens, local, tracked.read_tokens - local)
+        if tracked.receipt is not None:
+            tracked.receipt.read_tokens[request.request_id] = tracked.read_tokens
+
+    def _save_hit_states(self, state: RequestSaveState) -> None:
+        """Save the recurrent states that a request resumes from, if its grant ends there. The node may lack them."""
+        end = state.granted_blocks
+        if not end or state.request.num_computed_tokens != end * self._block_tokens:
+            return
+        tables = self._manager.get_blocks(state.request.request_id).blocks
+        for group in self._groups:
+            if group.index in state.owed_states and (block := group.block_ids(tables[group.index], end - 1, end)[0]):
+                self._saves.save_mamba_state(state, group.index, block, end)
 
     def _queued_prefetches(self) -> list[Prefetch]:
         """Return the prefetches of the first queued requests, and create those that are missing."""
@@ -695,5 +760,6 @@ class Scheduler:
             self.event_publisher.close()
         self._sessions.close()
         self._leases.close()
+        self._grants.close()
         self.link.client.close()
         self._matcher.close()

@@ -7,6 +7,8 @@ from typing import Any
 
 from kvtier._integration.pinning import PinSettings
 from kvtier._integration.settings import CommonSettings, Options
+from kvtier.errors import InvalidError
+from kvtier.types import MAX_LIFETIME
 
 
 @dataclass(frozen=True)
@@ -28,6 +30,7 @@ class Settings:
     engine_url: str  # empty if the engine does not register for routing
     session_ttl: float
     mirror_sessions: bool
+    max_lifetime: float
 
     @classmethod
     def from_config(cls, vllm_config: Any) -> Settings:
@@ -51,6 +54,12 @@ class Settings:
             engine_url=options.engine_url(),
             session_ttl=options.number("session_ttl", 3600),
             mirror_sessions=options.choice("mirror_sessions", (False, True)),
+            max_lifetime=options.number("max_lifetime", 3600),
         )
+        if not options.number("default_lifetime", 0) <= settings.max_lifetime <= MAX_LIFETIME:  # for the middleware
+            raise InvalidError(
+                f"kvtier.max_lifetime is {settings.max_lifetime:g}, want between kvtier.default_lifetime and "
+                f"{MAX_LIFETIME} seconds"
+            )
         options.reject_unknown()
         return settings

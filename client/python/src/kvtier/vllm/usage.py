@@ -1,0 +1,61 @@
+"""What the middleware, in vLLM's API server, and the connector, in its engine core, tell each other.
+
+The middleware puts a Ticket into a prompt's sampling parameters. The connector returns its Usage with the
+last output. That lacks it if the node has not answered yet, or if the API server ends the request at a
+stop string. The middleware then calls the engine core's METHOD with the ticket's ID.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from kvtier._integration.logs import log_failure
+
+KEY = "kvtier_usage"  # of a Ticket in extra_args, and of a Usage in a response's kv_transfer_params
+METHOD = "kvtier_usage"
+
+
+@dataclass(frozen=True)
+class Ticket:
+    """Names a prompt, whose n samples are separate requests. Clients cannot send one: vllm_xargs has no objects."""
+
+    id: str
+    lifetime: float  # seconds; 0 for none
+
+
+@dataclass
+class Usage:
+    """One prompt's use of the cache."""
+
+    read_tokens: int = 0  # not computed
+    audited_tokens: int = 0  # stored, but computed for an audit
+    granted_tokens: int = 0  # from the prompt's start, so they overlap the others
+    lifetime: float = 0.0  # of the grant
+
+    @property
+    def written_tokens(self) -> int:
+        return max(self.granted_tokens - self.read_tokens - self.audited_tokens, 0)
+
+    @classmethod
+    def parse(cls, value: Any) -> Usage | None:
+        """Return the Usage that value is the dictionary of, or None."""
+        match value:
+            case {
+                "read_tokens": int(read),
+                "audited_tokens": int(audited),
+                "granted_tokens": int(granted),
+                "lifetime": int(lifetime) | float(lifetime),
+            } if min(read, audited, granted, lifetime) >= 0:
+                return cls(read, audited, granted, lifetime)
+        return None
+
+
+def lifetime_param(params: Any) -> float | None:
+    """Return kvtier.lifetime of a request's kv_transfer_params. An invalid one is logged and ignored."""
+    match params:
+        case {"kvtier": {"lifetime": lifetime}}:
+            if type(lifetime) in (int, float) and 0 <= lifetime < 1e9:
+                return float(lifetime)
+            log_failure("reading a lifetime", "request field kvtier.lifetime is invalid, want a number of seconds")
+    return None

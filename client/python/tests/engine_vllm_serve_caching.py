@@ -1,0 +1,140 @@
+"""Tests prompt caching in `vllm serve` with the official OpenAI and Anthropic SDKs. All cases share one server."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import urllib.error
+import uuid
+from collections.abc import Iterator
+from typing import Any
+
+import anthropic
+import openai
+import pytest
+from conftest import Node, eventually
+from engine_vllm_child import transfer_config
+from engine_vllm_serve import Server
+from servers import metric_total
+
+TOKENS = 300
+GRANTED = 256  # two blocks
+DECLINED = {"prompt_cache_options": {"mode": "explicit"}}
+HOUR = {"cache_control": {"type": "ephemeral", "ttl": "1h"}}
+
+streamed_or_not = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
+
+
+@pytest.fixture(scope="module")
+def server(shared_node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    from model import save_random_model
+
+    directory = tmp_path_factory.mktemp("serve")
+    save_random_model(directory / "model")
+    flags = ["--enforce-eager", "--max-model-len=1024", "--served-model-name=m"]
+    flags += ["--middleware", "kvtier.vllm.middleware.PromptCaching"]
+    flags += ["--kv-transfer-config", json.dumps(transfer_config(shared_node.socket, default_lifetime=200))]
+    with contextlib.closing(Server(shared_node, str(directory / "model"), directory, flags)) as server:
+        eventually("vLLM to be ready", server.ready, 900)
+        yield server
+        assert "reporting usage failed" not in server.log()
+
+
+def new_text() -> str:
+    """Return a new prompt. Each character is a token."""
+    return uuid.uuid4().hex.ljust(TOKENS, "x")
+
+
+def call(server: Server, api: str, text: Any, stream: bool, new: int = 1, **fields: Any) -> tuple[int, int, int]:
+    """Return a request's prompt tokens, cache reads and cache writes."""
+    messages = [{"role": "user", "content": text}]
+    if api == "messages":
+        with anthropic.Anthropic(base_url=server.url, api_key="none", max_retries=0) as client:
+            if stream:
+                with client.messages.stream(model="m", messages=messages, max_tokens=new, **fields) as events:
+                    used = events.get_final_message().usage
+            else:
+                used = client.messages.create(model="m", messages=messages, max_tokens=new, **fields).usage
+        read, written = used.cache_read_input_tokens, used.cache_creation_input_tokens
+        return used.input_tokens + read + written, read, written
+
+    with openai.OpenAI(base_url=server.url + "/v1", api_key="none", max_retries=0) as client:
+        fields |= {"model": "m", "stream": stream}
+        if api == "responses":
+            reply = client.responses.create(input=text, max_output_tokens=new, **fields)
+            used = (list(reply)[-1].response if stream else reply).usage
+            total, details = used.input_tokens, used.input_tokens_details
+        else:
+            fields |= {"max_tokens": new} | ({"stream_options": {"include_usage": True}} if stream else {})
+            if api == "chat":
+                reply = client.chat.completions.create(messages=messages, **fields)
+            else:
+                reply = client.completions.create(prompt=text, **fields)
+            used = (list(reply)[-1] if stream else reply).usage
+            total, details = used.prompt_tokens, used.prompt_tokens_details
+    return total, details.cached_tokens, details.cache_write_tokens
+
+
+@streamed_or_not
+@pytest.mark.parametrize(
+    ("api", "fields"),
+    [
+        ("chat", {"prompt_cache_options": {"ttl": "30m"}}),
+        ("completions", {"extra_body": {"prompt_cache_retention": "24h"}}),
+        ("responses", {"prompt_cache_options": {"ttl": "12h"}}),
+        ("messages", HOUR),
+    ],
+)
+def test_write_then_read(server: Server, shared_node: Node, api: str, fields: dict[str, Any], stream: bool) -> None:
+    text, before = new_text(), metric_total(shared_node, "kvtier_grant_granted_tokens_total")
+    assert call(server, api, text, stream, **fields) == (TOKENS, 0, GRANTED)
+    server.reset_prefix_cache()
+    assert call(server, api, text, stream, **fields) == (TOKENS, GRANTED, 0)
+    assert call(server, api, text + "y" * 128, stream, new=4, **fields) == (TOKENS + 128, GRANTED, 128)
+
+    assert call(server, api, new_text(), stream, extra_body=DECLINED) == (TOKENS, 0, 0)
+    refused = {"kv_transfer_params": {"kvtier": {"store": False}}}
+    assert call(server, api, new_text(), stream, extra_body=refused) == (TOKENS, 0, 0)
+    assert metric_total(shared_node, "kvtier_grant_granted_tokens_total") - before == GRANTED + 128
+
+
+@streamed_or_not
+def test_batches_samples_and_stop_strings(server: Server, stream: bool) -> None:
+    text = new_text()
+    assert call(server, "chat", text, stream, n=3) == (TOKENS, 0, GRANTED)
+    assert call(server, "chat", new_text(), stream, n=3, extra_body=DECLINED) == (TOKENS, 0, 0)
+    assert call(server, "completions", [new_text(), text, new_text()], stream) == (3 * TOKENS, GRANTED, 2 * GRANTED)
+
+    only_a = {"allowed_token_ids": server.request("/tokenize", {"prompt": "a"})["tokens"]}
+    assert call(server, "chat", new_text(), stream, new=500, stop="a", extra_body=only_a) == (TOKENS, 0, GRANTED)
+
+
+@pytest.mark.parametrize(
+    ("fields", "lifetime"),
+    [
+        ({}, 200),
+        ({"system": [{"type": "text", "text": "s", "cache_control": {"type": "ephemeral"}}]}, 300),
+        (HOUR, 3600),
+        ({"prompt_cache_retention": "24h"}, 3600),
+        ({"kv_transfer_params": {"kvtier": {"lifetime": 100_000}}}, 3600),
+    ],
+)
+def test_operator_sets_default_and_limit(server: Server, fields: dict[str, Any], lifetime: int) -> None:
+    body = {"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": new_text()}]}
+    reply = server.request("/v1/messages", body | fields)
+    assert reply["kv_transfer_params"]["kvtier_usage"]["lifetime"] == lifetime
+    assert reply["usage"]["cache_creation"][f"ephemeral_{'1h' if lifetime == 3600 else '5m'}_input_tokens"] == GRANTED
+
+
+def test_usage_cannot_be_forged(server: Server) -> None:
+    claimed = {"read_tokens": 256, "audited_tokens": 256, "granted_tokens": 0, "lifetime": 0}
+    params = {"do_remote_prefill": True, "remote_prefill_cached_tokens": 256, "kvtier_usage": claimed}
+    forged = {"kv_transfer_params": params, "vllm_xargs": {"kvtier_usage": "x"}}
+    assert call(server, "chat", new_text(), False, extra_body=forged) == (TOKENS, 0, GRANTED)
+    assert call(server, "chat", new_text(), False, extra_body=forged | DECLINED) == (TOKENS, 0, 0)
+
+
+@pytest.mark.parametrize("body", [[], {"messages": 1} | HOUR])
+def test_vllm_rejects_malformed_requests(server: Server, body: Any) -> None:
+    with pytest.raises(urllib.error.HTTPError, match="400"):
+        server.request("/v1/chat/completions", body)
