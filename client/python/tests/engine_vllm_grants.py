@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from conftest import Node, Nodes, chain, eventually
+from conftest import Node, Nodes, chain, eventually, local_client
 from engine_vllm_scheduling import (  # noqa: F401  # fixtures
     MODELS,
     Start,
@@ -58,7 +58,8 @@ def refuse_saves(*_: Any, **__: Any) -> None:
 
 @pytest.mark.parametrize("model", ["full", "full+window", "full+chunked", "full+mamba", "two block sizes"])
 def test_granted_prompts_hit_after_overload(start: Start, nodes: Nodes, model: str) -> None:
-    engine = start(nodes(ram="64MiB"), MODELS[model], overlap=True)
+    small = nodes(ram="64MiB")
+    engine = start(small, MODELS[model], overlap=True)
     engine.run(prompt(330, 0), prompt(330, 1))
     client, ns, _ = stored_chain(engine)
     for request in engine.requests.values():
@@ -69,11 +70,13 @@ def test_granted_prompts_hit_after_overload(start: Start, nodes: Nodes, model: s
     usages = [usage_of(engine, ask(engine, tokens)) for tokens in prompts]
     assert [used.read_tokens for used in usages] == [320, 320, 0, 0]
     granted = [used.granted_tokens for used in usages]
-    assert granted == [320, 448, 320, 320 if model == "two block sizes" else 352]
+    assert granted == [0 if model == "full+chunked" else 320, 448, 320, 320 if model == "two block sizes" else 352]
 
-    for flood in range(200):
-        client.write(ns, chain(flood, 64), lambda *_: None, retention=kvtier.Retention(100))
-    assert engine.run(*prompts) == granted
+    engine.run(prompt(330, 4))
+    with local_client(small, staging_bytes=8 << 20) as other:
+        for flood in range(40):
+            other.write(ns, chain(flood, 256), lambda *_: None, retention=kvtier.Retention(100))
+    assert engine.run(*prompts, prompt(330, 4)) == [*granted, 0]
 
 
 @pytest.mark.parametrize("source", ["peer", "other size"])

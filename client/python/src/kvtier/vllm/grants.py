@@ -17,6 +17,7 @@ from typing import Any
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
+from kvtier.errors import NotFoundError
 from kvtier.types import Grant
 from kvtier.vllm import usage
 from kvtier.vllm.layout import Group
@@ -91,26 +92,32 @@ class Grants:
         lifetime = usage.lifetime_param(request.kv_transfer_params)
         return Receipt(usage.Ticket("", lifetime)) if lifetime else None
 
-    def ask(self, receipt: Receipt, state: RequestSaveState, blocks: int, obstacle: str) -> None:
-        """Ask for a request's first blocks, unless obstacle says why the engine could not deliver them."""
+    def ask(self, receipt: Receipt, state: RequestSaveState, blocks: int, must_be_stored: int, obstacle: str) -> None:
+        """Ask for a request's first blocks, unless obstacle says why the engine could not deliver them.
+
+        must_be_stored is the length of a prefix that the engine cannot save, so the node has to have it.
+        """
         lifetime = min(receipt.ticket.lifetime, self._max_lifetime)
         if receipt.answer is not None or not lifetime or not blocks:
             return
 
         hashes = state.hashes(0, blocks)
         receipt.tokens = blocks * self._block_tokens
-        receipt.answer = _refused(obstacle) if obstacle else self._call(hashes, lifetime)
+        receipt.answer = _refused(obstacle) if obstacle else self._call(hashes, lifetime, must_be_stored)
         state.granted_blocks = blocks
         state.owed_states = {group.index for group in self._groups if group.recurrent}
         self._deliveries[state] = _Delivery(receipt, receipt.answer, hashes, state.salt, time.monotonic())
 
-    def _call(self, hashes: list[bytes], lifetime: float) -> Future[Grant]:
+    def _call(self, hashes: list[bytes], lifetime: float, must_be_stored: int = 0) -> Future[Grant]:
         if not self._queue_slots.acquire(blocking=False):
             return _refused(f"{_MAX_QUEUED} calls are already waiting for the node")
 
         def run() -> Grant:
             try:
                 grant = self._link.client.grant(self._link.namespace(), hashes, lifetime)
+                if grant.lifetime and grant.stored_blocks < must_be_stored:
+                    self._link.client.grant(self._link.namespace(), hashes, 0)
+                    raise NotFoundError("neither the node nor the engine has the prompt's whole last window")
             except Exception as e:
                 log_failure("granting a lifetime", e)
                 return Grant(0, str(e), 0)

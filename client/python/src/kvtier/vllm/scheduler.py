@@ -350,9 +350,7 @@ class Scheduler:
         audited = self._begin_audit(tracked, match, external_tokens) if match is not None else 0
         if tracked.receipt is not None and tracked.receipt.answer is None:
             tracked.receipt.audited_tokens = audited * self._block_tokens
-            blocks = self._max_loadable_blocks(request.num_prompt_tokens)
-            blocks = min(blocks, len(request.block_hashes) // self._alignment * self._alignment)
-            self._grants.ask(tracked.receipt, tracked.save_state, blocks, self._grant_obstacle(tracked))
+            self._ask_for_grant(tracked, tracked.receipt)
         self._report_engine_hit(tracked, loads=external_tokens + audited > 0)
         if not external_tokens:
             self._cancel_prefetch(tracked)
@@ -394,6 +392,22 @@ class Scheduler:
         tracked.prefetch = None  # the load releases its pages
         tracked.loads += 1
         tracked.has_unused_load = True
+
+    def _ask_for_grant(self, tracked: _Request, receipt: Receipt) -> None:
+        """Ask for as much of an admitted prompt as its repetition could load."""
+        request, cached = tracked.save_state.request, tracked.num_cached_blocks
+        blocks = self._max_loadable_blocks(request.num_prompt_tokens)
+        blocks = min(blocks, len(request.block_hashes) // self._alignment * self._alignment)
+
+        # With chunked attention, a hit in vLLM's own cache has only the last chunk. The node needs a whole window.
+        must_be_stored = 0
+        for group in self._groups:
+            if group.last_blocks and not group.recurrent:
+                table = self._manager.get_blocks(request.request_id).blocks[group.index]
+                window = table[max(blocks - group.last_blocks, 0) // group.span : cached // group.span]
+                if any(block.is_null for block in window):
+                    must_be_stored = cached
+        self._grants.ask(receipt, tracked.save_state, blocks, must_be_stored, self._grant_obstacle(tracked))
 
     def _grant_obstacle(self, tracked: _Request) -> str:
         """Return why the engine could not keep a grant's promise for a request, or ""."""
