@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
@@ -90,7 +91,7 @@ func TestCloseIsolatedLeader(t *testing.T) {
 func joinCommand(id byte) *kvtierv1.DirectoryCommand {
 	node := ids.NodeID{id}
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
-		Node: node[:], Incarnation: 1, Name: "n", PeerAddress: "10.0.0.9:1",
+		Node: node[:], Incarnation: 1, Name: "n", PeerAddress: "10.0.0.9:1", Release: uint32(release.Current),
 	}}}
 }
 
