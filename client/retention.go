@@ -57,7 +57,7 @@ func (c *Client) Drop(ctx context.Context, ns paging.NamespaceID, hashes []pagin
 // GrantResult is the node's answer to Grant.
 type GrantResult struct {
 	Lifetime     time.Duration // 0 if refused; the tenant's maximum age may shorten it
-	Refusal      string        // "space", "write_budget" or "disks"; more may be added
+	Refusal      string        // "space", "write_budget", "disks" or "draining"; more may be added
 	StoredBlocks int           // leading blocks that the node has already
 }
 

@@ -166,11 +166,11 @@ func (q *peerQueries) GetLocalPurges(
 }
 
 func (q *peerQueries) ReservePack(
-	_ context.Context,
+	ctx context.Context,
 	req *kvtierv1.ReservePackRequest,
 ) (*kvtierv1.ReservePackResponse, error) {
 	if !q.ready.Load() {
 		return nil, errStarting
 	}
-	return q.store.ReservePack(req)
+	return q.store.ReservePack(ctx, req)
 }

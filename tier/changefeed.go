@@ -43,6 +43,9 @@ type BlockState struct {
 	Tenant   uint32           // tenant number, assigned by this Hierarchy from 0
 	Rank     Rank
 	Retained bool // it has a retention priority
+
+	GrantSeconds uint32 // its granted lifetime, or 0
+	GrantEnd     uint32 // without another use, Unix seconds
 }
 
 // record adds a block to the change feed.
@@ -180,6 +183,10 @@ func (c *catalog) blockState(b *block) BlockState {
 		Tenant:   uint32(n.tenant.num),
 		Rank:     standing.rank,
 		Retained: standing.priority > 0,
+	}
+	if b.has(granted) {
+		g := c.index.grants[b.id]
+		state.GrantSeconds, state.GrantEnd = g.seconds, g.end(b)
 	}
 	if parent := c.index.resolve(b.parent); parent != nil {
 		state.Parent = parent.hash

@@ -33,6 +33,7 @@ type grant struct {
 
 	askers        uint16 // callers that are expected to write the block
 	writeFailures uint8
+	store         StoreState
 	onDisk        bool // the last level is that of the disks
 	arrived       bool // the block has been stored in some level
 }
@@ -48,6 +49,8 @@ type GrantUsage struct {
 	Tokens     int64 // under a grant now
 	Bytes      int64
 	LimitBytes int64
+
+	TokensByStoreState [StoreKept + 1]int64
 
 	// Since Open.
 	GrantedTokens int64 // that had no grant, or a shorter one
@@ -66,7 +69,7 @@ type tenantGrants struct {
 	admitting sync.Mutex // held from a check of the limits until the grant; precedes the indexLock
 
 	indexBytes      int64
-	ends            GrantEnds // of the blocks that have arrived
+	ends            GrantEnds // of the blocks that have arrived, unless the object store keeps them
 	recoveredTokens int64
 }
 
@@ -97,9 +100,10 @@ func (c *catalog) accountGrant(b *block, g *grant, sign int64) {
 	tokens, bytes := sign*int64(n.spec.Layout.BlockTokens), sign*int64(g.units)*paging.UnitBytes
 	account.Tokens += tokens
 	account.Bytes += bytes
+	account.TokensByStoreState[g.store] += tokens
 	account.indexBytes += sign * c.index.bytesPerBlock(n)
 
-	if g.arrived {
+	if g.arrived && g.store != StoreKept {
 		end := g.until - g.until%grantSlack(g.seconds)
 		if account.ends[end] += tokens; account.ends[end] == 0 {
 			delete(account.ends, end)
@@ -133,11 +137,18 @@ func (c *catalog) updateGrant(b *block, g grant) {
 		c.grants.due[g.reviewAt] = append(c.grants.due[g.reviewAt], b.ref())
 	}
 
-	if old, exists := c.index.grants[b.id]; exists {
+	old, exists := c.index.grants[b.id]
+	if exists {
 		c.accountGrant(b, &old, -1)
 	}
 	c.accountGrant(b, &g, 1)
 	c.index.grants[b.id] = g
+
+	// The directory and the object store keep the block for as long as its grant lasts.
+	if g.arrived && (!old.arrived || g.until > old.until) {
+		c.changes.record(c.index.namespaceOf(b), &b.hash)
+		c.uploads.push(&c.uploads.newGrants, c.index, b)
+	}
 }
 
 // holdGranted gives b at least the given lifetime, which does not end before until. It checks no limit.
@@ -235,7 +246,7 @@ func (c *catalog) breakGrant(b *block) {
 }
 
 func (c *catalog) countBrokenGrant(b *block) {
-	if n := c.index.namespaceOf(b); b.has(granted) && c.index.isVisible(b) {
+	if n := c.index.namespaceOf(b); b.has(granted) && c.index.isVisible(b) && c.index.grants[b.id].store != StoreKept {
 		n.tenant.grants.countBroken(int64(n.spec.Layout.BlockTokens))
 	}
 }

@@ -30,11 +30,14 @@ const (
 	RefusedSpace               // the tenant's share of the last tier, or of the index, is granted
 	RefusedWriteBudget         // no disk may write the blocks today
 	RefusedDisks               // the disks are loading, failing, or behind with earlier grants
+	RefusedDraining            // the node is draining or drained
 	NumRefusals
 )
 
 // String returns the name that the protocol and the metrics use.
-func (r Refusal) String() string { return [...]string{"", "space", "write_budget", "disks"}[r] }
+func (r Refusal) String() string {
+	return [...]string{"", "space", "write_budget", "disks", "draining"}[r]
+}
 
 // GrantResult is the result of Grant.
 type GrantResult struct {
@@ -174,6 +177,9 @@ func (h *Hierarchy) grantPromptLocked(n *namespace, hashes []paging.BlockHash, s
 // refusalLocked decides whether a tenant can afford more grants.
 func (h *Hierarchy) refusalLocked(t *tenant, cost grantCost) Refusal {
 	c, now := h.catalog, time.Now()
+	if h.isDraining.Load() {
+		return RefusedDraining
+	}
 	if cost == (grantCost{}) {
 		return NotRefused
 	}
@@ -278,6 +284,11 @@ func (h *Hierarchy) mergeGrantLocked(b *block, from *BlockSettings, now uint32) 
 		return false
 	}
 
-	c.grant(b, n.tenant.grantSeconds(from.Grant), now-min(now, secondsOf(from.Grant-from.GrantRemaining)))
+	// The arrival of a copy is not a use. With a maximum age, the copy has inherited its last use already.
+	usedAt := now - min(now, secondsOf(from.Grant-from.GrantRemaining))
+	if b.hits == 0 && !b.has(granted) && n.tenant.quota.MaxAge == 0 {
+		b.lastUsed = usedAt
+	}
+	c.grant(b, n.tenant.grantSeconds(from.Grant), usedAt)
 	return true
 }

@@ -20,6 +20,7 @@ import (
 // All methods are safe for concurrent use. After Close they return paging.ErrClosed or do nothing.
 type Hierarchy struct {
 	latestPurge atomic.Uint64 // see LatestPurge
+	isDraining  atomic.Bool   // see SetDraining
 
 	// Immutable.
 	cfg       Config

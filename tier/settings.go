@@ -60,6 +60,11 @@ func (r *retention) settingsOf(b *block, now uint32) (BlockSettings, bool) {
 	}
 	if g := r.catalog.index.grants[b.id]; g.arrived {
 		s.Grant, s.GrantRemaining = time.Duration(g.seconds)*time.Second, remaining(b.lastUsed+g.seconds)
+
+		// After a restart, the last use may have been later than recorded. An age must not be renewed by that guess.
+		if r.catalog.index.namespaceOf(b).tenant.quota.MaxAge == 0 {
+			s.GrantRemaining = remaining(g.end(b) - 1)
+		}
 	}
 	return s, s.Retention.Priority > 0 || s.Grant > 0
 }

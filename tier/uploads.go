@@ -30,6 +30,8 @@ type uploadQueues struct {
 	writtenBytes []int64     // by tenant number, since due was last signaled
 	due          chan struct{}
 	skipped      int64 // blocks that have left rest without being taken
+
+	newGrants, settledGrants uploadQueue // under any policy but UploadNone; see grants_move.go
 }
 
 // uploadQueue is a set of blocks, ordered by arrival within each tenant.
@@ -73,8 +75,9 @@ func (q *uploadQueue) pop(idx *index, tenant int) *block {
 }
 
 func (u *uploadQueues) addTenant() {
-	u.reused.byTenant = append(u.reused.byTenant, fifo[blockRef]{})
-	u.rest.byTenant = append(u.rest.byTenant, fifo[blockRef]{})
+	for _, q := range []*uploadQueue{&u.reused, &u.rest, &u.newGrants, &u.settledGrants} {
+		q.byTenant = append(q.byTenant, fifo[blockRef]{})
+	}
 	u.writtenBytes = append(u.writtenBytes, 0)
 }
 
@@ -95,11 +98,19 @@ func (u *uploadQueues) push(q *uploadQueue, idx *index, b *block) bool {
 }
 
 // blockReused is called when b has a hit, or gets a priority.
-func (u *uploadQueues) blockReused(idx *index, b *block) { u.push(&u.reused, idx, b) }
+func (u *uploadQueues) blockReused(idx *index, b *block) {
+	u.push(&u.reused, idx, b)
+	if b.has(granted) {
+		u.push(&u.newGrants, idx, b)
+	}
+}
 
 // queueWritten is called when an engine has committed pages of b.
 func (c *catalog) queueWritten(b *block) {
 	idx, u := c.index, &c.uploads
+	if b.has(granted) {
+		u.push(&u.newGrants, idx, b)
+	}
 
 	// Wait for the last rank, so that all parts share a pack.
 	if u.policy == UploadNone || b.has(incomplete) || !u.selects(idx, b) {
@@ -128,6 +139,8 @@ func (c *catalog) queueWritten(b *block) {
 // blockRemoved is called before the record of b is freed.
 func (u *uploadQueues) blockRemoved(b *block) {
 	u.reused.unmark(b)
+	u.newGrants.unmark(b)
+	u.settledGrants.unmark(b)
 	if u.rest.unmark(b) && !b.has(dropped) {
 		u.skipped++
 	}
@@ -144,6 +157,9 @@ type UploadBacklog struct {
 	Tenants       []string // those that may have any
 	Blocks        int64    // one that was both written and reused counts twice
 	SkippedBlocks int64    // since Open: new blocks that were evicted first, and those that overflowed a queue
+
+	WithNewGrants      []string // the tenants for which TakeNewGrants may return any
+	RefusedGrantTokens int64    // see StoreRefused
 }
 
 // UploadBacklog returns the state of the upload queues.
@@ -152,9 +168,14 @@ func (h *Hierarchy) UploadBacklog() UploadBacklog {
 	defer h.mu.Unlock()
 
 	u := &h.catalog.uploads
-	backlog := UploadBacklog{Blocks: u.reused.count + u.rest.count, SkippedBlocks: u.skipped}
+	backlog := UploadBacklog{Blocks: u.reused.count + u.rest.count + u.newGrants.count, SkippedBlocks: u.skipped}
 	for i, t := range h.namespaces.tenants {
-		if u.reused.byTenant[i].len()+u.rest.byTenant[i].len() > 0 {
+		backlog.RefusedGrantTokens += t.grants.TokensByStoreState[StoreRefused]
+		hasNewGrants := u.newGrants.byTenant[i].len() > 0
+		if hasNewGrants {
+			backlog.WithNewGrants = append(backlog.WithNewGrants, t.name)
+		}
+		if hasNewGrants || u.reused.byTenant[i].len()+u.rest.byTenant[i].len() > 0 {
 			backlog.Tenants = append(backlog.Tenants, t.name)
 		}
 	}
@@ -191,9 +212,13 @@ func (h *Hierarchy) TakeUploads(tenant string, limit int) (blocks []paging.Block
 
 // EndUploads lets the eviction policy judge blocks from TakeUploads again, whether or not their upload succeeded.
 func (h *Hierarchy) EndUploads(blocks []paging.BlockID) {
+	h.forEachID(blocks, h.catalog.endUploadHold)
+}
+
+// forEachID is forEachBlock for blocks of any namespaces.
+func (h *Hierarchy) forEachID(blocks []paging.BlockID, visit func(*block)) {
 	for _, id := range blocks {
-		_ = h.forEachBlock(id.Namespace, []paging.BlockHash{id.Hash},
-			func(_ int, b *block) { h.catalog.endUploadHold(b) })
+		_ = h.forEachBlock(id.Namespace, []paging.BlockHash{id.Hash}, func(_ int, b *block) { visit(b) })
 	}
 }
 

@@ -184,7 +184,9 @@ tests:
   - interval: 1m
     input_series:
       - series: 'kvtier_grant_held_tokens{job="kvtier", instance="a", tenant="t"}'
-        values: 640x30 stale
+        values: 1000x30 stale
+      - series: 'kvtier_grant_stored_tokens{job="kvtier", instance="a", tenant="t"}'
+        values: 360x30 stale
       - series: 'kvtier_node_info{job="kvtier", instance="a"}'
         values: 1x30 stale
     alert_rule_test:

@@ -163,7 +163,8 @@ type Node struct {
 	hints              *hints
 	links              *linkMonitor
 	pullSources        pullSources
-	laxPeers           sync.Map // from laxPeer to the time of its last refusal
+	laxPeers           sync.Map    // from laxPeer to the time of its last refusal
+	grantTargets       pullSources // the peers to which granted blocks are being copied
 	pool               *pool
 	limiter            *RateLimiter
 	migrationBandwidth atomic.Int64 // bytes per second

@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 )
 
 // This file sends blocks to a peer, for migrations, mirrors and drains. A spill takes the same path on the
@@ -145,6 +146,17 @@ func (n *Node) sendBatch(
 	if h := n.tier.Load(); h != nil {
 		parents, _ := h.Parents(ns.ID(), hashes) // only hints; all are zero after an error
 		req.ParentHashes = paging.PackHashes(parents)
+
+		// The peer's reads must not renew the grants. A mirror does not get them, because grants are not replicated.
+		if grants := h.Grants(ns.ID(), hashes); len(grants) > 0 {
+			_, remove := n.grantTargets.add(ns.ID(), hashes, dirstate.Holder{Node: opts.To})
+			defer remove()
+			if opts.Purpose != kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR {
+				for i := range grants {
+					req.Grants = append(req.Grants, encodeSettings(&grants[i]))
+				}
+			}
+		}
 	}
 
 	start := time.Now()

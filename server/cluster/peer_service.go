@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
@@ -202,6 +203,11 @@ func (s peerService) pullBlocks(
 		parts:     parts,
 		target:    paging.Tier(req.GetTier()),
 		reasons:   make([]byte, len(hashes)),
+		grants:    map[string]*kvtierv1.BlockSettings{},
+		started:   time.Now(),
+	}
+	for _, g := range req.GetGrants() {
+		blockPull.grants[string(g.GetBlockHash())] = g
 	}
 
 	if place := s.node.placement.Load(); place != nil {

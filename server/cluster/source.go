@@ -31,7 +31,8 @@ func (s *pageSource) Open(_ context.Context, from ids.NodeID, r *transport.PageR
 	n.laxPeers.Delete(laxPeer{from, tenant})
 
 	open := h.OpenPeerReader
-	if r.Terms.IsCopy {
+	isGrantCopy := len(r.Blocks) > 0 && n.grantTargets.has(ClaimKey(r.Namespace, r.Blocks[0].Hash), from)
+	if r.Terms.IsCopy || isGrantCopy {
 		open = h.OpenBackupReader
 	}
 	reader, err := open(r.Namespace, r.Blocks)

@@ -10,8 +10,8 @@
 // purges with the bucket (control.go). Only then does it index the packs.
 //
 // Each node uploads the blocks that its tiers have queued (schedule.go, upload.go). The leader admits each
-// upload, which prevents duplicates and enforces the budget, and it deletes packs (keeper.go). It keeps no
-// state that a listing cannot replace.
+// upload, which prevents duplicates and enforces the budget, and it deletes packs (keeper.go). A listing
+// replaces all its state, except for the holds (holds.go) that keep granted blocks (grants.go).
 //
 // The packs of a tenant with a maximum age expire (age.go).
 //

@@ -2,6 +2,7 @@ package objectstore
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -35,6 +36,7 @@ var errNotReady = fmt.Errorf("the object store is not ready: %w", paging.ErrUnav
 type keeper struct {
 	cfg   *Config
 	index *index
+	holds holdTable
 
 	// newerBytes is the size of the packs in later formats. They use up the budget, but are never evicted.
 	newerBytes atomic.Int64
@@ -79,6 +81,12 @@ func (k *keeper) observe(l leadership, nodes int, now time.Time) {
 	if nodes > 1 {
 		k.inheritedBytes = int64(nodes) * k.cfg.inFlightBytes()
 	}
+}
+
+func (k *keeper) role() leadership {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.leadership
 }
 
 // settle takes the result of a listing, and ends the reservations that this accounts for.
@@ -156,7 +164,7 @@ func (k *keeper) eachKept(f func(*pack)) {
 }
 
 // victims returns the packs to evict. Each comes from the tenant that stores the most, so every tenant can
-// keep an equal share. Within a tenant, the least recently used chain goes first, from its end.
+// keep an equal share. Within a tenant, the least recently used chain goes first, from its end. Held packs stay.
 func (k *keeper) victims() (victims []bucket.Object) {
 	bytes, count := k.newerBytes.Load(), 0
 	k.eachKept(func(p *pack) { bytes, count = bytes+p.bytes, count+1 })
@@ -185,11 +193,15 @@ func (k *keeper) victims() (victims []bucket.Object) {
 	for (extraBytes > 0 || extraPacks > 0) && len(tenants) > 0 && len(victims) < maxDeletesPerPoll {
 		largest := slices.MaxFunc(tenants, func(a, b label) int { return cmp.Compare(usage[a], usage[b]) })
 		if len(queues[largest]) == 0 {
-			break
+			tenants = slices.DeleteFunc(tenants, func(t label) bool { return t == largest })
+			continue
 		}
 
 		p := queues[largest][0]
 		queues[largest] = queues[largest][1:]
+		if !k.holds.tryEvict(p) {
+			continue
+		}
 		usage[largest] -= cost(p)
 		name := p.name()
 		victims = append(victims, bucket.Object{Name: name, Bytes: p.bytes})
@@ -244,7 +256,10 @@ func (s *Store) observeLeader(now time.Time) bool {
 }
 
 // ReservePack implements the PeerService method. s may be nil.
-func (s *Store) ReservePack(req *kvtierv1.ReservePackRequest) (*kvtierv1.ReservePackResponse, error) {
+func (s *Store) ReservePack(
+	ctx context.Context,
+	req *kvtierv1.ReservePackRequest,
+) (*kvtierv1.ReservePackResponse, error) {
 	if s == nil {
 		return nil, fmt.Errorf("the leader has no object-store setting: %w", paging.ErrUnavailable)
 	}
@@ -252,6 +267,11 @@ func (s *Store) ReservePack(req *kvtierv1.ReservePackRequest) (*kvtierv1.Reserve
 	now := time.Now()
 	for used := req.GetUsed(); len(used) >= len(ids.BlockKey{}); used = used[len(ids.BlockKey{}):] {
 		s.index.touch(ids.BlockKey(used), now)
+		s.keeper.holds.renew(ids.BlockKey(used), now)
+	}
+	if holds := decodeHolds(req.GetHolds()); len(holds) > 0 {
+		isHeld, err := s.admitHolds(ctx, holds)
+		return &kvtierv1.ReservePackResponse{Held: isHeld}, err
 	}
 	if req.GetName() == "" {
 		claimed, err := readClaim(s.cfg.ClaimFile)

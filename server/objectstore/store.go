@@ -95,6 +95,7 @@ type Store struct {
 	index    index
 	carrier  *transport.StoreCarrier
 	keeper   keeper
+	holdFile holdFile
 	uploader uploader
 	watchdog *watchdog     // is cfg.Bucket
 	signal   chan struct{} // wakes pollLoop
@@ -120,6 +121,7 @@ type Store struct {
 	recorded  uint64 // latest purge that the bucket records
 	erased    uint64 // latest purge whose packs are gone
 	readErr   error  // set while no pack is readable
+	holdsErr  error  // result of the latest syncHolds
 	listErr   error  // see listing.skipped
 
 	listedAt     time.Time     // start of the latest complete listing
@@ -144,6 +146,14 @@ func New(cfg Config) *Store {
 	s.index.unreadable = map[*pack]*byteRange{}
 	s.carrier = transport.NewStoreCarrier(s, cfg.Requests)
 	s.keeper = keeper{cfg: &s.cfg, index: &s.index, reserved: map[ids.BlockKey][]reservation{}}
+	s.keeper.holds = holdTable{
+		cfg:      &s.cfg,
+		index:    &s.index,
+		byAnchor: map[ids.BlockKey]admittedHold{},
+		byTenant: map[paging.TenantTag]int64{},
+		evicting: map[ids.BlockKey]bool{},
+	}
+	s.holdFile.saving = make(chan struct{}, 1)
 	s.uploader = uploader{
 		rounds:   semaphore.NewWeighted(allRounds),
 		slots:    fairslots.Pool{Slots: concurrentUploads},
@@ -363,10 +373,21 @@ func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList
 	if isLeader {
 		s.keeper.settle(found.bytes, start)
 	}
+
+	// A drain needs the holds too, to expect the same victims as the leader.
+	var knowsHolds bool
+	if isLeader || mustList {
+		knowsHolds = s.syncHolds(ctx, isLeader, found.skipped == nil)
+	} else {
+		s.report(&s.holdsErr, nil)
+	}
 	if s.isDeleting.CompareAndSwap(false, true) {
 		unwanted := found.bad
 		if isLeader {
-			unwanted = slices.Concat(found.bad, found.garbage, s.keeper.victims())
+			unwanted = slices.Concat(found.bad, found.garbage)
+		}
+		if isLeader && knowsHolds {
+			unwanted = append(unwanted, s.keeper.victims()...)
 		}
 		s.toDelete <- unwanted
 	}
@@ -554,6 +575,10 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 		backlog := s.node.Hierarchy.UploadBacklog()
 		status.QueuedBlocks = uint64(backlog.Blocks + s.uploader.takenBlocks.Load())
 		status.SkippedBlocks = uint64(backlog.SkippedBlocks + s.uploader.skippedBlocks.Load())
+		if tokens := backlog.RefusedGrantTokens; tokens > 0 {
+			status.Problem = fmt.Sprintf("no room for %d granted tokens, which would be lost with this node; "+
+				"raise object-store-size", tokens)
+		}
 	}
 	uploadErr := s.uploader.problem()
 
@@ -563,7 +588,7 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 		status.Epoch = s.epoch.Load()
 	}
 	err := cmp.Or(s.pollErr, s.carrier.Problem(), s.readErr, s.listErr, s.deleteErr, uploadErr, s.watchdog.problem())
-	if err != nil {
+	if err = cmp.Or(err, s.holdsErr); err != nil {
 		status.Problem = err.Error()
 	}
 	return status

@@ -59,7 +59,7 @@ func concernsOnePack(err error) bool {
 // uploader is the state that a node's uploads share.
 type uploader struct {
 	rounds   *semaphore.Weighted // a tenant's batch holds 1, and Save holds allRounds
-	saves    atomic.Int32        // calls of Save that hold or wait for rounds
+	saves    atomic.Int32        // running calls of takeOver
 	limiter  *cluster.RateLimiter
 	slots    fairslots.Pool
 	inFlight *semaphore.Weighted // see Config.inFlightBytes
@@ -160,6 +160,13 @@ func (u *uploader) beganAfter(generation uint64) bool {
 
 // blockSet holds local blocks along with their local ancestors, without which they would be useless.
 type blockSet map[paging.BlockID]tier.BlockState
+
+// sorted returns the blocks by namespace, parents first.
+func (set blockSet) sorted() []tier.BlockState {
+	return slices.SortedFunc(maps.Values(set), func(a, b tier.BlockState) int {
+		return cmp.Or(slices.Compare(a.ID.Namespace[:], b.ID.Namespace[:]), cmp.Compare(a.Position, b.Position))
+	})
+}
 
 // withAncestors follows each block's chain backward, up to and including a block for which stopsAt, if set, is true.
 func (s *Store) withAncestors(blocks []paging.BlockID, stopsAt func(paging.BlockID) bool) blockSet {
@@ -267,15 +274,20 @@ func (s *Store) findKept(ctx context.Context, blocks []paging.BlockID) map[pagin
 	return isKept
 }
 
-// saveBatch stores blocks and their ancestors. The tenants' uploads give way to it.
-func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID) error {
-	u := &s.uploader
+// takeOver stops the tenants' uploads until release is called.
+func (u *uploader) takeOver(ctx context.Context) (release func(), _ error) {
 	u.saves.Add(1)
 	defer u.saves.Add(-1)
-	if err := u.rounds.Acquire(ctx, allRounds); err != nil {
+	return func() { u.rounds.Release(allRounds) }, u.rounds.Acquire(ctx, allRounds)
+}
+
+// saveBatch stores blocks and their ancestors. The tenants' uploads give way to it.
+func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID) error {
+	release, err := s.uploader.takeOver(ctx)
+	if err != nil {
 		return err
 	}
-	defer u.rounds.Release(allRounds)
+	defer release()
 
 	drafts, used := s.cutPacks(s.withAncestors(blocks, nil /* stopsAt */), nil /* victims */)
 	drafts = slices.DeleteFunc(drafts, func(d *draft) bool { return s.index.isExpired(&d.packID) })
@@ -322,7 +334,7 @@ func (s *Store) upload(ctx context.Context, owner string, drafts []*draft, used 
 }
 
 // uploadPacks uploads drafts within the owner's share of the bandwidth. It leaves the rest untried once several
-// have failed in a row, or a drain needs the store.
+// have failed in a row, or a drain or the owner's grants need the store.
 func (s *Store) uploadPacks(ctx context.Context, owner string, drafts []*draft) {
 	u := &s.uploader
 	var uploads sync.WaitGroup
@@ -337,7 +349,12 @@ func (s *Store) uploadPacks(ctx context.Context, owner string, drafts []*draft) 
 		remaining += d.bytes
 	}
 
+	start := time.Now()
 	for _, d := range drafts {
+		if !d.isHeld && time.Since(start) > s.cfg.PollInterval && s.hasNewGrants(owner) {
+			return
+		}
+
 		// The limiter serves its callers in order, and each owner asks for one quantum at a time. So they get
 		// equal bandwidth, whatever the sizes of their packs.
 		for credit.Load() < d.bytes {
@@ -383,6 +400,9 @@ type draft struct {
 	bytes  int64 // of its pages
 	err    error // the result of its upload
 	isSent bool  // the store has been asked to take it
+
+	isHeld  bool // for a grant
+	canWait bool // it only replaces packs that are still young
 }
 
 // mayBeBad reports whether the store has refused d, and might take another pack. A full store does not,
@@ -406,12 +426,9 @@ type chainEnd struct {
 }
 
 // cutPacks returns the packs that would store the missing blocks of set, parents first, and the packed
-// anchors of those that have the others. It ignores the packs in victims.
+// anchors of those that have the others. It ignores the packs in victims, and those that expire before a grant.
 func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft, used []byte) {
-	blocks := slices.SortedFunc(maps.Values(set), func(a, b tier.BlockState) int {
-		return cmp.Or(slices.Compare(a.ID.Namespace[:], b.ID.Namespace[:]), cmp.Compare(a.Position, b.Position))
-	})
-
+	blocks := set.sorted()
 	var ns *paging.Namespace
 	var current scope
 	limit := min(maxPackBytes, s.cfg.BudgetBytes/minPacks)
@@ -427,8 +444,12 @@ func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft
 		key, parent := ids.KeyOfBlock(b.ID), ends[paging.BlockID{Namespace: b.ID.Namespace, Hash: b.Parent}]
 		missing, startsPack := b.Parts.Minus(b.Pageless), false
 		var end chainEnd
+		urgent, limits := missing, s.index.limitsOf(current.tenant)
 		s.index.eachCopy(current.namespace, current.generation, &key, func(p *pack, offset int) {
-			if !victims[p.packID] {
+			if p.isYoung(limits) {
+				urgent = urgent.Minus(p.parts)
+			}
+			if !victims[p.packID] && p.age.outlasts(&b, limits) {
 				missing, end.anchor = missing.Minus(p.parts), p.anchor
 				startsPack = startsPack || offset == 0
 			}
@@ -444,17 +465,25 @@ func (s *Store) cutPacks(set blockSet, victims map[packID]bool) (drafts []*draft
 		d, parts, bytes := parent.draft, missing.Union(b.Pageless), int64(ns.Layout.BytesOf(missing))
 		continues := d != nil && !paging.StartsRun(int(b.Position)) && d.hashes[len(d.hashes)-1] == b.Parent &&
 			int(b.Position) == int(d.position)+len(d.hashes) && d.parts == parts && d.bytes+bytes <= limit
+
+		// An older block would make the pack expire before the grants of the others.
+		if continues && d.age.maxSeconds != 0 {
+			previous, age := set[paging.BlockID{Namespace: b.ID.Namespace, Hash: b.Parent}], d.age
+			age.lastUsed = min(age.lastUsed, b.LastUsed)
+			continues = age.outlasts(&previous, limits) && age.outlasts(&b, limits)
+		}
 		if !continues {
 			id := packID{scope: current, anchor: key, position: b.Position, parts: parts}
-			d = &draft{packID: id, layout: &ns.Layout, err: errUntried}
+			d = &draft{packID: id, layout: &ns.Layout, err: errUntried, canWait: true}
 			d.previous = parent.anchor
-			if seconds := s.index.limitsOf(current.tenant).MaxAgeSeconds; seconds != 0 {
+			if seconds := limits.MaxAgeSeconds; seconds != 0 {
 				d.age = packAge{b.LastUsed, seconds}
 			}
 			drafts = append(drafts, d)
 		}
 		d.hashes, d.bytes = append(d.hashes, b.ID.Hash), d.bytes+bytes
 		d.age.lastUsed = min(d.age.lastUsed, b.LastUsed)
+		d.canWait = d.canWait && !urgent.Overlaps(missing)
 		end.anchor, end.draft = d.anchor, d
 		ends[b.ID] = end
 	}
@@ -604,15 +633,19 @@ func (s *Store) askLeader(
 	ctx context.Context,
 	req *kvtierv1.ReservePackRequest,
 ) (*kvtierv1.ReservePackResponse, error) {
+	timeout := reserveTimeout
+	if len(req.GetHolds()) > 0 {
+		timeout = requestTimeout // the leader writes to the bucket
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
 	leader, known := s.leader()
 	switch {
 	case !known:
 		return nil, fmt.Errorf("the cluster has no leader: %w", paging.ErrUnavailable)
 	case leader == s.node.ID:
-		return s.ReservePack(req)
+		return s.ReservePack(ctx, req)
 	}
-
-	ctx, cancel := context.WithTimeout(ctx, reserveTimeout)
-	defer cancel()
 	return s.node.Cluster.Node().Peer(leader).ReservePack(ctx, req)
 }

@@ -4061,7 +4061,7 @@ type GrantResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The granted lifetime, which the tenant's maximum age may shorten. 0: none.
 	Lifetime *durationpb.Duration `protobuf:"bytes,1,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
-	// Why the node has refused: "space", "write_budget" or "disks". More may be added. Empty: it has not.
+	// Why the node has refused: "space", "write_budget", "disks" or "draining". More may be added. Empty: it has not.
 	Refusal string `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	// Leading blocks that this node stores already.
 	StoredBlocks  uint32 `protobuf:"varint,3,opt,name=stored_blocks,json=storedBlocks,proto3" json:"stored_blocks,omitempty"`

@@ -626,7 +626,9 @@ type PullBlocksRequest struct {
 	// Parent of each block, 32 bytes each; zero if unknown. Empty: the blocks are consecutive.
 	ParentHashes []byte `protobuf:"bytes,6,opt,name=parent_hashes,json=parentHashes,proto3" json:"parent_hashes,omitempty"`
 	// Why the blocks are copied. Required.
-	Purpose       CopyPurpose `protobuf:"varint,7,opt,name=purpose,proto3,enum=kvtier.v1.CopyPurpose" json:"purpose,omitempty"`
+	Purpose CopyPurpose `protobuf:"varint,7,opt,name=purpose,proto3,enum=kvtier.v1.CopyPurpose" json:"purpose,omitempty"`
+	// Settings of the granted blocks, which apply as they arrive. In a drain, a refused grant counts as no space.
+	Grants        []*BlockSettings `protobuf:"bytes,8,rep,name=grants,proto3" json:"grants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -708,6 +710,13 @@ func (x *PullBlocksRequest) GetPurpose() CopyPurpose {
 		return x.Purpose
 	}
 	return CopyPurpose_COPY_PURPOSE_UNSPECIFIED
+}
+
+func (x *PullBlocksRequest) GetGrants() []*BlockSettings {
+	if x != nil {
+		return x.Grants
+	}
+	return nil
 }
 
 // PullBlocksResponse is the response of PeerService.PullBlocks.
@@ -2999,7 +3008,9 @@ type ReservePackRequest struct {
 	// Size of the pack.
 	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Keys of the first blocks of stored packs that were used recently, 16 bytes each.
-	Used          []byte `protobuf:"bytes,4,opt,name=used,proto3" json:"used,omitempty"`
+	Used []byte `protobuf:"bytes,4,opt,name=used,proto3" json:"used,omitempty"`
+	// Packs to keep for their grants, in the format of holds.json. Only for a request without a name.
+	Holds         []byte `protobuf:"bytes,5,opt,name=holds,proto3" json:"holds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3062,6 +3073,13 @@ func (x *ReservePackRequest) GetUsed() []byte {
 	return nil
 }
 
+func (x *ReservePackRequest) GetHolds() []byte {
+	if x != nil {
+		return x.Holds
+	}
+	return nil
+}
+
 // ReservePackResponse is the response of PeerService.ReservePack. If no field is set, the upload may start.
 type ReservePackResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3070,7 +3088,9 @@ type ReservePackResponse struct {
 	// There is no room yet.
 	Full bool `protobuf:"varint,2,opt,name=full,proto3" json:"full,omitempty"`
 	// The latest epoch that the cluster has used. Only for a request without a name.
-	Epoch         uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Epoch uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// Per hold of the request: whether the leader has admitted and recorded it.
+	Held          []bool `protobuf:"varint,4,rep,packed,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3126,6 +3146,13 @@ func (x *ReservePackResponse) GetEpoch() uint32 {
 	return 0
 }
 
+func (x *ReservePackResponse) GetHeld() []bool {
+	if x != nil {
+		return x.Held
+	}
+	return nil
+}
+
 var File_kvtier_v1_peers_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_peers_proto_rawDesc = "" +
@@ -3161,7 +3188,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05parts\x18\x03 \x03(\x06R\x05parts\x12#\n" +
 	"\x04tier\x18\x04 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\"/\n" +
 	"\x17GetMissingPartsResponse\x12\x14\n" +
-	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\x88\x02\n" +
+	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\xba\x02\n" +
 	"\x11PullBlocksRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1c\n" +
@@ -3169,7 +3196,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12#\n" +
 	"\rparent_hashes\x18\x06 \x01(\fR\fparentHashes\x120\n" +
-	"\apurpose\x18\a \x01(\x0e2\x16.kvtier.v1.CopyPurposeR\apurpose\"D\n" +
+	"\apurpose\x18\a \x01(\x0e2\x16.kvtier.v1.CopyPurposeR\apurpose\x120\n" +
+	"\x06grants\x18\b \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06grants\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\areasons\x18\x02 \x01(\fR\areasons\"\xce\x01\n" +
@@ -3323,16 +3351,18 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\trequester\x18\x05 \x01(\tR\trequester\"V\n" +
 	"\x13HintSessionResponse\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12'\n" +
-	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks\"f\n" +
+	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks\"|\n" +
 	"\x12ReservePackRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x12\n" +
-	"\x04used\x18\x04 \x01(\fR\x04used\"]\n" +
+	"\x04used\x18\x04 \x01(\fR\x04used\x12\x14\n" +
+	"\x05holds\x18\x05 \x01(\fR\x05holds\"q\n" +
 	"\x13ReservePackResponse\x12\x1c\n" +
 	"\tduplicate\x18\x01 \x01(\bR\tduplicate\x12\x12\n" +
 	"\x04full\x18\x02 \x01(\bR\x04full\x12\x14\n" +
-	"\x05epoch\x18\x03 \x01(\rR\x05epoch*\x90\x01\n" +
+	"\x05epoch\x18\x03 \x01(\rR\x05epoch\x12\x12\n" +
+	"\x04held\x18\x04 \x03(\bR\x04held*\x90\x01\n" +
 	"\vCopyPurpose\x12\x1c\n" +
 	"\x18COPY_PURPOSE_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16COPY_PURPOSE_MIGRATION\x10\x01\x12\x16\n" +
@@ -3478,92 +3508,93 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	49, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
 	49, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	0,  // 4: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
-	13, // 5: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
-	15, // 6: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
-	15, // 7: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	50, // 8: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	51, // 9: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	39, // 10: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	41, // 11: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	40, // 12: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	42, // 13: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	42, // 14: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	52, // 15: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	53, // 16: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	54, // 17: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	49, // 18: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	55, // 19: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	56, // 20: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	57, // 21: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	1,  // 22: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	3,  // 23: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	6,  // 24: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	8,  // 25: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	10, // 26: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	12, // 27: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	16, // 28: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	18, // 29: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	20, // 30: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	22, // 31: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	24, // 32: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	26, // 33: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	58, // 34: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	59, // 35: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	45, // 36: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	60, // 37: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	61, // 38: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	28, // 39: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	29, // 40: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	31, // 41: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	33, // 42: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	62, // 43: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	34, // 44: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	63, // 45: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	64, // 46: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	65, // 47: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	43, // 48: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	47, // 49: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	66, // 50: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	67, // 51: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	35, // 52: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	37, // 53: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 54: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 55: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	7,  // 56: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	9,  // 57: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	11, // 58: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	14, // 59: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	17, // 60: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	19, // 61: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	21, // 62: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	23, // 63: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	25, // 64: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	27, // 65: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	68, // 66: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	69, // 67: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	46, // 68: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	70, // 69: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	71, // 70: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	54, // 71: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	30, // 72: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	32, // 73: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	72, // 74: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	73, // 75: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	74, // 76: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	75, // 77: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	76, // 78: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	77, // 79: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	44, // 80: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	48, // 81: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	78, // 82: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	79, // 83: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	36, // 84: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	38, // 85: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	54, // [54:86] is the sub-list for method output_type
-	22, // [22:54] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	15, // 5: kvtier.v1.PullBlocksRequest.grants:type_name -> kvtier.v1.BlockSettings
+	13, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
+	15, // 7: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
+	15, // 8: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	50, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	51, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	39, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	41, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	40, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	42, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	42, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	52, // 16: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	53, // 17: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	54, // 18: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	49, // 19: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	55, // 20: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	56, // 21: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	57, // 22: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	1,  // 23: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 24: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	6,  // 25: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	8,  // 26: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	10, // 27: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	12, // 28: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	16, // 29: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	18, // 30: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	20, // 31: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	22, // 32: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	24, // 33: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	26, // 34: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	58, // 35: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	59, // 36: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	45, // 37: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	60, // 38: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	61, // 39: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	28, // 40: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	29, // 41: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	31, // 42: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	33, // 43: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	62, // 44: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	34, // 45: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	63, // 46: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	64, // 47: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	65, // 48: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	43, // 49: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	47, // 50: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	66, // 51: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	67, // 52: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	35, // 53: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	37, // 54: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 55: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 56: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	7,  // 57: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	9,  // 58: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	11, // 59: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	14, // 60: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	17, // 61: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	19, // 62: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	21, // 63: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	23, // 64: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	25, // 65: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	27, // 66: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	68, // 67: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	69, // 68: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	46, // 69: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	70, // 70: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	71, // 71: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	54, // 72: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	30, // 73: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	32, // 74: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	72, // 75: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	73, // 76: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	74, // 77: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	75, // 78: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	76, // 79: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	77, // 80: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	44, // 81: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	48, // 82: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	78, // 83: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	79, // 84: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	36, // 85: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	38, // 86: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	55, // [55:87] is the sub-list for method output_type
+	23, // [23:55] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }

@@ -13,10 +13,12 @@ var (
 	grantBytes  = newFamily("grant_held_bytes", "Space of the last tier that grants hold.", "tenant")
 	grantLimit  = newFamily("grant_limit_bytes", "Space of the last tier that grants may hold.", "tenant")
 
+	storedTokens = newFamily("grant_stored_tokens",
+		"Held tokens that the object store keeps too, and that would survive this node.", "tenant")
 	grantedTokens = newFamily("grant_granted_tokens_total",
 		"Tokens that got a lifetime, or a longer one. Renewals do not count.", "tenant")
 	refusedTokens = newFamily("grant_refused_tokens_total",
-		"Tokens that were refused a lifetime, by reason: space, write_budget or disks.", "tenant", "reason")
+		"Tokens that were refused a lifetime, by reason: space, write_budget, disks or draining.", "tenant", "reason")
 	brokenTokens = newFamily("grant_broken_tokens_total",
 		"Granted tokens that were lost before their time, or that their engine never stored.", "tenant")
 	tokenHours = newFamily("grant_token_hours_total", "Granted tokens times the hours that they were held.", "tenant")
@@ -24,6 +26,7 @@ var (
 
 func collectGrants(emit emitFunc, tenant string, u *tier.GrantUsage) {
 	emit(grantTokens, float64(u.Tokens), tenant)
+	emit(storedTokens, float64(u.TokensByStoreState[tier.StoreKept]), tenant)
 	emit(grantBytes, float64(u.Bytes), tenant)
 	emit(grantLimit, float64(u.LimitBytes), tenant)
 	emit(grantedTokens, float64(u.GrantedTokens), tenant)

@@ -776,7 +776,7 @@ func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 	})
 }
 
-// A drain reports dropped cold blocks that had a priority or a pin.
+// A drain reports dropped cold blocks that had a priority.
 func TestDrainReportsLostBlockSettings(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
@@ -787,7 +787,7 @@ func TestDrainReportsLostBlockSettings(t *testing.T) {
 		time.Sleep(2 * defaultHotWindow)
 
 		p := target.waitForPlanState(target.startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}), planDone)
-		if !strings.Contains(p.GetReason(), "priority or pin of 2 blocks") {
+		if !strings.Contains(p.GetReason(), "priority of 2 blocks") {
 			t.Errorf("the drain ended with %q, want it to report the lost settings of 2 blocks", p.GetReason())
 		}
 	})

@@ -213,9 +213,28 @@ func (e *evacuation) isPlanActive() bool {
 	return p == nil || !dirstate.PlanEnded(p)
 }
 
+// whileActive returns a context that also ends with the plan.
+func (e *evacuation) whileActive(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	go func() {
+		for sleep(ctx, driveInterval) {
+			if !e.isPlanActive() {
+				cancel()
+			}
+		}
+	}()
+	return ctx, cancel
+}
+
 // run copies blocks in passes until peers hold everything that the last pass saw, or a pass makes
 // no progress. Engines may keep writing, so their last blocks can be lost.
 func (e *evacuation) run(ctx context.Context) {
+	// Granted blocks go first, and the passes leave them out.
+	e.r.tier.SetDraining(true)
+	granted, _ := e.scanGrants()
+	e.reportRemaining(granted)
+	e.placeGrants(ctx, granted)
+
 	reason, skipped := "", ""
 	remaining := []unreplicatedBlock(nil)
 	for range maxPasses {
@@ -283,13 +302,22 @@ func (e *evacuation) run(ctx context.Context) {
 		reason = ""
 	}
 
+	placed, unplaced, grantsNote := e.finishGrants(ctx)
+	remaining = append(remaining, unplaced...)
+	e.reportRemaining(remaining)
+
 	// An interrupted attempt reports no result, so that ensureEvacuation starts a new one if needed.
 	if ctx.Err() != nil || !e.isPlanActive() {
 		return
 	}
 
+	// A node whose drain fails may return to service, so it keeps its grants.
+	if len(remaining) == 0 {
+		e.r.tier.EndGrants(placed)
+	}
+
 	// Pass on the block settings last, when the copies exist, and report anything that was lost.
-	for _, note := range []string{e.copySettings(ctx), e.describeLost(remaining), skipped, refused} {
+	for _, note := range []string{e.copySettings(ctx), e.describeLost(remaining), skipped, refused, grantsNote} {
 		if note != "" {
 			reason = strings.TrimSuffix(note+"; "+reason, "; ")
 		}
@@ -349,15 +377,8 @@ func (e *evacuation) upload(
 	ctx context.Context,
 	blocks []unreplicatedBlock,
 ) (remaining []unreplicatedBlock, outcome string) {
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := e.whileActive(ctx)
 	defer cancel()
-	go func() {
-		for sleep(ctx, driveInterval) {
-			if !e.isPlanActive() {
-				cancel()
-			}
-		}
-	}()
 
 	var ramOnly []unreplicatedBlock
 	blocks = slices.DeleteFunc(blocks, func(b unreplicatedBlock) bool {
@@ -404,13 +425,15 @@ func (e *evacuation) upload(
 	return remaining, outcome
 }
 
-// copySettings passes the priorities and pins of local blocks on to a node that has a copy. It asks
+// copySettings passes the priorities of local blocks on to a node that has a copy. It asks
 // the nodes themselves, because a full directory does not list every copy. It describes what could
 // not be passed on, or returns "".
 func (e *evacuation) copySettings(ctx context.Context) string {
 	peers := e.r.newReplicaFinder().up
 	lost := 0
 	for ns, settings := range e.r.tier.AllSettings() {
+		settings = slices.DeleteFunc(settings, func(s tier.BlockSettings) bool { return s.Grant > 0 })
+
 		// Each peer applies the settings of the blocks that it stores. The rest are offered to the
 		// next peer.
 		for peer := range peers {
@@ -422,7 +445,7 @@ func (e *evacuation) copySettings(ctx context.Context) string {
 	if lost == 0 {
 		return ""
 	}
-	return fmt.Sprintf("the priority or pin of %s was not preserved: no other node has a copy, or room to pin it",
+	return fmt.Sprintf("the priority of %s was not preserved: no other node has a copy",
 		units.Count(lost, "block"))
 }
 
@@ -494,6 +517,10 @@ func (e *evacuation) scanBacklog(ctx context.Context) ([]unreplicatedBlock, *rep
 	var remaining, remainingBytes, dropped, droppedBytes uint64
 	coldCutoff := e.coldBefore()
 	finder.eachUnreplicated(func(b unreplicatedBlock) {
+		if b.Rank == tier.RankGranted {
+			return
+		}
+
 		// With drop-cold, a block that was last used before the cutoff is given up instead of copied.
 		if b.LastUsed < coldCutoff {
 			dropped++

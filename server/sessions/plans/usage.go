@@ -234,7 +234,7 @@ func (r *Runner) localUsage(
 	// totals.
 	hotSince := time.Now().Add(-hotWindowOf(req.GetHotWindowMs())).Unix()
 	r.newReplicaFinder().eachUnreplicated(func(b unreplicatedBlock) {
-		if b.LastUsed >= hotSince {
+		if b.LastUsed >= hotSince || b.Rank == tier.RankGranted {
 			resp.UnreplicatedHotBytes += uint64(b.bytes)
 		} else {
 			resp.UnreplicatedColdBytes += uint64(b.bytes)

@@ -81,7 +81,7 @@ func (e *evacuation) verifyReplicated(
 	}
 
 	e.r.tier.ScanBlocks(func(b tier.BlockState) {
-		if int64(b.LastUsed) >= coldCutoff {
+		if int64(b.LastUsed) >= coldCutoff && b.Rank != tier.RankGranted {
 			b.Parts = b.Parts.Minus(b.Pageless) // see filterUnreplicated
 			chunk = append(chunk, b)
 			if len(chunk) == verifyChunkBlocks {

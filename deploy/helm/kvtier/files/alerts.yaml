@@ -100,7 +100,9 @@ groups:
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsbroken
 
       - alert: KvtierGrantsUnavailable
-        expr: last_over_time(kvtier_grant_held_tokens[30m]) > 0 unless on (job, instance) kvtier_node_info
+        expr: >-
+          last_over_time(kvtier_grant_held_tokens[30m]) - last_over_time(kvtier_grant_stored_tokens[30m]) > 0
+            unless on (job, instance) kvtier_node_info
         for: 5m
         labels: {severity: warning}
         annotations:
