@@ -139,7 +139,7 @@ func testStoreLacksRAMOnlyTenants(t *testing.T, s *testStore) {
 	y := s.startWithTenants(t, "y", x.PeerAddr(), ramOnly)
 	y.reuse(t, y.register(t, "m", 10000), after)
 	y.reuse(t, ns, loose)
-	must(y.Hierarchy().Grant(ns, loose, time.Hour))
+	y.writeGranted(t, ns, loose)
 	session := must(y.c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns}))
 	if err := errors.Join(session.Append(0, after), session.Wait(t.Context())); err != nil {
 		t.Fatal(err)
