@@ -142,6 +142,12 @@ func TestGrantedPacksAreReplacedBeforeTheyExpire(t *testing.T) {
 			time.Sleep(testPoll)
 			n.hit(c)
 			n.node.Hierarchy.Tick()
+
+			var hasYoungPack bool
+			n.index.each(func(p *pack) { hasYoungPack = hasYoungPack || time.Since(p.lastUse) < 130*time.Second })
+			if !hasYoungPack {
+				t.Fatal("losing the node now would end the grant much too early")
+			}
 		}
 
 		time.Sleep(399 * time.Second)
