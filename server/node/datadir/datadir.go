@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
@@ -158,8 +159,9 @@ func isEmptyFile(e fs.DirEntry) bool {
 func isSocketEntry(path string, e fs.DirEntry) bool {
 	if !e.IsDir() {
 		suffix := filepath.Ext(e.Name())
-		isCompanion := suffix == SocketLockSuffix || suffix == "."+TenantsMarker || suffix == "."+GrantFile
-		return e.Type() == fs.ModeSocket || suffix == "."+StoreEpochFile || (isCompanion && isEmptyFile(e))
+		isCompanion := suffix == SocketLockSuffix || suffix == "."+TenantsMarker
+		isRecord := suffix == "."+StoreEpochFile || strings.HasSuffix(e.Name(), "."+GrantFile)
+		return e.Type() == fs.ModeSocket || isRecord || (isCompanion && isEmptyFile(e))
 	}
 	inside, err := os.ReadDir(path)
 	isForeign := func(x fs.DirEntry) bool { return !isSocketEntry(filepath.Join(path, x.Name()), x) }
