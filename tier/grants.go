@@ -2,6 +2,7 @@ package tier
 
 import (
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -71,6 +72,8 @@ type tenantGrants struct {
 	indexBytes      int64
 	ends            GrantEnds // of the blocks that have arrived, unless the object store keeps them
 	recoveredTokens int64
+
+	pagesByLargestSlot map[int64]int64 // by the largest slot size of their namespace
 }
 
 // grantSchedule orders the reviews of the grants. Guarded by the indexLock.
@@ -102,6 +105,7 @@ func (c *catalog) accountGrant(b *block, g *grant, sign int64) {
 	account.Bytes += bytes
 	account.TokensByStoreState[g.store] += tokens
 	account.indexBytes += sign * c.index.bytesPerBlock(n)
+	account.pagesByLargestSlot[slices.Max(n.slotBytes)] += sign * int64(n.numParts)
 
 	if g.arrived && g.store != StoreKept {
 		end := g.until - g.until%grantSlack(g.seconds)

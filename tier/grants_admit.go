@@ -106,7 +106,7 @@ func (h *Hierarchy) Grant(
 		h.mu.maybeYield(2 * lookupCost)
 	}
 
-	if result.Refusal = h.refusalLocked(n.tenant, cost); result.Refusal == NotRefused {
+	if result.Refusal = h.refusalLocked(n, cost); result.Refusal == NotRefused {
 		result = h.grantPromptLocked(n, hashes, seconds)
 	}
 	if result.Refusal == NotRefused {
@@ -174,9 +174,9 @@ func (h *Hierarchy) grantPromptLocked(n *namespace, hashes []paging.BlockHash, s
 	}
 }
 
-// refusalLocked decides whether a tenant can afford more grants.
-func (h *Hierarchy) refusalLocked(t *tenant, cost grantCost) Refusal {
-	c, now := h.catalog, time.Now()
+// refusalLocked decides whether the tenant of n can afford more grants.
+func (h *Hierarchy) refusalLocked(n *namespace, cost grantCost) Refusal {
+	c, t, now := h.catalog, n.tenant, time.Now()
 	if h.isDraining.Load() {
 		return RefusedDraining
 	}
@@ -196,6 +196,8 @@ func (h *Hierarchy) refusalLocked(t *tenant, cost grantCost) Refusal {
 	hasBudget := func(d *disk) bool { return d.state == Ready && d.withinBudget(now, t, cost.unwrittenBytes, flushNow) }
 	switch {
 	case t.grants.Bytes+cost.bytes > h.grantLimitLocked(c.lastLevelOf(t), t) || !fitsIndex:
+		return RefusedSpace
+	case !onDisk && t.grants.Bytes+cost.bytes+t.grants.strandedBytes(n) > grantDivisor*h.grantLimitLocked(c.ram, t):
 		return RefusedSpace
 	case !onDisk || cost.unwrittenBytes == 0:
 		return NotRefused
@@ -280,7 +282,7 @@ func (h *Hierarchy) mergeGrantLocked(b *block, from *BlockSettings, now uint32) 
 
 	var cost grantCost
 	cost.add(c, n, b, int(b.position))
-	if h.refusalLocked(n.tenant, cost) != NotRefused {
+	if h.refusalLocked(n, cost) != NotRefused {
 		return false
 	}
 

@@ -9,8 +9,10 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/release"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -298,4 +300,55 @@ func TestGrantsWaitForTheFinalization(t *testing.T) {
 	}
 	gate.Raise(release.PromptCaching)
 	cache.ask(promptHashes(1, 1), tier.NotRefused)
+}
+
+// Small granted pages are spread over the whole last tier, so that no eviction makes room for a large page.
+func TestGrantsOfLargePagesAmongSmallOnes(t *testing.T) {
+	t.Parallel()
+	const budget, smallBytes, largeBytes, stride = 4 * mib, 16 << 10, 256 << 10, 8
+	scatter := func(cache *testCache) (granted []paging.BlockHash) {
+		for i := range budget / smallBytes / stride {
+			hashes := promptHashes(100+i, stride)
+			cache.ask(hashes[:1], tier.NotRefused)
+			cache.putDurable(hashes)
+			granted = append(granted, hashes[0])
+		}
+		return granted
+	}
+
+	t.Run("RAM refuses", func(t *testing.T) {
+		small := openCache(t, singlePartNamespace(smallBytes), budget, tier.Config{})
+		large, granted := small.withNamespace(singlePartNamespace(largeBytes)), scatter(small)
+		large.ask(promptHashes(1, 3), tier.RefusedSpace)
+		if _, err := small.Drop(small.nsID, granted); err != nil {
+			t.Fatal(err)
+		}
+		large.putGranted(promptHashes(1, 3))
+	})
+
+	t.Run("a disk moves them", func(t *testing.T) {
+		d, err := nvme.Open(t.Context(), nvme.Config{Dir: t.TempDir(), BudgetBytes: budget})
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { d.Close() })
+		small := openCache(t, singlePartNamespace(smallBytes), budget, tier.Config{}, d)
+		large, granted := small.withNamespace(singlePartNamespace(largeBytes)), scatter(small)
+		small.demoteFromRAM(granted)
+
+		prompt := promptHashes(1, 3)
+		large.ask(prompt, tier.NotRefused)
+		large.putDurable(prompt)
+		if got := large.countOnDisk(prompt); got != len(prompt) {
+			t.Fatalf("%d of %d large blocks are on disk", got, len(prompt))
+		}
+		testutil.Eventually(t, "the moves", func() bool { return small.countOnDisk(granted) == len(granted) })
+		small.demoteFromRAM(granted)
+		for i := range granted {
+			if small.fetchPrefixLen(granted[i:i+1]) != 1 {
+				t.Errorf("small block %d misses", i)
+			}
+		}
+		small.expectGrants(0, int64(len(granted)+len(prompt)), 0)
+	})
 }

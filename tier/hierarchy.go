@@ -86,6 +86,9 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 		log:          cfg.Logger,
 		delay:        cfg.FlushDelay,
 		restoreOrder: h.recovery.restoreOrderLocked,
+		startLoad: func(b *block, parts paging.PartSet) {
+			h.evictor.loadInBackgroundLocked(b, parts, allocOptions{})
+		},
 	}
 	h.evictor = &evictor{
 		mu:            &h.mu,

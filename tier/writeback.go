@@ -101,6 +101,8 @@ type flusher struct {
 
 	// restoreOrder makes the blocks found at startup evictable. It may release the lock.
 	restoreOrder func()
+	// startLoad tries to start loading parts of a block into RAM.
+	startLoad func(*block, paging.PartSet)
 
 	nextTenant int           // round-robin position among the tenants' queues
 	batchTime  time.Duration // moving average of the time to write a batch
@@ -353,7 +355,7 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 func (f *flusher) write(batch *flushBatch) {
 	start := time.Now()
 	setStorageKeys(batch.pages)
-	err := f.store(batch)
+	err := f.storeDisplacing(batch)
 
 	f.mu.Lock()
 	defer f.mu.Unlock()
