@@ -336,7 +336,7 @@ func TestRetentionCalls(t *testing.T) {
 	storedAndAbsent := []paging.BlockHash{hashes[0], absent[0]}
 	got, err := c.Retain(t.Context(), ns, storedAndAbsent, client.Retention{Priority: 80, TTL: time.Minute})
 	checkOutcomes("retain", got, err, client.ItemAccepted, client.ItemMissing)
-	got, err = c.Pin(t.Context(), ns, storedAndAbsent, time.Minute)
+	got, err = c.Pin(t.Context(), ns, storedAndAbsent, time.Minute) //nolint:staticcheck // still served
 	checkOutcomes("pin", got, err, client.ItemAccepted, client.ItemMissing)
 
 	// Dropping a leased block is deferred until its lease ends.

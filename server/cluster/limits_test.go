@@ -36,7 +36,7 @@ func (node *testNode) copyPrompt(id int, to *testNode, purpose kvtierv1.CopyPurp
 func (tc *testCluster) expectPromptsOnEach(prompts int64) {
 	tc.T.Helper()
 	for _, node := range tc.Nodes {
-		if got := int64(node.Tiers.Metrics().Blocks); got != prompts*promptBlocks {
+		if got := node.Tiers.Metrics().Blocks; got != prompts*promptBlocks {
 			tc.T.Errorf("node %d has %d blocks, want %d", node.Index, got, prompts*promptBlocks)
 		}
 	}

@@ -10,8 +10,8 @@ var (
 	requestedTokens = perModel("requested_tokens_total", "Prompt tokens that engines asked for: hits plus misses.")
 	hitTokens       = perModel("hit_tokens_total", "Tokens served, by source: hbm, ram, nvme, peer or store.", "tier")
 	missedTokens    = perModel("missed_tokens_total", "Tokens that missed, by reason.", "reason")
-	newTokens       = perModel("new_tokens_total", "Missed tokens that the node does not remember: unavoidable prefill.")
-	evictedTokens   = perModel("evicted_tokens_total", "Missed tokens that more space would have served; a lower bound.")
+	newTokens       = perModel("new_tokens_total", "Missed tokens that look new: the unavoidable prefill.")
+	evictedTokens   = perModel("evicted_tokens_total", "Missed tokens that more space would serve; a lower bound.")
 	readBytes       = perModel("read_bytes_total", "Page bytes that engines fetched.")
 	writtenBytes    = perModel("written_bytes_total", "Page bytes that engines committed.")
 	prefillSaved    = perModel("prefill_saved_seconds_total",
