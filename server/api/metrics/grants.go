@@ -21,7 +21,8 @@ var (
 		"Tokens that were refused a lifetime, by reason: space, write_budget, disks or draining.", "tenant", "reason")
 	brokenTokens = newFamily("grant_broken_tokens_total",
 		"Granted tokens that were lost before their time, or that their engine never stored.", "tenant")
-	tokenHours = newFamily("grant_token_hours_total", "Granted tokens times the hours that they were held.", "tenant")
+	tokenSeconds = newFamily("grant_token_seconds_total",
+		"Granted tokens times the time that they were held. Divide by 3,600 for token-hours.", "tenant")
 )
 
 func collectGrants(emit emitFunc, tenant string, u *tier.GrantUsage) {
@@ -31,7 +32,7 @@ func collectGrants(emit emitFunc, tenant string, u *tier.GrantUsage) {
 	emit(grantLimit, float64(u.LimitBytes), tenant)
 	emit(grantedTokens, float64(u.GrantedTokens), tenant)
 	emit(brokenTokens, float64(u.BrokenTokens), tenant)
-	emit(tokenHours, float64(u.TokenSeconds)/time.Hour.Seconds(), tenant)
+	emit(tokenSeconds, float64(u.TokenSeconds), tenant)
 	for reason := tier.NotRefused + 1; reason < tier.NumRefusals; reason++ {
 		emit(refusedTokens, float64(u.RefusedTokens[reason]), tenant, reason.String())
 	}
