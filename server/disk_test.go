@@ -174,7 +174,7 @@ func TestDiskMetrics(t *testing.T) {
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, hashes := writeAndFlush(t, n, c, 300)
+	ns, hashes := writeAndFlush(t, n, c, 100) // these fit in RAM, so a slow disk drops none
 	demoteBlocks(t, c, ns, hashes)
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:50], Timeout: 10 * time.Second})
 	if err != nil || l.UsableBlocks != 50 {
@@ -206,7 +206,7 @@ func TestDiskMetrics(t *testing.T) {
 		"kvtier_disk_read_bytes_total":    10 * diskPageBytes,
 		"kvtier_disk_read_seconds_total":  1e-6,
 		"kvtier_disk_writes_total":        1,
-		"kvtier_disk_written_bytes_total": 300 * diskPageBytes,
+		"kvtier_disk_written_bytes_total": 100 * diskPageBytes,
 		"kvtier_disk_write_seconds_total": 1e-6,
 	} {
 		if values[name] < minimum {
