@@ -25,7 +25,8 @@ func runWithDisks(t *testing.T, count int, test func(t *testing.T, cache *testCa
 		var disks []*tiertest.Faulty
 		var drivers []tier.Durable
 		for range count {
-			disk := limitReads(newFakeDisk(64*mib), normalDiskSpeed)
+			// Pages go to the least busy disk. If writes took no time, goroutine scheduling would place them.
+			disk := limitWrites(limitReads(newFakeDisk(64*mib), normalDiskSpeed), normalDiskSpeed)
 			t.Cleanup(func() { disk.Close() })
 			disks, drivers = append(disks, disk), append(drivers, disk)
 		}
