@@ -174,7 +174,7 @@ func TestDiskMetrics(t *testing.T) {
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, hashes := writeAndFlush(t, n, c, 100) // these fit in RAM, so a slow disk drops none
+	ns, hashes := writeAndFlush(t, n, c, 100)
 	demoteBlocks(t, c, ns, hashes)
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:50], Timeout: 10 * time.Second})
 	if err != nil || l.UsableBlocks != 50 {

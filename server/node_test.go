@@ -116,15 +116,15 @@ func expectedPage(n int, hash paging.BlockHash, part int) []byte {
 // write stores blocks with the contents of fillPage, and returns their outcomes.
 func write(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) []client.Outcome {
 	t.Helper()
-	outcomes, err := c.WriteBlocks(
-		t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: hashes},
-		client.CommitOptions{},
-		func(row, part int, dst []byte) error {
-			fillPage(dst, hashes[row], part)
-			return nil
-		},
-	)
+	return writeRequest(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
+}
+
+func writeRequest(t testing.TB, c *client.Client, req client.ReserveRequest) []client.Outcome {
+	t.Helper()
+	outcomes, err := c.WriteBlocks(t.Context(), req, client.CommitOptions{}, func(row, part int, dst []byte) error {
+		fillPage(dst, req.Hashes[row], part)
+		return nil
+	})
 	if err != nil {
 		t.Fatalf("write: %v (%v)", err, outcomes)
 	}

@@ -40,12 +40,19 @@ func writeAndFlush(t testing.TB, n testNode, c *client.Client, blocks int) (pagi
 	}
 
 	hashes := blockHashes(0, blocks)
-	for i, o := range write(t, c, ns, hashes) {
-		if o != client.OutcomeCommitted {
-			t.Fatalf("block %d: got %v, want committed", i, o)
+
+	// Each batch fits in RAM, so that the node drops no block, however slow its disk is.
+	req := client.ReserveRequest{Namespace: ns}
+	for req.Hashes = range slices.Chunk(hashes, 100) {
+		for i, o := range writeRequest(t, c, req) {
+			if o != client.OutcomeCommitted {
+				t.Fatalf("block %d: got %v, want committed", req.FirstBlock+i, o)
+			}
 		}
+		awaitOnDisk(t, n)
+		req.FirstBlock += len(req.Hashes)
+		req.Parent = hashes[req.FirstBlock-1]
 	}
-	awaitOnDisk(t, n)
 	return ns, hashes
 }
 
