@@ -42,6 +42,15 @@ func (h *Hierarchy) Grants(ns paging.NamespaceID, hashes []paging.BlockHash) []B
 // EndGrants ends the grants of blocks, because another node or the object store has taken them over.
 func (h *Hierarchy) EndGrants(blocks []paging.BlockID) { h.forEachID(blocks, h.catalog.endGrant) }
 
+// CountBrokenGrants adds the granted tokens that were lost with another node to this one's GrantUsage.
+func (h *Hierarchy) CountBrokenGrants(tokensByTenant map[string]int64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for name, tokens := range tokensByTenant {
+		h.namespaces.ensureTenant(name).grants.countBroken(tokens)
+	}
+}
+
 // StoreState says what the object store does for a granted block.
 type StoreState uint8
 

@@ -301,6 +301,7 @@ func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 	n.loops.Go(n.verifyLoop)
 	n.loops.Go(n.maintenanceLoop)
 	n.loops.Go(n.announceLoop)
+	n.loops.Go(n.lostGrantsLoop)
 	n.loops.Go(n.watchDuplicateID)
 	return nil
 }

@@ -104,8 +104,7 @@ func (e *env) nodeRecord(id ids.NodeID) (node dirstate.Node, ok bool) {
 // isServing reports whether the directory records a node as up or draining.
 func (e *env) isServing(id ids.NodeID) bool {
 	node, ok := e.nodeRecord(id)
-	return ok &&
-		(node.State == kvtierv1.NodeState_NODE_STATE_UP || node.State == kvtierv1.NodeState_NODE_STATE_DRAINING)
+	return ok && node.InService()
 }
 
 // mayMigrateOnRequest reports whether a session may migrate to a node because an engine there
@@ -219,8 +218,7 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 		owner := findNode(dir, rec.GetOwner())
 		info.OwnerName = owner.Name
 		info.OwnerAddress = owner.RPCAddress
-		info.OwnerUp = owner.State == kvtierv1.NodeState_NODE_STATE_UP ||
-			owner.State == kvtierv1.NodeState_NODE_STATE_DRAINING
+		info.OwnerUp = owner.InService()
 		info.TargetName = findNode(dir, rec.GetTarget()).Name
 		info.BackupName = findNode(dir, rec.GetBackup()).Name
 		info.Idle = durationpb.New(durationFromMillis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))))

@@ -3153,6 +3153,89 @@ func (x *ReservePackResponse) GetHeld() []bool {
 	return nil
 }
 
+// GetGrantTotalsRequest is the request of PeerService.GetGrantTotals.
+type GetGrantTotalsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetGrantTotalsRequest) Reset() {
+	*x = GetGrantTotalsRequest{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetGrantTotalsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetGrantTotalsRequest) ProtoMessage() {}
+
+func (x *GetGrantTotalsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetGrantTotalsRequest.ProtoReflect.Descriptor instead.
+func (*GetGrantTotalsRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{48}
+}
+
+// GetGrantTotalsResponse is the response of PeerService.GetGrantTotals.
+type GetGrantTotalsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Granted tokens that the object store does not keep.
+	TokensByTenant map[string]int64 `protobuf:"bytes,1,rep,name=tokens_by_tenant,json=tokensByTenant,proto3" json:"tokens_by_tenant,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *GetGrantTotalsResponse) Reset() {
+	*x = GetGrantTotalsResponse{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetGrantTotalsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetGrantTotalsResponse) ProtoMessage() {}
+
+func (x *GetGrantTotalsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetGrantTotalsResponse.ProtoReflect.Descriptor instead.
+func (*GetGrantTotalsResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *GetGrantTotalsResponse) GetTokensByTenant() map[string]int64 {
+	if x != nil {
+		return x.TokensByTenant
+	}
+	return nil
+}
+
 var File_kvtier_v1_peers_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_peers_proto_rawDesc = "" +
@@ -3362,13 +3445,19 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\tduplicate\x18\x01 \x01(\bR\tduplicate\x12\x12\n" +
 	"\x04full\x18\x02 \x01(\bR\x04full\x12\x14\n" +
 	"\x05epoch\x18\x03 \x01(\rR\x05epoch\x12\x12\n" +
-	"\x04held\x18\x04 \x03(\bR\x04held*\x90\x01\n" +
+	"\x04held\x18\x04 \x03(\bR\x04held\"\x17\n" +
+	"\x15GetGrantTotalsRequest\"\xbc\x01\n" +
+	"\x16GetGrantTotalsResponse\x12_\n" +
+	"\x10tokens_by_tenant\x18\x01 \x03(\v25.kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntryR\x0etokensByTenant\x1aA\n" +
+	"\x13TokensByTenantEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01*\x90\x01\n" +
 	"\vCopyPurpose\x12\x1c\n" +
 	"\x18COPY_PURPOSE_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16COPY_PURPOSE_MIGRATION\x10\x01\x12\x16\n" +
 	"\x12COPY_PURPOSE_DRAIN\x10\x02\x12\x16\n" +
 	"\x12COPY_PURPOSE_SPILL\x10\x03\x12\x17\n" +
-	"\x13COPY_PURPOSE_MIRROR\x10\x042\xf1\x14\n" +
+	"\x13COPY_PURPOSE_MIRROR\x10\x042\xc8\x15\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -3378,6 +3467,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"PullBlocks\x12\x1c.kvtier.v1.PullBlocksRequest\x1a\x1d.kvtier.v1.PullBlocksResponse\x12L\n" +
 	"\vOfferBlocks\x12\x1d.kvtier.v1.OfferBlocksRequest\x1a\x1e.kvtier.v1.OfferBlocksResponse\x12a\n" +
 	"\x12MergeBlockSettings\x12$.kvtier.v1.MergeBlockSettingsRequest\x1a%.kvtier.v1.MergeBlockSettingsResponse\x12U\n" +
+	"\x0eGetGrantTotals\x12 .kvtier.v1.GetGrantTotalsRequest\x1a!.kvtier.v1.GetGrantTotalsResponse\x12U\n" +
 	"\x0eProbeBandwidth\x12 .kvtier.v1.ProbeBandwidthRequest\x1a!.kvtier.v1.ProbeBandwidthResponse\x12[\n" +
 	"\x10PutSessionHashes\x12\".kvtier.v1.PutSessionHashesRequest\x1a#.kvtier.v1.PutSessionHashesResponse\x12[\n" +
 	"\x10GetSessionHashes\x12\".kvtier.v1.GetSessionHashesRequest\x1a#.kvtier.v1.GetSessionHashesResponse\x12L\n" +
@@ -3419,7 +3509,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(CopyPurpose)(0),                   // 0: kvtier.v1.CopyPurpose
 	(*ProposeRequest)(nil),             // 1: kvtier.v1.ProposeRequest
@@ -3470,131 +3560,137 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*HintSessionResponse)(nil),        // 46: kvtier.v1.HintSessionResponse
 	(*ReservePackRequest)(nil),         // 47: kvtier.v1.ReservePackRequest
 	(*ReservePackResponse)(nil),        // 48: kvtier.v1.ReservePackResponse
-	(Tier)(0),                          // 49: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 50: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 51: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 52: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 53: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 54: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 55: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 56: kvtier.v1.NodePurgeStatus
-	(*durationpb.Duration)(nil),        // 57: google.protobuf.Duration
-	(*GetSessionRequest)(nil),          // 58: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 59: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 60: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 61: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 62: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 63: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 64: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 65: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 66: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 67: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 68: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 69: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 70: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 71: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 72: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 73: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 74: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 75: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 76: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 77: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 78: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 79: kvtier.v1.ScrubPagesResponse
+	(*GetGrantTotalsRequest)(nil),      // 49: kvtier.v1.GetGrantTotalsRequest
+	(*GetGrantTotalsResponse)(nil),     // 50: kvtier.v1.GetGrantTotalsResponse
+	nil,                                // 51: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	(Tier)(0),                          // 52: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 53: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 54: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 55: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 56: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 57: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 58: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 59: kvtier.v1.NodePurgeStatus
+	(*durationpb.Duration)(nil),        // 60: google.protobuf.Duration
+	(*GetSessionRequest)(nil),          // 61: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 62: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 63: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 64: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 65: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 66: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 67: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 68: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 69: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 70: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 71: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 72: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 73: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 74: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 75: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 76: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 77: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 78: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 79: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 80: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 81: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 82: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	5,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	49, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	49, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	49, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	52, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	52, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	52, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	0,  // 4: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
 	15, // 5: kvtier.v1.PullBlocksRequest.grants:type_name -> kvtier.v1.BlockSettings
 	13, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
 	15, // 7: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
 	15, // 8: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	50, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	51, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	53, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	54, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
 	39, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
 	41, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
 	40, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
 	42, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
 	42, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	52, // 16: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	53, // 17: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	54, // 18: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	49, // 19: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	55, // 20: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	56, // 21: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	57, // 22: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	1,  // 23: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	3,  // 24: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	6,  // 25: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	8,  // 26: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	10, // 27: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	12, // 28: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	16, // 29: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	18, // 30: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	20, // 31: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	22, // 32: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	24, // 33: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	26, // 34: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	58, // 35: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	59, // 36: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	45, // 37: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	60, // 38: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	61, // 39: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	28, // 40: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	29, // 41: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	31, // 42: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	33, // 43: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	62, // 44: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	34, // 45: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	63, // 46: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	64, // 47: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	65, // 48: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	43, // 49: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	47, // 50: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	66, // 51: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	67, // 52: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	35, // 53: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	37, // 54: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 55: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 56: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	7,  // 57: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	9,  // 58: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	11, // 59: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	14, // 60: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	17, // 61: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	19, // 62: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	21, // 63: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	23, // 64: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	25, // 65: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	27, // 66: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	68, // 67: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	69, // 68: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	46, // 69: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	70, // 70: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	71, // 71: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	54, // 72: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	30, // 73: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	32, // 74: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	72, // 75: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	73, // 76: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	74, // 77: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	75, // 78: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	76, // 79: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	77, // 80: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	44, // 81: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	48, // 82: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	78, // 83: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	79, // 84: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	36, // 85: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	38, // 86: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	55, // [55:87] is the sub-list for method output_type
-	23, // [23:55] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	55, // 16: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	56, // 17: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	57, // 18: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	52, // 19: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	58, // 20: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	59, // 21: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	60, // 22: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	51, // 23: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	1,  // 24: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 25: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	6,  // 26: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	8,  // 27: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	10, // 28: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	12, // 29: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	16, // 30: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	49, // 31: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
+	18, // 32: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	20, // 33: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	22, // 34: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	24, // 35: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	26, // 36: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	61, // 37: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	62, // 38: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	45, // 39: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	63, // 40: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	64, // 41: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	28, // 42: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	29, // 43: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	31, // 44: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	33, // 45: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	65, // 46: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	34, // 47: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	66, // 48: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	67, // 49: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	68, // 50: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	43, // 51: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	47, // 52: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	69, // 53: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	70, // 54: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	35, // 55: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	37, // 56: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 57: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 58: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	7,  // 59: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	9,  // 60: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	11, // 61: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	14, // 62: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	17, // 63: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	50, // 64: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
+	19, // 65: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	21, // 66: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	23, // 67: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	25, // 68: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	27, // 69: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	71, // 70: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	72, // 71: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	46, // 72: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	73, // 73: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	74, // 74: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	57, // 75: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	30, // 76: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	32, // 77: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	75, // 78: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	76, // 79: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	77, // 80: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	78, // 81: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	79, // 82: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	80, // 83: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	44, // 84: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	48, // 85: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	81, // 86: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	82, // 87: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	36, // 88: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	38, // 89: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	57, // [57:90] is the sub-list for method output_type
+	24, // [24:57] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -3613,7 +3709,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   48,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -29,6 +29,7 @@ const (
 	PeerService_PullBlocks_FullMethodName          = "/kvtier.v1.PeerService/PullBlocks"
 	PeerService_OfferBlocks_FullMethodName         = "/kvtier.v1.PeerService/OfferBlocks"
 	PeerService_MergeBlockSettings_FullMethodName  = "/kvtier.v1.PeerService/MergeBlockSettings"
+	PeerService_GetGrantTotals_FullMethodName      = "/kvtier.v1.PeerService/GetGrantTotals"
 	PeerService_ProbeBandwidth_FullMethodName      = "/kvtier.v1.PeerService/ProbeBandwidth"
 	PeerService_PutSessionHashes_FullMethodName    = "/kvtier.v1.PeerService/PutSessionHashes"
 	PeerService_GetSessionHashes_FullMethodName    = "/kvtier.v1.PeerService/GetSessionHashes"
@@ -78,6 +79,8 @@ type PeerServiceClient interface {
 	OfferBlocks(ctx context.Context, in *OfferBlocksRequest, opts ...grpc.CallOption) (*OfferBlocksResponse, error)
 	// MergeBlockSettings applies priorities and grants to the receiver's copies of blocks.
 	MergeBlockSettings(ctx context.Context, in *MergeBlockSettingsRequest, opts ...grpc.CallOption) (*MergeBlockSettingsResponse, error)
+	// GetGrantTotals reports the grants that would break if the receiver were lost.
+	GetGrantTotals(ctx context.Context, in *GetGrantTotalsRequest, opts ...grpc.CallOption) (*GetGrantTotalsResponse, error)
 	// ProbeBandwidth discards its payload, so that the caller can time the link.
 	ProbeBandwidth(ctx context.Context, in *ProbeBandwidthRequest, opts ...grpc.CallOption) (*ProbeBandwidthResponse, error)
 	// PutSessionHashes stores a backup of a session's block hashes.
@@ -205,6 +208,16 @@ func (c *peerServiceClient) MergeBlockSettings(ctx context.Context, in *MergeBlo
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(MergeBlockSettingsResponse)
 	err := c.cc.Invoke(ctx, PeerService_MergeBlockSettings_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peerServiceClient) GetGrantTotals(ctx context.Context, in *GetGrantTotalsRequest, opts ...grpc.CallOption) (*GetGrantTotalsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetGrantTotalsResponse)
+	err := c.cc.Invoke(ctx, PeerService_GetGrantTotals_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -483,6 +496,8 @@ type PeerServiceServer interface {
 	OfferBlocks(context.Context, *OfferBlocksRequest) (*OfferBlocksResponse, error)
 	// MergeBlockSettings applies priorities and grants to the receiver's copies of blocks.
 	MergeBlockSettings(context.Context, *MergeBlockSettingsRequest) (*MergeBlockSettingsResponse, error)
+	// GetGrantTotals reports the grants that would break if the receiver were lost.
+	GetGrantTotals(context.Context, *GetGrantTotalsRequest) (*GetGrantTotalsResponse, error)
 	// ProbeBandwidth discards its payload, so that the caller can time the link.
 	ProbeBandwidth(context.Context, *ProbeBandwidthRequest) (*ProbeBandwidthResponse, error)
 	// PutSessionHashes stores a backup of a session's block hashes.
@@ -566,6 +581,9 @@ func (UnimplementedPeerServiceServer) OfferBlocks(context.Context, *OfferBlocksR
 }
 func (UnimplementedPeerServiceServer) MergeBlockSettings(context.Context, *MergeBlockSettingsRequest) (*MergeBlockSettingsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method MergeBlockSettings not implemented")
+}
+func (UnimplementedPeerServiceServer) GetGrantTotals(context.Context, *GetGrantTotalsRequest) (*GetGrantTotalsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetGrantTotals not implemented")
 }
 func (UnimplementedPeerServiceServer) ProbeBandwidth(context.Context, *ProbeBandwidthRequest) (*ProbeBandwidthResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ProbeBandwidth not implemented")
@@ -785,6 +803,24 @@ func _PeerService_MergeBlockSettings_Handler(srv interface{}, ctx context.Contex
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServiceServer).MergeBlockSettings(ctx, req.(*MergeBlockSettingsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PeerService_GetGrantTotals_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetGrantTotalsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).GetGrantTotals(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_GetGrantTotals_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).GetGrantTotals(ctx, req.(*GetGrantTotalsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1273,6 +1309,10 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "MergeBlockSettings",
 			Handler:    _PeerService_MergeBlockSettings_Handler,
+		},
+		{
+			MethodName: "GetGrantTotals",
+			Handler:    _PeerService_GetGrantTotals_Handler,
 		},
 		{
 			MethodName: "ProbeBandwidth",

@@ -43,7 +43,7 @@ func (m *Monitor) brokenGrants() (warnings []string) {
 	for _, t := range m.Hierarchy.Tenants() {
 		if ago := time.Since(t.Grants.LastBroken); ago < time.Hour {
 			warnings = append(warnings, fmt.Sprintf("tenant %q has lost %d granted tokens, most recently %v ago; "+
-				"check the disks and the engines' logs, and drain a node before a restart if its grants are in RAM",
+				"check the nodes, disks and engines, and drain a node before a restart if its grants are in RAM",
 				t.Tenant, t.Grants.BrokenTokens, ago.Round(time.Second)))
 		}
 	}

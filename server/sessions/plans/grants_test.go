@@ -20,10 +20,13 @@ import (
 // A node of withGrants has room for 1024 blocks, and may grant half of them. Chain 1 is the granted prompt.
 const grantedBlocks = 400
 
+const grantsGracePeriod = 30 * time.Second
+
 func withGrants(t *testing.T, nodes int, diskMiB int64, test func(*testing.T, *testNode, []*testNode)) {
 	synctest.Test(t, func(t *testing.T) {
 		tc := &testCluster{clustertest.New[*testNode](t)}
 		tc.DiskMiB, tc.TickTiers, tc.MaxClaims = diskMiB, true, 96
+		tc.GracePeriod = grantsGracePeriod
 		if diskMiB > 0 {
 			tc.RAMMiB = 2
 		}
@@ -178,4 +181,43 @@ func TestOnlyHitsRenewAMovedGrant(t *testing.T) {
 			t.Errorf("%v remain after a peer's hit", got)
 		}
 	})
+}
+
+func TestGrantsOfALostNodeAreCountedOnce(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		event        func(holder, peer *testNode)
+		brokenBlocks int64
+	}{
+		"follower lost": {func(holder, _ *testNode) { holder.Crash() }, grantedBlocks},
+		"leader lost": {func(holder, _ *testNode) {
+			holder.tc.Leader().putGranted(2, 7)
+			time.Sleep(5 * time.Second)
+			holder.tc.Leader().Crash()
+		}, 7},
+		"restarted": {func(holder, _ *testNode) {
+			holder.Shutdown()
+			time.Sleep(grantsGracePeriod * 2 / 3)
+			holder.Start()
+		}, 0},
+		"drained": {func(holder, peer *testNode) {
+			peer.waitForPlanState(peer.startDrain(holder, nil), planDone)
+			holder.Crash()
+		}, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withGrants(t, 3, 4, func(t *testing.T, holder *testNode, peers []*testNode) {
+				test.event(holder, peers[0])
+				time.Sleep(2 * grantsGracePeriod)
+
+				var got int64
+				for _, m := range holder.tc.Running() {
+					got += m.Tiers.Tenants()[0].Grants.BrokenTokens
+				}
+				if want := test.brokenBlocks * int64(holder.tc.Namespace.Layout.BlockTokens); got != want {
+					t.Errorf("%d tokens count as broken, want %d", got, want)
+				}
+			})
+		})
+	}
 }

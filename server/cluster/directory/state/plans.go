@@ -168,7 +168,7 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 			return Invalid
 		case n == nil:
 			return Unknown
-		case n.State != kvtierv1.NodeState_NODE_STATE_UP && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING:
+		case !n.InService():
 			return Stale // a node that is not running cannot send its data
 		}
 
@@ -555,6 +555,11 @@ func (n *Node) Cordoned() bool { return n.Cordon != kvtierv1.Cordon_CORDON_UNSPE
 
 // Drained reports whether the node has been drained.
 func (n *Node) Drained() bool { return n.Cordon == kvtierv1.Cordon_CORDON_DRAINED }
+
+// InService reports whether the node is up or draining.
+func (n *Node) InService() bool {
+	return n.State == kvtierv1.NodeState_NODE_STATE_UP || n.State == kvtierv1.NodeState_NODE_STATE_DRAINING
+}
 
 // markAlive sets the state of a live node, respecting a cordon.
 func (s *State) markAlive(n *Node) {

@@ -340,7 +340,7 @@ func (s *State) removeNode(c *kvtierv1.RemoveNode) Result {
 	switch {
 	case n == nil:
 		return OK
-	case n.State == kvtierv1.NodeState_NODE_STATE_UP || n.State == kvtierv1.NodeState_NODE_STATE_DRAINING || n.Claims > 0:
+	case n.InService() || n.Claims > 0:
 		return Stale
 	}
 
