@@ -281,9 +281,8 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 		peer.putPrefix(hashes)
 
 		// The first fetch's two page reads hang until it times out. Later reads succeed.
-		var calls atomic.Int64
 		peer.beforeRead = func(ctx context.Context, _ tier.RemotePage) error {
-			if calls.Add(1) > 2 {
+			if deadline, _ := ctx.Deadline(); time.Until(deadline) > time.Second {
 				return nil
 			}
 			<-ctx.Done()

@@ -71,7 +71,9 @@ func TestFetchesTakeTurns(t *testing.T) {
 // It fetches one extra prompt so that the Hierarchy measures the disk's speed.
 func openWithSlowDisk(t *testing.T, prompts int) (*testCache, *tiertest.Faulty) {
 	disk := limitReads(newFakeDisk(128*mib), 2*mib)
-	cfg := tier.Config{Disks: []tier.Disk{{BudgetBytes: 128 * mib, ReadDepth: 2}}}
+
+	// Concurrent batches would interleave at random, which changes the measured speed from run to run.
+	cfg := tier.Config{Disks: []tier.Disk{{BudgetBytes: 128 * mib, ReadDepth: 1}}}
 	cache := openCache(t, singlePartNamespace(128*kib), 64*mib, cfg, disk)
 	for i := range prompts + 1 {
 		cache.putAndDemote(promptHashes(i, 64))
