@@ -51,9 +51,10 @@ function missReasons({ usage, missed }) {
 
 /** Compares a model's missed tokens with those that any cache would miss. */
 function prefillRatio({ usage }) {
-  if (!usage.newTokens) return NONE;
+  if (!usage.newTokens) return "";
   const missed = usage.tokens - usage.hits;
-  return `${(missed / usage.newTokens).toFixed(2)}×, ${percent(usage.evictedTokens / missed)} evicted`;
+  const ratio = (missed / usage.newTokens).toFixed(2);
+  return `${ratio}× the unavoidable prefill, ${percent(usage.evictedTokens / missed)} evicted`;
 }
 
 function modelTable(all) {
@@ -73,8 +74,7 @@ function modelTable(all) {
         ["Tenant", (m) => name(m.tenant), "wrap-name"],
         ["Prompt tokens", (m) => compact(m.usage.tokens), "number"],
         [["Hit rate", legend.map(([title, tier]) => el(`span.key.${tier}`, title))], hitMeter],
-        ["Misses", missReasons, "wrap"],
-        ["Prefill ÷ unavoidable", prefillRatio, "wrap"],
+        ["Misses", (m) => el("div", missReasons(m), el("div", prefillRatio(m))), "wrap"],
         ["Prefill saved", (m) => duration(m.usage.prefillSecondsSaved), "number"],
         ["Read", (m) => bytes(m.usage.readBytes), "number"],
         ["Written", (m) => bytes(m.usage.writtenBytes), "number"],
