@@ -432,6 +432,13 @@ func (s *Session) sendNextRequest() error {
 		return err
 	})
 
+	// An append can reach a restarted node before the client notices the restart. Lost blocks then look like a gap.
+	if errors.Is(err, paging.ErrInvalid) {
+		if err := s.reopen(l); err != nil {
+			return err
+		}
+	}
+
 	if errors.Is(err, paging.ErrMoved) {
 		return s.reopen(l) // the session may have migrated back, with a new epoch
 	} else if err != nil {

@@ -359,6 +359,25 @@ func TestSessionMigration(t *testing.T) {
 	})
 }
 
+func TestAppendFindsLostBlocksWithoutAReconnect(t *testing.T) {
+	t.Parallel()
+
+	runLocalAndRemote(t, func(t *testing.T, _ *fakeNode, service *fakeSessions, c *client.Client) {
+		session := openTestSession(t, c, "s")
+		if err := errors.Join(session.Append(0, chain(1, 10)), waitForAppends(t, session)); err != nil {
+			t.Fatal(err)
+		}
+		service.mu.Lock()
+		service.byName["s"].hashes = nil
+		service.mu.Unlock()
+
+		err := errors.Join(session.Append(10, chain(1, 11)[10:]), waitForAppends(t, session))
+		if !errors.Is(err, paging.ErrLost) {
+			t.Errorf("got %v, want ErrLost", err)
+		}
+	})
+}
+
 // A session that lost blocks or was deleted stops appending and is never recreated implicitly.
 func TestSessionEnds(t *testing.T) {
 	t.Parallel()
