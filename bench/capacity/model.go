@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"regexp"
 	"slices"
 	"strings"
@@ -13,10 +14,10 @@ import (
 // modelConfig is a Hugging Face config.json. Model families use different keys for the same thing.
 type modelConfig map[string]any
 
-// firstNumber returns the first of the keys that holds a plausible positive number, or 0.
+// firstNumber returns the first of the keys that holds a plausible positive integer, or 0.
 func (c modelConfig) firstNumber(keys ...string) int64 {
 	for _, key := range keys {
-		if n, _ := c[key].(float64); n >= 1 && n <= 1<<18 {
+		if n, _ := c[key].(float64); n >= 1 && n <= 1<<18 && n == math.Trunc(n) {
 			return int64(n)
 		}
 	}
@@ -45,12 +46,14 @@ var (
 	suspectKey = regexp.MustCompile(`kv|key_value|head|attn|attention|layer|hybrid|cache|index|compress|latent|` +
 		`cross|share|sparse|loop|recurr|steps|encoder_decoder|(^|_)(swa|cla|mla|mqa|gqa)(_|$)`)
 
-	understoodKeys = strings.Fields(`
-		num_hidden_layers num_layers n_layer n_layers num_kv_shared_layers layer_types layers_block_type
-		attn_type_list hybrid_override_pattern full_attention_interval attn_layer_period attn_layer_offset
-		linear_attn_config block_configs kv_lora_rank qk_rope_head_dim qk_nope_head_dim qk_head_dim
-		num_attention_heads n_head n_heads num_key_value_heads num_kv_heads multi_query_attention
-		head_dim attention_head_dim kv_channels v_head_dim quantization_config`)
+	// The keys that this file reads, by the type of their value. A size is positive, and a count may be 0.
+	sizeKeys = strings.Fields(`
+		num_hidden_layers num_layers n_layer n_layers full_attention_interval attn_layer_period
+		num_attention_heads n_head n_heads num_key_value_heads num_kv_heads multi_query_group_num
+		head_dim attention_head_dim kv_channels qk_head_dim v_head_dim kv_lora_rank`)
+	countKeys = strings.Fields(`num_kv_shared_layers attn_layer_offset qk_rope_head_dim qk_nope_head_dim`)
+	listKeys  = strings.Fields(`layer_types layers_block_type attn_type_list block_configs`)
+	otherKeys = strings.Fields(`hybrid_override_pattern linear_attn_config multi_query_attention quantization_config`)
 
 	harmlessKey = regexp.MustCompile(`rope|norm|drop|bias|gate|scal(e|ing)|softcap|softmax|multiplier|temperature|` +
 		`_id$|label|expert|moe|mlp|intermediate|mtp|nextn|mamba|^linear_(num_)?(key|value)_head|^time_step|` +
@@ -59,7 +62,7 @@ var (
 		`query_pre_attn_scalar|vision_config|audio_config)$`)
 
 	// conventionalModel matches the model types for which an absent head size or number of KV heads follows from
-	// the other keys. Others, such as Gemma, have their own defaults.
+	// the other keys, apart from requiredKeys. Others, such as Gemma, have their own defaults.
 	conventionalModel = regexp.MustCompile(`^(|llama|mistral|mixtral|qwen2.*|gpt2|gptj|gpt_neox|gpt_bigcode|` +
 		`opt|bloom|falcon|phi3?|phimoe|olmo.*|granite.*|cohere2?|` +
 		`internlm2|starcoder2|stablelm|smollm3|jamba|nemotron-nas)$`)
@@ -72,6 +75,23 @@ var (
 	nonFinite = regexp.MustCompile(`([:,\[]\s*)(-?Infinity|NaN)\b`)
 )
 
+// requiredKeys lists the model types whose default for an omitted key is not the usual one. The configuration of such
+// a model must have one of the keys. The defaults are those of transformers 5.27.
+var requiredKeys = []struct {
+	model *regexp.Regexp
+	anyOf []string
+}{
+	{
+		regexp.MustCompile(`^(mistral|mixtral|qwen2.*|phimoe|granite_swa|starcoder2|stablelm|smollm3|jamba)$`),
+		[]string{"num_key_value_heads"},
+	},
+	{regexp.MustCompile(`^(falcon|gpt_bigcode)$`), []string{"multi_query"}},
+	{
+		regexp.MustCompile(`hybrid|^(jamba|qwen3_next|qwen3_5|qwen4|kimi_linear|recurrent_gemma|zaya)`),
+		[]string{"layer_types", "full_attention_interval", "attn_layer_period", "linear_attn_config"},
+	},
+}
+
 // storesKV says for each known kind of layer whether it stores keys and values for every token.
 var storesKV = map[string]bool{
 	"attention": true, "full_attention": true, "sliding_attention": true, "chunked_attention": true,
@@ -80,24 +100,49 @@ var storesKV = map[string]bool{
 	"1": true, "0": false, // in attn_type_list
 }
 
+// understands reports whether a key is either read here, with a value of the right type, or does not matter.
+func (c modelConfig) understands(key string) bool {
+	value := c[key]
+	list, isList := value.([]any)
+	object, isObject := value.(map[string]any)
+
+	switch {
+	case value == nil:
+		return true
+	case slices.Contains(sizeKeys, key):
+		return c.firstNumber(key) > 0
+	case slices.Contains(countKeys, key):
+		return c.firstNumber(key) > 0 || value == 0.0
+	case slices.Contains(listKeys, key):
+		return isList
+	case slices.Contains(otherKeys, key) || harmlessKey.MatchString(key):
+		return true
+	case isList || isObject:
+		return len(list)+len(object) == 0
+	}
+	return value == false || !suspectKey.MatchString(key)
+}
+
 // checkKeys fails if a key may change the size of the KV cache in a way that is not modelled here.
 func (c modelConfig) checkKeys() error {
-	if name := c.stringValue("model_type"); slices.Contains(irregularModels, name) {
+	name := c.stringValue("model_type")
+	if slices.Contains(irregularModels, name) {
 		return fmt.Errorf("the KV cache of a %s model does not follow from its configuration", name)
 	}
 
-	var unknown []string
-	for key, value := range c {
-		var isSuspect bool
-		switch value := value.(type) {
-		case []any:
-			isSuspect = len(value) > 0
-		case map[string]any:
-			isSuspect = len(value) > 0
-		default:
-			isSuspect = value != nil && value != false && suspectKey.MatchString(key)
+	isSet := func(key string) bool { return c[key] != nil }
+	for _, required := range requiredKeys {
+		if required.model.MatchString(name) && !slices.ContainsFunc(required.anyOf, isSet) {
+			return fmt.Errorf("the configuration of a %s model lacks %s", name, required.anyOf[0])
 		}
-		if isSuspect && !slices.Contains(understoodKeys, key) && !harmlessKey.MatchString(key) {
+	}
+	if isSet("kv_lora_rank") != isSet("qk_rope_head_dim") {
+		return errors.New("latent attention needs both kv_lora_rank and qk_rope_head_dim")
+	}
+
+	var unknown []string
+	for key := range c {
+		if !c.understands(key) {
 			unknown = append(unknown, key)
 		}
 	}
