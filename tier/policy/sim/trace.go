@@ -28,6 +28,7 @@ type Request struct {
 	InSeconds    bool     `json:"-"`            // Timestamp was converted from seconds
 
 	session string // as JSON; empty if the trace names none
+	parent  string // the session that the request continues, if each turn has its own name
 	isTimed bool   // the line has a timestamp
 }
 
@@ -92,12 +93,14 @@ func ParseTrace(data []byte) ([]Request, error) {
 func parseRequest(text []byte) (Request, error) {
 	var line struct {
 		Request
-		ChatID         json.RawMessage `json:"chat_id"`
-		Session        json.RawMessage `json:"session"`
-		SessionID      json.RawMessage `json:"session_id"`
-		ConversationID json.RawMessage `json:"conversation_id"`
-		Delay          *float64        `json:"delay"`
-		BlockSize      int64           `json:"block_size"`
+		HashIDs        json.RawMessage  `json:"hash_ids"`
+		ChatID         *json.RawMessage `json:"chat_id"`
+		ParentChatID   *json.RawMessage `json:"parent_chat_id"`
+		Session        *json.RawMessage `json:"session"`
+		SessionID      *json.RawMessage `json:"session_id"`
+		ConversationID *json.RawMessage `json:"conversation_id"`
+		Delay          *float64         `json:"delay"`
+		BlockSize      int64            `json:"block_size"`
 	}
 	line.InputTokens, line.Timestamp = -1, math.NaN() // unchanged if they are absent
 	if err := json.Unmarshal(text, &line); err != nil {
@@ -105,8 +108,19 @@ func parseRequest(text []byte) (Request, error) {
 	}
 
 	r := line.Request
+	if line.HashIDs != nil {
+		if err := json.Unmarshal(line.HashIDs, &r.Blocks); err != nil {
+			return Request{}, fmt.Errorf("hash_ids: %w", err)
+		}
+	}
+
 	r.BlockTokens = cmp.Or(r.BlockTokens, line.BlockSize)
-	r.session = cmp.Or(string(line.SessionID), string(line.ConversationID), string(line.Session))
+	if name := cmp.Or(line.SessionID, line.ConversationID, line.Session, line.ChatID); name != nil {
+		r.session = string(*name)
+	}
+	if line.ParentChatID != nil {
+		r.parent = string(*line.ParentChatID)
+	}
 	if r.isTimed = !math.IsNaN(r.Timestamp); !r.isTimed {
 		r.Timestamp = 0
 	}
@@ -128,6 +142,8 @@ func parseRequest(text []byte) (Request, error) {
 		return r, errors.New("output_length or block_tokens is negative")
 	case r.Blocks == nil && r.InputTokens >= PublicBlockTokens: // a shorter prompt may have no block
 		return r, errors.New("hash_ids is missing")
+	case r.Blocks != nil && bytes.Contains(line.HashIDs, []byte("null")): // it has been decoded as 0
+		return r, errors.New("hash_ids contains null")
 	case len(slices.Compact(slices.Sorted(slices.Values(r.Blocks)))) < len(r.Blocks):
 		return r, errors.New("hash_ids repeats an ID, but an ID stands for a block and all blocks before it")
 	}
@@ -143,7 +159,7 @@ func CheckPrefixes(requests []Request) error {
 	sessions := map[string]bool{}
 	laterTurns, newStarts := 0, 0
 	for _, r := range requests {
-		if r.session != "" && len(r.Blocks) > 0 && sessions[r.session] {
+		if len(r.Blocks) > 0 && (sessions[r.session] || sessions[r.parent]) {
 			laterTurns++
 			if _, seen := parents[r.Blocks[0]]; !seen {
 				newStarts++
@@ -151,7 +167,9 @@ func CheckPrefixes(requests []Request) error {
 		}
 
 		// A single block may be a partial one, whose ID changes as it grows.
-		sessions[r.session] = sessions[r.session] || len(r.Blocks) > 1
+		if r.session != "" && len(r.Blocks) > 1 {
+			sessions[r.session] = true
+		}
 		for i, id := range r.Blocks {
 			// A recorded request may start inside a chain, after the engine's own hits.
 			parent := r.Blocks[max(i-1, 0)]

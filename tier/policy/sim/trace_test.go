@@ -106,6 +106,7 @@ func TestParseTrace(t *testing.T) {
 	for _, bad := range []string{
 		`{"timestamp": "x", "input_length": 1}`, `{"input_length": -1}`, `{"input_length": 5000}`, `{"hash_ids": [1]}`,
 		`{"input_length": 1`, `{}`, `null`, `{"input_length": 1536, "hash_ids": [1, 2, 1]}`,
+		`{"input_length": 1024, "hash_ids": [1, null]}`,
 	} {
 		if _, err := ParseTrace([]byte("\n" + bad)); err == nil || !strings.Contains(err.Error(), "line 2") {
 			t.Errorf("ParseTrace(%q) = %v, want an error of line 2", bad, err)
@@ -224,6 +225,26 @@ func TestInferBlockTokens(t *testing.T) {
 		requests := []Request{{InputTokens: x.tokens, Blocks: make([]uint64, x.blocks)}}
 		if got := InferBlockTokens(requests); got != x.want {
 			t.Errorf("%d tokens in %d blocks: got %d, want %d", x.tokens, x.blocks, got, x.want)
+		}
+	}
+}
+
+func TestSessionFields(t *testing.T) {
+	for _, tc := range []struct {
+		first, second    string
+		seconds, refused bool
+	}{
+		{first: `"session_id": null, "chat_id": null`, second: `"session_id": null, "chat_id": null`},
+		{`"chat_id": 0, "parent_chat_id": -1`, `"chat_id": 1, "parent_chat_id": -1`, true, false},
+		{`"chat_id": 0, "parent_chat_id": -1`, `"chat_id": 1, "parent_chat_id": 0`, true, true},
+	} {
+		const line = `{"timestamp": 1, "input_length": 1024, "hash_ids": [%s], %s}` + "\n"
+		requests, err := ParseTrace(fmt.Appendf(nil, line+line, "1, 2", tc.first, "3, 4", tc.second))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := CheckPrefixes(requests); (err != nil) != tc.refused || requests[0].InSeconds != tc.seconds {
+			t.Errorf("%+v: got %v and %+v", tc, err, requests[0])
 		}
 	}
 }
