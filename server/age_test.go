@@ -213,6 +213,10 @@ func TestLimitsNeedAFinalizedUpgrade(t *testing.T) {
 	second := startNode(t, withAge(clusterConfig(t, first.PeerAddr())))
 	testutil.Eventually(t, "the new node is refused",
 		func() bool { return strings.Contains(second.Monitor().NotReady(), refusal) })
+	if state, problems := second.Monitor().Health(); state != "joining" ||
+		!strings.Contains(strings.Join(problems, "\n"), refusal) {
+		t.Errorf("the refused node is %s, with the problems %q", state, problems)
+	}
 
 	must(first.adminClient(t).FinalizeUpgrade(t.Context()))
 	testutil.Eventually(t, "the reload succeeds", func() bool { return first.Reload(withAge(cfg)) == nil })

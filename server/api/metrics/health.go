@@ -40,8 +40,9 @@ func (m *Monitor) Health() (state string, problems []string) {
 		m.Attachments.Problems(),
 	)
 
-	var cordoned, drained bool
+	var cordoned, drained, refused bool
 	if node := m.Cluster.Node(); node != nil {
+		refused = node.VersionConflict() != nil
 		node.Directory().Read(func(s *dirstate.State) { cordoned, drained = s.NodeCordoned(m.NodeID) })
 	}
 
@@ -50,7 +51,7 @@ func (m *Monitor) Health() (state string, problems []string) {
 	switch {
 	case m.Attachments.CheckServing() != nil:
 		return stateStopping, problems
-	case m.Cluster.WaitReason() != "":
+	case m.Cluster.WaitReason() != "" || refused:
 		return stateJoining, problems
 	case drained:
 		return stateDrained, problems
@@ -185,6 +186,10 @@ func (m *Monitor) clusterProblems() (out []string) {
 	}
 	if m.Cluster.Node() == nil {
 		return nil
+	}
+
+	if err := m.Cluster.Node().VersionConflict(); err != nil {
+		out = append(out, "cluster: this node cannot join: "+err.Error())
 	}
 
 	dir := m.Cluster.Node().Directory()

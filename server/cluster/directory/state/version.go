@@ -86,8 +86,8 @@ func (s *State) versionAfterJoin(c *kvtierv1.JoinNode) (release.Version, error) 
 		// The handshake lets a new node pass if the others run the release in between.
 		return 0, release.Range{Oldest: newest - 1, Newest: newest}.Check("the cluster", s.version)
 	case saved > s.version:
-		return 0, fmt.Errorf("the node's data is at version %v, but the cluster at %v; finish the cluster's upgrade "+
-			"with kvtier cluster finalize, or empty the node's data directory: %w",
+		return 0, fmt.Errorf("the node's data or settings need version %v, but the cluster is at %v; finish its "+
+			"upgrade with kvtier cluster finalize, or empty the node's data directory and remove newer settings: %w",
 			saved, s.version, paging.ErrIncompatible)
 	}
 	return s.version, nil
