@@ -96,7 +96,10 @@ func (j *joiner) resolver() discovery.Resolver {
 }
 
 // findOwnName returns the first of names that resolves to ip and to no other address, or "".
-func (j *joiner) findOwnName(ctx context.Context, names []string, ip string) string {
+//
+// Debian and Ubuntu map the host's name to 127.0.1.1, which hides the address that other hosts resolve it to. Such
+// a name is the second choice, if the node listens on all addresses.
+func (j *joiner) findOwnName(ctx context.Context, names []string, ip string, isWildcard bool) (hostName string) {
 	ctx, cancel := context.WithTimeout(ctx, nameLookupTimeout)
 	defer cancel()
 
@@ -116,8 +119,13 @@ func (j *joiner) findOwnName(ctx context.Context, names []string, ip string) str
 		if slices.Equal(found, []string{net.JoinHostPort(ip, "0")}) {
 			return name
 		}
+
+		isLoopback := len(found) == 1 && strings.HasPrefix(found[0], "127.")
+		if isWildcard && isLoopback && !strings.Contains(name, "localhost") {
+			hostName = cmp.Or(hostName, name)
+		}
 	}
-	return ""
+	return hostName
 }
 
 // checkRestart runs the startup checks for a node that is already a cluster member. It fails like

@@ -152,7 +152,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	s.tiers.gate = s.dir.Gate()
 	if s.tiers.gate.Saved() != 0 { // a new member is checked when it joins
 		if err := s.tiers.gate.Require(s.cfg.MinVersion(), config.LimitSettings); err != nil {
-			return err
+			return fmt.Errorf("%w; if that was done while this node was down, start it once without the setting", err)
 		}
 	}
 
@@ -409,7 +409,9 @@ func (s *Server) checkAdvertisedName(ctx context.Context) {
 		return
 	}
 
-	if name := j.findOwnName(ctx, cert.Leaf.DNSNames, host); name != "" && s.cfg.Advertise == "" {
+	bound, _ := netip.ParseAddrPort(s.Addr().String())
+	isWildcard := bound.Addr().IsUnspecified()
+	if name := j.findOwnName(ctx, cert.Leaf.DNSNames, host, isWildcard); name != "" && s.cfg.Advertise == "" {
 		j.cfg.Advertise = net.JoinHostPort(name, port)
 		j.addresses.RPC = j.cfg.Advertise
 		return

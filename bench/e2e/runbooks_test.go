@@ -51,6 +51,7 @@ func newRunbookSite(t *testing.T) *runbookSite {
 		setup += fmt.Sprintf(`mkdir -p gpu-%d && cd gpu-%[1]d
 			mkdir -p etc run var/lib usr/local/bin
 			cp -r ../hosts /etc/passwd /etc/group /etc/login.defs /etc/pam.d /etc/security etc
+			sed -i 's/.* gpu-%[1]d$/127.0.1.1 gpu-%[1]d/' etc/hosts # as Debian's installer does
 			cp ../bin/systemctl usr/local/bin
 			echo %s > namespace && cd ..
 			`, i+1, network.namespace(i))
@@ -155,6 +156,12 @@ func (s *runbookSite) checkAccess() {
 		test -z "$readable"`)
 }
 
+// checkAdvertisedNames checks that clients are redirected to the names that the certificates cover.
+func (s *runbookSite) checkAdvertisedNames() {
+	s.run("list the advertised addresses", `kvtier nodes -o json > nodes.json
+		for node in gpu-1 gpu-2 gpu-3; do grep -F "$node:7440" nodes.json; done`)
+}
+
 // attach connects to a server's node as an engine of a tenant.
 func (s *runbookSite) attach(server, tenant string) (*client.Client, paging.NamespaceID) {
 	token, err := os.ReadFile(filepath.Join(s.dir, "certs", tenant+".token"))
@@ -219,6 +226,7 @@ func TestRunbooks(t *testing.T) {
 	store := s.startStore()
 	s.runRunbook("install.md")
 	s.checkAccess()
+	s.checkAdvertisedNames()
 	s.checkCache(store)
 
 	s.runRunbook("upgrade.md")
