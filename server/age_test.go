@@ -70,6 +70,9 @@ func (s *testStore) startWithTenants(t *testing.T, name, join string, limit func
 		cfg.NVMeBytes, cfg.InsecureListeners = 16<<20, []string{"peer", "gossip"}
 		limit(cfg)
 	})
+
+	// A new member refuses grants and new limits until it knows the cluster version.
+	testutil.Eventually(t, "the node is ready", func() bool { return n.Monitor().NotReady() == "" })
 	n.c, n.a = n.client(t, client.Config{Engine: "test", Token: tokenA}), n.adminClient(t)
 	return n
 }

@@ -56,7 +56,7 @@ func TestEveryNodeSupportsTheClusterVersion(t *testing.T) {
 		{joinWith(2, 1, 0), "", 1},
 		{joinWith(3, 2, 0), "", 1},
 		{joinWith(4, 3, 0), "at version 0.1, but kvtier 0.3 needs 0.2", 1},
-		{joinWith(4, 2, 2), "at version 0.2, but the cluster at 0.1", 1},
+		{joinWith(4, 2, 2), "need version 0.2, but the cluster is at 0.1", 1},
 		{finalize(2), "n2 runs 0.1", 1},
 		{joinWith(2, 2, 1), "", 1},
 		{joinWith(2, 1, 1), "", 1}, // rolled back
