@@ -200,7 +200,7 @@ func (mt *modelTest) applyRandomCommand(t *testing.T) {
 func (mt *modelTest) sendRepair(t *testing.T, i int) {
 	node := mt.nodes[i]
 	from := mt.r.IntN(BucketCount)
-	to := min(BucketCount, from+1+mt.r.IntN(200))
+	to := min(BucketCount, from+1+mt.r.IntN(64)) // more could exceed MaxBatchBytes
 	var buckets, claims []byte
 	for b := from; b < to; b++ {
 		buckets = binary.LittleEndian.AppendUint16(buckets, uint16(b))
