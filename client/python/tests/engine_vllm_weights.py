@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -26,6 +27,7 @@ from vllm.model_executor.model_loader import DefaultModelLoader
 from kvtier._integration import weights as digests
 from kvtier._integration.loader import Loader
 from kvtier.vllm import loaded, plugin
+from kvtier.vllm.salts import HashSalts
 from kvtier.vllm.weights import WeightTracker
 
 # ruff: noqa: F811
@@ -446,6 +448,52 @@ def test_adapter_is_identified_again_after_its_eviction(start_any: Start, node: 
 
     other = start_any(node)
     assert [hit(other, prompt(100, seed), adapter(tmp_path / "a", "old")) for seed in range(3)] == [96, 96, 0]
+
+
+def test_second_adapter_of_one_name_makes_a_running_request_private(start: Start, node: Node, tmp_path: Path) -> None:
+    """vLLM's hashes do not tell the two apart, so each could find the other's blocks in vLLM's own cache."""
+    engine, first = mixing(start(node)), adapter(tmp_path / "a", "old")
+    engine.core.add_lora(first)
+    adapter(tmp_path / "a", "new")
+    second = LoRARequest(first.lora_name, 2, first.lora_path)
+    engine.core.add_lora(second)
+    running = engine.add(prompt(100), 100, lora_request=first)
+    engine.step_until(lambda: running.num_output_tokens > 2)
+    hit(engine, prompt(100, seed=1), second)
+    assert hit(start(node), list(running.all_token_ids), adapter(tmp_path / "a", "old")) == 96
+
+
+def test_steps_compute_salts_only_after_a_change(
+    start: Start, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine, lora = mixing(start(node)), adapter(tmp_path / "a", "old")
+    running = [engine.add(prompt(40, seed), 400, lora_request=lora if seed % 2 else None) for seed in range(4)]
+    engine.step_until(lambda: all(request.num_output_tokens > 2 for request in running))
+    for_request = mock.create_autospec(HashSalts.for_request, side_effect=HashSalts.for_request)
+    monkeypatch.setattr(HashSalts, "for_request", for_request)
+
+    def recomputed() -> int:
+        """Run some steps, and return how many of the running requests had their salts computed."""
+        for_request.reset_mock()
+        for _ in range(4):
+            engine.step()
+        return len({call.args[1] for call in for_request.call_args_list}.intersection(running))
+
+    assert recomputed() == 0
+    engine.add(prompt(40, seed=9), 2, lora_request=lora)
+    assert recomputed() == 0
+
+    changes: list[Action] = [
+        lambda engine: engine.add(prompt(40), 2, lora_request=adapter(tmp_path / "b", "other", 2)),
+        lambda engine: engine.core.reset_encoder_cache(),
+        call_extension,
+    ]
+    for change in changes:
+        change(engine)
+        assert [recomputed(), recomputed()] == [len(running), 0]
+    engine.core.abort_requests([request.request_id for request in running])
+    engine.drain()
+    assert not engine.connector_scheduler._weights._settled
 
 
 def test_waiting_requests_do_not_evict_a_running_adapter(start: Start, node: Node, tmp_path: Path) -> None:

@@ -143,3 +143,24 @@ def test_checkpoint_sampling_is_bounded(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(os, "pread", lambda *args: (reads.append(args), read(*args))[1])
     assert checkpoint_digest(str(tmp_path))
     assert 4000 < len(reads) <= 4096
+
+
+def test_version_changes_whenever_a_running_request_gets_another_salt() -> None:
+    request = fake_request(ADAPTER, images=("1",))
+    for change in (
+        lambda salts: salts.set_weights(b"new"),
+        lambda salts: salts.for_request(fake_request(ADAPTER), b"another adapter"),
+    ):
+        salts = started()
+        salt, version = salts.for_request(request, b"adapter"), salts.version
+        assert (salts.for_request(request, b"adapter"), salts.version) == (salt, version)
+
+        change(salts)
+        assert salts.version != version
+        assert salts.for_request(request, b"adapter") != salt
+
+    # The next step must record the running requests in an emptied cache.
+    for clear in (salts.clear_blocks, salts.clear_embeddings):
+        version = salts.version
+        clear()
+        assert salts.version != version

@@ -62,14 +62,21 @@ class _Origins:
 
     def __init__(self) -> None:
         self.digests: dict[Hashable, bytes | None] = {}  # None if the weights are unknown, or more than one
+        self.changes = 0  # of digests
 
     def add(self, key: Hashable, digest: bytes | None) -> bool:
         """Record that weights compute entries, and return whether no others have done so under that key."""
         if key not in self.digests and len(self.digests) > _MAX_ADAPTERS:
             return False
-        if self.digests.setdefault(key, digest) != digest:
-            self.digests[key] = None
-        return self.digests[key] is not None
+        recorded = digest if self.digests.get(key, digest) == digest else None
+        if key not in self.digests or self.digests[key] != recorded:
+            self.digests[key] = recorded
+            self.changes += 1
+        return recorded is not None
+
+    def clear(self) -> None:
+        self.digests.clear()
+        self.changes += 1
 
 
 class HashSalts:
@@ -141,17 +148,22 @@ class HashSalts:
         elif not self.is_private and self.base != previous:
             log.info("sharing pages with the engines that have %s weights", "the same new" if self.base else "original")
 
+    @property
+    def version(self) -> Hashable:
+        """While this stays equal, repeating a call of `for_request` records nothing new and has the same result."""
+        return self._private, self._blocks.changes, self._embeddings.changes  # set_weights renews the first
+
     def is_shared(self, salt: bytes) -> bool:
         """Return whether a current result of `for_request` names the weights, instead of being private."""
         return not salt.startswith(self._private)
 
     def clear_blocks(self) -> None:
         """Note that the prefix cache is empty. Call `set_weights` before it is used again."""
-        self._blocks.digests.clear()
+        self._blocks.clear()
 
     def clear_embeddings(self) -> None:
         """Note that the encoder cache is empty."""
-        self._embeddings.digests.clear()
+        self._embeddings.clear()
 
     def has_seen(self, lora: Any) -> bool:
         """Return whether an adapter has been used since the prefix cache was empty."""

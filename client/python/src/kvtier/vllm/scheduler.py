@@ -735,6 +735,7 @@ class Scheduler:
             return
 
         self.link.layout = self._plan.layout = layout
+        self._weights.unsettle()  # the parameters of running requests have waited for the layout
         self._matcher.register()
         self._virtual_blocks.capacity = min(info.max_virtual_blocks for info in self._workers)
         log.info("caching %s in blocks of %d tokens and %d parts", layout.model, self._block_tokens, len(layout.parts))

@@ -56,6 +56,8 @@ class WeightTracker:
         self._is_marked = False  # the weights may have changed since the last digest
         self._is_updating = False  # between start_weight_update and finish_weight_update
         self._adapters: dict[int, bytes] = {}  # digests by ID, of adapters that every worker has now
+        self._settled: set[str] = set()  # IDs of requests that prepare_step has returned under _settled_inputs
+        self._settled_inputs: Any = None
 
         # The workers check the files only after this has read them.
         self.revision = identity.content_revision(vllm_config)
@@ -156,7 +158,13 @@ class WeightTracker:
             self._load_adapters([*in_use.values(), lora])
 
     def prepare_step(self, output: Any) -> list[Any]:
-        """Bring `salt` up to date for the requests of a SchedulerOutput, and return them."""
+        """Bring `salt` up to date for the requests of a SchedulerOutput.
+
+        Returns:
+            The requests that begin to run, or whose salt may have changed since they were last returned.
+        """
+        # A request with streamed input is scheduled as new again, and may then have further media.
+        self._settled.difference_update(output.finished_req_ids, (new.req_id for new in output.scheduled_new_reqs))
         if not output.num_scheduled_tokens or self._core is None:
             return []
         self._verify()
@@ -173,11 +181,32 @@ class WeightTracker:
             if lora.load_inplace:
                 self._adapters.pop(lora.lora_int_id, None)
 
-        # Record which weights compute each request's blocks, whether or not they are saved.
-        for request in requests:
+        # Recording one request can make the salts of others private, if they use the same entries of vLLM's caches.
+        changed = self._settle(requests)
+        if self._salt_inputs() != self._settled_inputs:
+            changed = self._settle(requests)
+        return changed
+
+    def _salt_inputs(self) -> Any:
+        """Return all that a salt depends on besides its request."""
+        return self._salts.version, dict(self._adapters)
+
+    def _settle(self, requests: Sequence[Any]) -> list[Any]:
+        """Record which weights compute the requests' blocks, saved or not. Returns those that needed it."""
+        if (inputs := self._salt_inputs()) != self._settled_inputs:
+            self._settled_inputs = inputs
+            self._settled.clear()
+
+        unsettled = [request for request in requests if request.request_id not in self._settled]
+        for request in unsettled:
             lora = request.lora_request
             self._salts.for_request(request, lora and self._adapters.get(lora.lora_int_id))
-        return requests
+            self._settled.add(request.request_id)
+        return unsettled
+
+    def unsettle(self) -> None:
+        """Make `prepare_step` return each running request once more."""
+        self._settled.clear()
 
     def salt(self, request: Any) -> bytes | None:
         """Return the salt of a request's block hashes, or None if it must bypass the cache. Never blocks."""
