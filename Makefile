@@ -282,7 +282,7 @@ test-vllm-releases: $(PYENV)/ready ## Compare the source of the vLLM releases th
 test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM connector and the SGLang linker cost, and their waits for the device
 	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_vllm_copy_budgets.py
-	$(WHEEL_ENV) CUDA_VISIBLE_DEVICES=0 $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
+	$(WHEEL_ENV) CUDA_VISIBLE_DEVICES=0,1,2,3,4,5,6,7 $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
 		$(addprefix client/python/tests/engine_vllm_,traffic_budgets.py budgets.py waits.py)
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_sglang_budgets.py

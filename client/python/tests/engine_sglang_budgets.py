@@ -27,7 +27,7 @@ import prometheus_client
 import pytest
 from conftest import BINARY, Node, Nodes, eventually
 from engine_sglang_linker import engines, model, prompt  # noqa: F401
-from lazy_device import LazyDevice, lazy_device  # noqa: F401
+from lazy_device import ORDINAL, LazyDevice, lazy_device  # noqa: F401
 from sglang.srt.mem_cache.unified_cache import unified_cache_linker
 from sglang_ranks import PAGE, Engine, Rank
 
@@ -48,7 +48,15 @@ def node() -> Iterator[Node]:
         yield nodes(ram="1GiB")  # a client's staging memory is limited to a share of it
 
 
+@pytest.fixture(autouse=True)
+def engine_threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(Engine, "start_thread", recording_cuda.start_engine_thread)
+    yield
+    recording_cuda.take_counts()
+
+
 def wait_until_registered(engine: Engine) -> None:
+    """Have all of the node's memory registered. `hold` counts as a load."""
     linker = engine.ranks[0].linker
 
     def is_registered() -> bool:
@@ -92,6 +100,7 @@ def test_copy_budgets(engines: Any, node: Node, monkeypatch: Any, failures: Any,
 def test_transfers_wait_for_the_device(lazy_device: LazyDevice, engines: Any, node: Node, monkeypatch: Any) -> None:  # noqa: F811
     """As with overlap scheduling, slot indices come from the scheduler's stream, and the model has its own."""
     forward = lazy_device.model
+    monkeypatch.setattr(Engine, "start_thread", lambda: lazy_device.set_device(ORDINAL))
     create = functools.partial(sglang_ranks.create_unified_cache_linker, forward_stream=forward)
     monkeypatch.setattr(sglang_ranks, "create_unified_cache_linker", create)
     monkeypatch.setattr(unified_cache_linker, "device_module", lazy_device)

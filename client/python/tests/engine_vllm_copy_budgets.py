@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import dataclasses
+import functools
 import itertools
 import json
 import math
@@ -37,12 +38,15 @@ from kvtier._integration import blocks as blocks_module
 from kvtier._integration.blocks import Blocks, DeviceCopier, new_copier, start_pinner
 from kvtier._integration.cpu_copies import Cause
 from kvtier._integration.pinning import PinSettings
+from kvtier._integration.reshard import HeadSlice
 from kvtier._memory.cuda import CudaError, Device
+from kvtier._util.threads import start_pool
 from kvtier.vllm.layout import CONTIGUOUS_LAYOUTS
 
-GPU = torch.device("cuda", 0)
+GPU = recording_cuda.GPU
 CPU = torch.device("cpu")
 MIB = 1 << 20
+MAP_NORESERVE = 0x4000
 
 
 def attention(heads: int, head_size: int = 128) -> Any:
@@ -124,7 +128,11 @@ class Rank:
         self.copier = new_copier(GPU, 0, self.pinner, self.buffered.append)
 
     def wait_until_registered(self) -> None:
+        """Have all of the node's memory registered. `hold` counts as a load."""
+
         def is_registered() -> bool:
+            with self.pinner.hold(np.array([mapping.address for mapping in self.client._mappings()])):
+                pass
             return not self.unregistered() and 0 < self.client.mapped_bytes == recording_cuda.registered_bytes()
 
         eventually("registration", is_registered)
@@ -362,6 +370,7 @@ def test_page_tables_go_to_the_extents_that_loads_use(
             m.id: addresses[(m.address <= addresses) & (addresses < m.address + m.size)]
             for m in rank.client._mappings()
         }
+        ram = {m.id for m in rank.client._mappings() if not m.staging}
         *cold, warm, hot = extents = sorted(extent for extent in pages if len(pages[extent]))
 
         def load(*used: int, times: int = 1) -> None:
@@ -372,7 +381,7 @@ def test_page_tables_go_to_the_extents_that_loads_use(
         def await_registered(*wanted: int) -> None:
             eventually("registration", lambda: set(extents) - rank.unregistered() == set(wanted))
 
-        await_registered(*cold[:2])
+        eventually("the staging memory", lambda: rank.unregistered() == ram)
         load(warm, hot)
         await_registered(warm, hot)
 
@@ -389,8 +398,52 @@ def test_page_tables_go_to_the_extents_that_loads_use(
         assert (counts["unregistrations"], counts["writable registrations"]) == (1, 1)
 
 
-def test_old_driver_copies_run_by_run(shared_node: Node, new_rank: Any, blocks: Blocks) -> None:
-    recording_cuda.configure(version=12040)
+def test_host_page_tables_need_no_allowance(shared_node: Node, new_rank: Any, blocks: Blocks) -> None:
+    recording_cuda.configure(host_page_tables=True, free_bytes=MIB)
+    rank = new_rank(shared_node, PinSettings(page_table_bytes=0))
+    rank.save(blocks, 8).release()
+    rank.wait_until_registered()
+    assert not rank.causes
+
+
+SINGLE_COPIES = {"old driver": {"version": 12040}, "no host pointers": {"host_pointers": False}}
+
+
+@pytest.mark.parametrize("driver", [{}, *SINGLE_COPIES.values()], ids=["batch calls", *SINGLE_COPIES])
+@pytest.mark.parametrize(
+    ("layers", "layer_bytes"), [(80, 8192), (80, 32768), (2, 2048)], ids=["70B at TP=8", "70B at TP=2", "tiny pages"]
+)
+def test_long_copies_keep_the_queue_short_and_busy(driver: dict[str, Any], layers: int, layer_bytes: int) -> None:
+    """128k tokens lie in pages of which none are adjacent. The runtime rejects a 513th queued operation."""
+    pages = 8192
+    cache = torch.empty(layers, pages + 1, layer_bytes, dtype=torch.uint8, device=GPU)
+    caches = {str(i): torch.from_dlpack(layer) for i, layer in enumerate(cache)}  # each has its own storage
+    blocks = Blocks(dict.fromkeys(caches, layer_bytes), caches, pages + 1)
+    memory = mmap.mmap(-1, 4 * pages * blocks.page_bytes, flags=mmap.MAP_PRIVATE | MAP_NORESERVE)  # never touched
+    start = np.frombuffer(memory, np.uint8).ctypes.data
+    ids, addresses = np.arange(1, pages + 1), start + 4 * blocks.page_bytes * np.arange(pages)
+    heads = HeadSlice(2 * blocks.page_bytes, 1, 2, slice(1, 2), 1, slice(0, 1))
+
+    recording_cuda.configure(**driver)
+    with contextlib.ExitStack() as cleanup:
+        device = cleanup.enter_context(contextlib.closing(Device(ordinal=GPU.index)))
+        pinner: Any = SimpleNamespace(device=device, hold=lambda a: contextlib.nullcontext(np.ones(len(a), bool)))
+        copier = cleanup.enter_context(contextlib.closing(DeviceCopier(GPU, blocks.slot_bytes, pinner)))
+        device.register(start, len(memory), read_only=False)
+        cleanup.callback(device.unregister, start)
+
+        recording_cuda.take_counts()
+        load_heads = functools.partial(copier.load_heads, heads=heads)  # it takes a kernel for each layer
+        for copy, count in ((copier.save, pages), (copier.load, pages), (load_heads, pages // 16)):
+            copy(blocks, ids[:count], addresses[:count])
+            counts = recording_cuda.take_counts()
+            assert counts["bytes to host"] + counts["bytes to device"] >= count * blocks.page_bytes
+            assert (counts["waits that leave a stream empty"], counts["pageable bytes"]) == (1, 0)
+
+
+@pytest.mark.parametrize("driver", SINGLE_COPIES)
+def test_some_drivers_copy_run_by_run(shared_node: Node, new_rank: Any, blocks: Blocks, driver: str) -> None:
+    recording_cuda.configure(**SINGLE_COPIES[driver])
     rank = new_rank(shared_node)
     with rank.save(blocks, 8) as lease:
         rank.wait_until_registered()
@@ -445,13 +498,14 @@ def test_recalled_memory_is_unregistered(nodes: Nodes, new_rank: Any, tmp_path: 
 
 
 def test_pool_is_reserved_near_the_kv_cache() -> None:
-    device = Device()
+    device = Device(ordinal=GPU.index)
     for near in (0x302000000, 50 << 40, 50 << 40):  # the last finds its first choice taken
         assert abs(device.reserve(1 << 30, near) - near) <= 4 << 40
 
 
 def test_recording_driver_rejects_misuse() -> None:
-    device = Device()
+    recording_cuda.configure()
+    device = Device(ordinal=GPU.index)
     stream = torch.cuda.Stream()
     memory = np.frombuffer(mmap.mmap(-1, 16384, prot=mmap.PROT_READ), np.uint8)
     buffer = torch.empty(8192, dtype=torch.uint8, device=GPU)
@@ -474,5 +528,31 @@ def test_recording_driver_rejects_misuse() -> None:
             misuse()
         with pytest.raises(AssertionError, match=reason):
             recording_cuda.take_counts()
+
+    recording_cuda.configure(host_pointers=False)  # after the device has chosen batch calls
+    with pytest.raises(CudaError):
+        copy([gpu], [host])
+    with pytest.raises(AssertionError, match="host address in a batch"):
+        recording_cuda.take_counts()
     stream.synchronize()
     device.unregister(host)
+
+
+@pytest.mark.parametrize(
+    ("setup", "reason"),
+    [(lambda: None, "without a device"), (lambda: torch.cuda.set_device(GPU), "global capture mode")],
+    ids=["no device", "device only"],
+)
+def test_recording_runtime_rejects_unprepared_threads(setup: Callable[[], None], reason: str) -> None:
+    event = blocks_module.record_event(GPU)
+    with start_pool(1, "unprepared", setup) as thread, pytest.raises(RuntimeError):
+        thread.submit(event.synchronize).result()
+    with pytest.raises(AssertionError, match=reason):
+        recording_cuda.take_counts()
+
+
+def test_device_threads_work_without_the_driver(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
+    monkeypatch.setattr("kvtier._memory.cuda._LIBRARY", "missing.so")
+    with blocks_module.start_device_pool(2, "bound", GPU) as threads:
+        assert threads.submit(torch.cuda.current_device).result() == GPU.index
+    assert "cannot load the CUDA driver" in caplog.text

@@ -9,6 +9,7 @@ import urllib.request
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import huggingface_hub
 import prometheus_client
@@ -131,6 +132,22 @@ def test_allowed_release_that_fails_a_check_runs_without_the_cache(
     assert fault in vllm_log.text
     with pytest.raises(kvtier.IncompatibleError, match=fault):
         start(node, allow_untested_version=True, fail_on_untested_version=True)
+
+
+def test_tested_release_stops_only_for_wrong_bytes(
+    start: Start, node: Node, vllm_log: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(blocks.HostCopier, "load", lambda *_: None)
+        with pytest.raises(kvtier.IncompatibleError, match="did not survive a round trip"):
+            start(node)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(blocks.HostCopier, "save", mock.Mock(side_effect=RuntimeError("out of memory")))
+        engine = start(node)
+    assert "serving starts without that check: out of memory" in vllm_log.text
+    assert not any(cache.any() for cache in engine.workers[0].caches.values()), "random bytes remain"
+    assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 96]
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,8 @@ OPTIONS = {
 
 @pytest.fixture(autouse=True)
 def cuda_tensors(monkeypatch: pytest.MonkeyPatch) -> None:
-    gpu = torch.device("cuda", 0)
+    gpu = recording_cuda.GPU
+    monkeypatch.setattr(torch, "equal", lambda *_: True)  # for the connector's round trip, which moves no bytes here
     monkeypatch.setattr(engine_vllm_sim, "allocate_kv_cache", lambda cache, _, to: allocate_kv_cache(cache, gpu, to))
 
 
@@ -200,6 +201,25 @@ def test_kvtier_costs_what_is_published(
         assert measure(subject) == published(0)
         assert recording_cuda.table_bytes() > 0
     assert recording_cuda.table_bytes() == 0
+
+
+def test_worker_uses_only_its_own_gpu(weights: str, nodes: Nodes) -> None:
+    """A save, an audit, a load from RAM and one from disk each run on other threads."""
+    recording_cuda.configure()
+    node = nodes(nvme="64MiB")
+    engine = SimulatedEngine(weights, node.socket, overlap=True, load_mode="copy", audit="report")
+    with contextlib.closing(engine):
+        assert recording_cuda.take_counts()["bytes to host"] > 0, "the round trip loads the kernels before serving"
+        (worker,) = engine.workers
+        _caches, worker.caches = worker.caches, {}
+        assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 80]
+        assert engine.metric("audits") == 1
+
+        node.stop()
+        node.start()
+        engine.wait_attached()
+        assert engine.run(prompt(100)) == [80]
+    recording_cuda.take_counts()
 
 
 def test_offloading_costs_what_is_published(weights: str, monkeypatch: pytest.MonkeyPatch) -> None:

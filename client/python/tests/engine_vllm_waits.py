@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
+from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from conftest import Node
@@ -11,7 +14,9 @@ from engine_vllm_scheduling import Start, node, prompt, start, weights  # noqa: 
 from engine_vllm_sim import SimulatedEngine, SimulatedWorker
 from lazy_device import LazyDevice, Stream, lazy_device  # noqa: F401
 
+from kvtier._integration import blocks
 from kvtier._integration.blocks import Blocks
+from kvtier._integration.reshard import HeadSlice
 from kvtier.vllm.worker import _check_round_trip
 
 # ruff: noqa: F811
@@ -46,6 +51,24 @@ def test_audit_waits_for_the_device(model: Stream, start: Start, node: Node) -> 
     engine = start(node, overlap=True, audit="enforce")
     assert [run(engine, model), run(engine, model)] == [0, 128]
     assert (engine.metric("audits"), engine.metric("audit_mismatches")) == (1, 0)
+
+
+@pytest.mark.usefixtures("model")
+def test_long_copies_keep_the_queue_short_and_busy() -> None:
+    """Each page is a batch of its own. The device rejects a 513th queued operation."""
+    pages, size = 600, 4096
+    cache = torch.randint(256, (3 * pages + 1, size), dtype=torch.uint8)
+    target = Blocks({"layer": size}, {"layer": cache}, len(cache))
+    memory = np.zeros((pages, size), np.uint8)
+    ids, addresses = np.arange(1, pages + 1), memory.ctypes.data + size * np.arange(pages)
+
+    copier: Any = blocks.new_copier(cache.device, size)
+    with contextlib.closing(copier):
+        copier.save(target, ids, addresses)
+        copier.load(target, ids + pages, addresses)
+        copier.load_heads(target, ids + 2 * pages, addresses, HeadSlice(size, 1, 1, slice(1), 1, slice(1)))
+    assert all(np.array_equal(copied, memory) for copied in cache[1:].split(pages))
+    assert copier._stream.drains <= 4, "only the end of a copy empties the stream; a save by the CPU waits twice there"
 
 
 @pytest.mark.usefixtures("model")

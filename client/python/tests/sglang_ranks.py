@@ -205,10 +205,12 @@ class Rank:
 class Engine:
     """The ranks of one engine. A plain model's `pool` can be given if there is one rank."""
 
+    start_thread: Callable[[], None] | None = None  # prepares each rank's thread for its device
+
     def __init__(
         self, node: Node, kind: str = "gqa", heads: tuple[int, ...] = (0,), pool: Any = None, **settings: Any
     ) -> None:
-        self._threads = ThreadPoolExecutor(len(heads))
+        self._threads = ThreadPoolExecutor(len(heads), initializer=Engine.start_thread)
         store = torch.distributed.HashStore()
         join = lambda rank: torch.distributed.ProcessGroupGloo(store, rank, len(heads))  # noqa: E731
         groups = list(self._threads.map(join, range(len(heads))))

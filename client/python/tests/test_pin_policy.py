@@ -20,11 +20,9 @@ class Worker:
         self.extents = [ExtentUse(i, GIB) for i in range(1024)]
         self.registered: list[ExtentUse] = []
         self.registrations = 0
-        for extent in self.extents:
-            self.consider(extent)
 
     def consider(self, extent: ExtentUse) -> None:
-        if extent.table_bytes or (victims := self.allowance.victims(extent, self.registered)) is None:
+        if extent.is_registered or (victims := self.allowance.victims(extent, self.registered)) is None:
             return
         for victim in victims:
             self.allowance.refund(victim)
@@ -46,7 +44,6 @@ class Worker:
 
 def test_even_use_causes_no_churn() -> None:
     worker = Worker()
-    assert worker.registrations == 128
     worker.serve(worker.extents, periods=1)
     before = worker.registrations
     worker.serve(worker.extents, periods=4)
@@ -59,8 +56,8 @@ def test_allowance_follows_the_loads() -> None:
     for first in (300, 700):
         used = worker.extents[first : first + 100]
         worker.serve(used, periods=3)
-        assert all(extent.table_bytes for extent in used)
-    assert worker.registrations <= 128 + 2 * 110
+        assert all(extent.is_registered for extent in used)
+    assert worker.registrations <= 2 * 110
 
 
 def test_engine_allocation_during_a_registration_is_not_charged_in_full() -> None:

@@ -21,6 +21,7 @@ from kvtier._memory import arrays, fdsocket
 from kvtier._memory.extents import SLOT
 from kvtier._transport.breaker import STALL_TICKS, BreakerAction, CircuitBreaker
 from kvtier._transport.mux import RELEASE, REVOKED, Mux
+from kvtier._util.threads import start_pool
 from kvtier.lease import LeaseState
 from kvtier.v1 import pages_pb2 as pb
 from kvtier.v1 import types_pb2
@@ -430,3 +431,16 @@ def test_tensor_without_torch_suggests_install(monkeypatch: pytest.MonkeyPatch) 
 
 def test_lease_interrupted_in_its_constructor_is_collected_quietly() -> None:
     LeaseState.__new__(LeaseState).__del__()
+
+
+def test_pool_sets_up_each_thread_once() -> None:
+    prepared: list[int] = []
+    with start_pool(4, "test", lambda: prepared.append(threading.get_ident())) as threads:
+        assert len(set(prepared)) == len(prepared) == 4
+        assert threads.submit(threading.get_ident).result() in prepared
+
+
+def test_pool_raises_if_the_setup_of_one_thread_fails() -> None:
+    divisors = iter([1, 1, 0, 1])
+    with pytest.raises(ZeroDivisionError):
+        start_pool(4, "test", lambda: 1 / next(divisors))

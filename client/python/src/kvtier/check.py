@@ -19,7 +19,7 @@ from kvtier._integration import releases
 from kvtier._integration.cpu_copies import Cause, NotRegisteredError
 from kvtier._integration.pin_policy import DEFAULT_PAGE_TABLE_BYTES, Allowance
 from kvtier._integration.pinning import register_extent
-from kvtier._memory.cuda import CudaError, Device
+from kvtier._memory.cuda import HOST_PAGE_TABLES, CudaError, Device
 from kvtier._memory.extents import ByteArray
 from kvtier._transport.target import cluster_tls, default_socket
 from kvtier.client import Client
@@ -211,7 +211,9 @@ def _check_dma(client: Client) -> None:
         return
 
     extents = [mapping for mapping in client._mappings() if not mapping.staging]
+    needed = 0
     try:
+        needed = Allowance(0, is_free=bool(device.attribute(HOST_PAGE_TABLES))).estimate(client.mapped_bytes)
         if not extents:
             raise KvtierError("the node has taken its memory back: run the check again")
         read_only = register_extent(client, extents[0], device.register)
@@ -223,7 +225,6 @@ def _check_dma(client: Client) -> None:
     finally:
         device.close()
 
-    needed = Allowance(0).estimate(client.mapped_bytes)
     if needed > DEFAULT_PAGE_TABLE_BYTES:
         print(
             f"WARN  DMA: the node's RAM needs {needed} bytes of page tables on each GPU, so by default the CPU "

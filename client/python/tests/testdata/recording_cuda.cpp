@@ -1,5 +1,9 @@
-// A CUDA runtime and driver for one H100 that counts kernels and copies but executes none.
+// A CUDA runtime and driver for eight H100s that counts kernels and copies but executes none.
 // Device memory is address space only. See recording_cuda.py.
+//
+// It rejects calls that a real runtime accepts at a cost: one from a thread without a device, which
+// creates a context on GPU 0; a wait or allocation that would invalidate a graph that the engine is
+// capturing; and work beyond a stream's share of the queue, which blocks inside the driver.
 //
 // It defines the calls that the tests need. Other runtime calls reach NVIDIA's library, which fails
 // for want of a driver. No function may succeed without setting its results: that library, and
@@ -17,6 +21,19 @@
 
 namespace {
 
+const int device_count = 8;
+const long max_queued = 512; // operations on one stream
+
+struct Context {
+  bool used_by_runtime; // which never releases it
+  int retains;
+};
+
+// A stream's operations are numbered from 1. One finishes only when the host waits for it.
+struct Stream {
+  long queued, finished;
+};
+
 struct Range {
   size_t size;
   bool on_device, read_only;
@@ -29,17 +46,23 @@ struct State {
   std::recursive_mutex mutex;
   std::map<std::string, long> counts;
   std::map<std::string, long> settings{{"version", 13000}, {"free_bytes", 8L << 30}, {"read_only", 1},
-                                       {"writable", 1}, {"table_entry_bytes", 8}};
+                                       {"writable", 1}, {"table_entry_bytes", 8}, {"host_pointers", 1},
+                                       {"host_page_tables", 0}};
+  Context contexts[device_count]{};
   std::map<uintptr_t, Range> ranges;
-  std::map<void *, std::pair<void *, long>> events; // the stream and copy after which each was recorded
-  std::map<void *, long> finished;                  // by stream, the last copy that was waited for
-  long copies = 0, registered_bytes = 0, table_bytes = 0;
+  std::map<void *, std::pair<void *, long>> events; // the stream and number of each one's record
+  std::map<void *, Stream> streams;
+  long registered_bytes = 0, table_bytes = 0;
   uintptr_t handles = 0x1000;
 } &state = *new State;
 
 #define LOCK std::lock_guard<std::recursive_mutex> lock(state.mutex)
 
 thread_local int context_depth;
+thread_local int current_device = -1;
+thread_local bool is_engine_thread; // which knows when it captures
+thread_local int capture_mode = cudaStreamCaptureModeGlobal;
+thread_local void *launch_stream;
 
 cudaError_t count(const std::string &name, long n = 1) {
   LOCK;
@@ -50,6 +73,35 @@ cudaError_t count(const std::string &name, long n = 1) {
 CUresult reject(const std::string &reason) {
   count("rejected: " + reason);
   return CUDA_ERROR_INVALID_VALUE;
+}
+
+// These return from a runtime call that the calling thread must not make.
+#define NEED_DEVICE                                                                                  \
+  if (current_device < 0) return (cudaError_t)reject(std::string(__func__) + " on a thread without a device")
+#define MAY_BREAK_CAPTURE                                                                            \
+  NEED_DEVICE;                                                                                       \
+  if (!is_engine_thread && capture_mode != cudaStreamCaptureModeRelaxed)                             \
+  return (cudaError_t)reject(std::string(__func__) + " in global capture mode")
+
+// Queues an operation. The default stream is the model's, which has no limit here.
+CUresult queue(void *handle) {
+  LOCK;
+  Stream &stream = state.streams[handle];
+  return ++stream.queued - stream.finished > max_queued && handle ? reject("overfull queue") : CUDA_SUCCESS;
+}
+
+cudaError_t finish(void *handle, long number) {
+  LOCK;
+  Stream &stream = state.streams[handle];
+  if (handle && stream.finished < number && number == stream.queued) count("waits that leave a stream empty");
+  stream.finished = std::max(stream.finished, number);
+  return cudaSuccess;
+}
+
+cudaError_t launch(void *stream) {
+  NEED_DEVICE;
+  count("launches");
+  return (cudaError_t)queue(stream);
 }
 
 template <class Handle> cudaError_t new_handle(Handle *handle) {
@@ -66,6 +118,7 @@ uintptr_t reserve(size_t size, int protection, uintptr_t hint = 0) {
 }
 
 cudaError_t allocate(void **p, size_t size, bool on_device) {
+  MAY_BREAK_CAPTURE;
   LOCK;
   *p = (void *)reserve(size, on_device ? PROT_NONE : PROT_READ | PROT_WRITE);
   state.ranges[(uintptr_t)*p] = {size, on_device};
@@ -97,7 +150,7 @@ CUresult copy(uintptr_t target, uintptr_t source, size_t size, void *stream) {
   Range *to = find(target, size), *from = find(source, size);
   if (!to || !from) return reject("copy of unregistered memory");
   if (to->read_only) return reject("copy to read-only memory");
-  to->last_use[stream] = from->last_use[stream] = ++state.copies;
+  to->last_use[stream] = from->last_use[stream] = state.streams[stream].queued;
   count(!to->on_device ? "bytes to host" : from->on_device ? "bytes within device" : "bytes to device", size);
   return CUDA_SUCCESS;
 }
@@ -112,6 +165,8 @@ void recording_set(const char *name, long value) {
   LOCK;
   state.settings.at(name) = value;
 }
+
+void recording_mark_engine_thread() { is_engine_thread = true; }
 
 long recording_registered_bytes() {
   LOCK;
@@ -136,14 +191,28 @@ const char *recording_take_counts() {
 
 cudaError_t cudaGetLastError() { return cudaSuccess; }
 cudaError_t cudaPeekAtLastError() { return cudaSuccess; }
-cudaError_t cudaGetDeviceCount(int *n) { return *n = 1, cudaSuccess; }
-cudaError_t cudaGetDevice(int *device) { return *device = 0, cudaSuccess; }
-cudaError_t cudaSetDevice(int device) { return device ? cudaErrorInvalidDevice : cudaSuccess; }
+cudaError_t cudaGetDeviceCount(int *n) { return *n = device_count, cudaSuccess; }
+cudaError_t cudaGetDevice(int *device) { return *device = std::max(current_device, 0), cudaSuccess; }
 cudaError_t cudaDriverGetVersion(int *version) { return (cudaError_t)cuDriverGetVersion(version); }
 cudaError_t cudaRuntimeGetVersion(int *version) { return *version = CUDART_VERSION, cudaSuccess; }
 cudaError_t cudaMemGetInfo(size_t *free, size_t *total) { return *free = *total = 80UL << 30, cudaSuccess; }
-cudaError_t cudaDeviceSynchronize() { return count("device synchronizations"); }
-cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode *) { return cudaSuccess; }
+
+cudaError_t cudaSetDevice(int device) {
+  LOCK;
+  if (device < 0 || device >= device_count) return cudaErrorInvalidDevice;
+  state.contexts[current_device = device].used_by_runtime = true;
+  return cudaSuccess;
+}
+
+cudaError_t cudaDeviceSynchronize() {
+  NEED_DEVICE;
+  return count("device synchronizations");
+}
+
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode *mode) {
+  std::swap(*(int *)mode, capture_mode);
+  return cudaSuccess;
+}
 
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp *p, int) {
   *p = {};
@@ -157,14 +226,14 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp *p, int) {
 
 // The runtime: kernels, memory and copies.
 
-unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, void *) { return 0; }
+unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, void *stream) { return launch_stream = stream, 0; }
 int __cudaPopCallConfiguration(dim3 *grid, dim3 *block, size_t *shared, void **stream) {
-  return *grid = *block = dim3(), *shared = 0, *stream = nullptr, 0;
+  return *grid = *block = dim3(), *shared = 0, *stream = launch_stream, 0;
 }
 int __cudaGetKernel(const void **kernel, const void *function) { return *kernel = function, 0; }
-int __cudaLaunchKernel() { return count("launches"); }
-cudaError_t cudaLaunchKernel(const void *, dim3, dim3, void **, size_t, cudaStream_t) { return count("launches"); }
-cudaError_t cudaMemsetAsync(void *, int, size_t, cudaStream_t) { return count("launches"); }
+int __cudaLaunchKernel(const void *, dim3, dim3, void **, size_t, cudaStream_t stream) { return launch(stream); }
+cudaError_t cudaLaunchKernel(const void *, dim3, dim3, void **, size_t, cudaStream_t stream) { return launch(stream); }
+cudaError_t cudaMemsetAsync(void *, int, size_t, cudaStream_t stream) { return launch(stream); }
 cudaError_t cudaMalloc(void **p, size_t size) { return allocate(p, size, true); }
 cudaError_t cudaHostAlloc(void **p, size_t size, unsigned) { return allocate(p, size, false); }
 
@@ -183,21 +252,30 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes *attributes, const vo
 
 // Unlike the driver calls below, this accepts pageable memory, so that any PyTorch code can run.
 cudaError_t cudaMemcpyAsync(void *target, const void *source, size_t size, cudaMemcpyKind, cudaStream_t stream) {
+  NEED_DEVICE;
   LOCK;
   count("copy calls");
+  if (CUresult result = queue(stream)) return (cudaError_t)result;
   if (!find((uintptr_t)target, size) || !find((uintptr_t)source, size)) return count("pageable bytes", size);
   return (cudaError_t)copy((uintptr_t)target, (uintptr_t)source, size, stream);
 }
 
-// The runtime: streams and events. A copy finishes only when the host waits for it.
+// The runtime: streams and events.
 
 cudaError_t cudaDeviceGetStreamPriorityRange(int *low, int *high) { return *low = 0, *high = -5, cudaSuccess; }
-cudaError_t cudaStreamCreateWithPriority(cudaStream_t *stream, unsigned, int) { return new_handle(stream); }
-cudaError_t cudaEventCreateWithFlags(cudaEvent_t *event, unsigned) { return new_handle(event); }
-cudaError_t cudaEventQuery(cudaEvent_t) { return cudaSuccess; }
 cudaError_t cudaStreamWaitEvent(cudaStream_t, cudaEvent_t, unsigned) { return cudaSuccess; }
 cudaError_t cudaEventElapsedTime(float *ms, cudaEvent_t, cudaEvent_t) { return *ms = 1, cudaSuccess; }
 cudaError_t cudaEventDestroy(cudaEvent_t) { return cudaSuccess; }
+
+cudaError_t cudaStreamCreateWithPriority(cudaStream_t *stream, unsigned, int) {
+  NEED_DEVICE;
+  return new_handle(stream);
+}
+
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t *event, unsigned) {
+  NEED_DEVICE;
+  return new_handle(event);
+}
 
 cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus *status) {
   return *status = cudaStreamCaptureStatusNone, cudaSuccess;
@@ -209,9 +287,11 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatu
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  NEED_DEVICE;
   LOCK;
-  state.events[event] = {stream, state.copies};
-  return cudaSuccess;
+  CUresult result = queue(stream);
+  state.events[event] = {stream, state.streams[stream].queued};
+  return (cudaError_t)result;
 }
 
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
@@ -219,16 +299,19 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, uns
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  MAY_BREAK_CAPTURE;
   LOCK;
   auto [stream, number] = state.events[event];
-  state.finished[stream] = std::max(state.finished[stream], number);
-  return cudaSuccess;
+  return finish(stream, number);
 }
 
+// An engine polls instead of waiting. PyTorch's allocator also does, which must not hide a missing wait of ours.
+cudaError_t cudaEventQuery(cudaEvent_t event) { return is_engine_thread ? cudaEventSynchronize(event) : cudaSuccess; }
+
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+  MAY_BREAK_CAPTURE;
   LOCK;
-  state.finished[stream] = state.copies;
-  return cudaSuccess;
+  return finish(stream, state.streams[stream].queued);
 }
 
 // The driver: devices and contexts.
@@ -236,22 +319,49 @@ cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
 CUresult cuInit(unsigned) { return CUDA_SUCCESS; }
 CUresult cuGetErrorString(CUresult, const char **text) { return *text = "recorded error", CUDA_SUCCESS; }
 CUresult cuDriverGetVersion(int *version) { LOCK; return *version = state.settings["version"], CUDA_SUCCESS; }
-CUresult cuDeviceGet(CUdevice *device, int ordinal) { return *device = 0, ordinal ? reject("ordinal") : CUDA_SUCCESS; }
-CUresult cuDevicePrimaryCtxRetain(CUcontext *context, CUdevice) { return cuCtxGetCurrent(context); }
-CUresult cuDevicePrimaryCtxRelease(CUdevice) { return CUDA_SUCCESS; }
-CUresult cuDevicePrimaryCtxGetState(CUdevice, unsigned *flags, int *on) { return *flags = 0, *on = 1, CUDA_SUCCESS; }
-CUresult cuCtxGetCurrent(CUcontext *context) { return *context = (CUcontext)&state, CUDA_SUCCESS; }
 CUresult cuCtxSetCurrent(CUcontext) { return CUDA_SUCCESS; }
-CUresult cuCtxGetDevice(CUdevice *device) { return *device = 0, CUDA_SUCCESS; }
+CUresult cuCtxGetDevice(CUdevice *device) { return (CUresult)cudaGetDevice(device); }
 CUresult cuCtxPushCurrent(CUcontext) { return context_depth++, CUDA_SUCCESS; }
 CUresult cuCtxPopCurrent(CUcontext *context) { return context_depth--, cuCtxGetCurrent(context); }
-CUresult cuCtxSynchronize() { return (CUresult)cudaDeviceSynchronize(); }
-CUresult cuThreadExchangeStreamCaptureMode(CUstreamCaptureMode *) { return CUDA_SUCCESS; }
+CUresult cuCtxSynchronize() { return (CUresult)count("device synchronizations"); }
+
+CUresult cuDeviceGet(CUdevice *device, int ordinal) {
+  return *device = ordinal, ordinal < 0 || ordinal >= device_count ? reject("ordinal") : CUDA_SUCCESS;
+}
+
+CUresult cuCtxGetCurrent(CUcontext *context) {
+  return *context = current_device < 0 ? nullptr : (CUcontext)&state.contexts[current_device], CUDA_SUCCESS;
+}
+
+CUresult cuDevicePrimaryCtxRetain(CUcontext *context, CUdevice device) {
+  LOCK;
+  state.contexts[device].retains++;
+  return *context = (CUcontext)&state.contexts[device], CUDA_SUCCESS;
+}
+
+CUresult cuDevicePrimaryCtxRelease(CUdevice device) {
+  LOCK;
+  state.contexts[device].retains--;
+  return CUDA_SUCCESS;
+}
+
+CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned *flags, int *active) {
+  LOCK;
+  Context &context = state.contexts[device];
+  return *flags = 0, *active = context.used_by_runtime || context.retains, CUDA_SUCCESS;
+}
+
+CUresult cuThreadExchangeStreamCaptureMode(CUstreamCaptureMode *mode) {
+  return (CUresult)cudaThreadExchangeStreamCaptureMode((cudaStreamCaptureMode *)mode);
+}
 
 CUresult cuDeviceGetAttribute(int *value, CUdevice_attribute attribute, CUdevice) {
   LOCK;
   *value = attribute == CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR ? 9 : 0;
   if (attribute == CU_DEVICE_ATTRIBUTE_READ_ONLY_HOST_REGISTER_SUPPORTED) *value = state.settings["read_only"];
+  if (attribute == CU_DEVICE_ATTRIBUTE_CAN_USE_HOST_POINTER_FOR_REGISTERED_MEM) *value = state.settings["host_pointers"];
+  if (attribute == CU_DEVICE_ATTRIBUTE_PAGEABLE_MEMORY_ACCESS_USES_HOST_PAGE_TABLES)
+    *value = state.settings["host_page_tables"];
   return CUDA_SUCCESS;
 }
 
@@ -312,7 +422,7 @@ CUresult cuMemHostRegister(void *p, size_t size, unsigned flags) {
   if (!state.settings[read_only ? "read_only" : "writable"]) return CUDA_ERROR_NOT_SUPPORTED;
 
   // The device maps host memory in pages of 4 KiB, and keeps the page tables in its own memory.
-  long table_bytes = size / 4096 * state.settings["table_entry_bytes"];
+  long table_bytes = state.settings["host_page_tables"] ? 0 : size / 4096 * state.settings["table_entry_bytes"];
   if (state.table_bytes + table_bytes > state.settings["free_bytes"]) return CUDA_ERROR_OUT_OF_MEMORY;
 
   count(read_only ? "read-only registrations" : "writable registrations");
@@ -329,7 +439,7 @@ CUresult cuMemHostUnregister(void *p) {
   Range &range = found->second;
   if (permissions(found->first, range.size).empty()) return reject("unregistration of unmapped memory");
   for (auto [stream, number] : range.last_use)
-    if (number > state.finished[stream]) return reject("unregistration during a copy");
+    if (number > state.streams[stream].finished) return reject("unregistration during a copy");
 
   count("unregistrations");
   state.table_bytes -= range.table_bytes;
@@ -340,7 +450,9 @@ CUresult cuMemHostUnregister(void *p) {
 
 CUresult cuMemcpyAsync(CUdeviceptr target, CUdeviceptr source, size_t size, CUstream stream) {
   count("copy calls");
-  return context_depth ? copy(target, source, size, stream) : reject("no context");
+  if (!context_depth) return reject("no context");
+  if (CUresult result = queue(stream)) return result;
+  return copy(target, source, size, stream);
 }
 
 // The form of CUDA 12.8. CUDA 13 removed the argument before the stream.
@@ -363,8 +475,13 @@ CUresult cuMemcpyBatchAsync(CUdeviceptr *targets, CUdeviceptr *sources, size_t *
     end = start + size;
   }
 
-  for (size_t i = 0; i < n; i++)
+  LOCK;
+  if (CUresult result = queue(stream)) return result;
+  for (size_t i = 0; i < n; i++) {
     if (CUresult result = copy(targets[i], sources[i], sizes[i], stream)) return result;
+    bool uses_host = !find(targets[i], 1)->on_device || !find(sources[i], 1)->on_device;
+    if (uses_host && !state.settings["host_pointers"]) return reject("host address in a batch");
+  }
   return CUDA_SUCCESS;
 }
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import logging
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from types import SimpleNamespace
 from typing import Any, Protocol
@@ -16,21 +16,21 @@ import numpy.typing as npt
 import torch
 
 from kvtier._integration.cpu_copies import Cause, CopyReporter, NotRegisteredError
+from kvtier._integration.logs import log_failure
 from kvtier._integration.pinning import Pinner, PinSettings
 from kvtier._integration.reshard import HeadSlice
-from kvtier._memory.cuda import CudaError, Device
+from kvtier._memory.cuda import CudaError, Device, relax_capture_mode
 from kvtier._memory.extents import ByteArray
 from kvtier._util.threads import start_pool
 from kvtier.client import Client
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.types import UNIT_BYTES
 
-log = logging.getLogger("kvtier")
-
 Int64Array = npt.NDArray[np.int64]
 
 BATCH_BYTES = 32 << 20  # per transfer to or from a device
 _CPU_THREADS = 4  # per copier, for memory that is not registered
+_SEGMENT_OPERATIONS = 250  # two segments and their events stay within 512 operations; see _QueueLimit
 
 
 class Blocks:
@@ -82,6 +82,11 @@ class Blocks:
             _, layers, size = view.shape
             yield view, pages[:, start : start + layers * size].reshape(len(pages), layers, size)
             start += layers * size
+
+
+def device_of(groups: Iterable[Blocks]) -> torch.device:
+    """Return where a worker's KV cache is, or the CPU for a pipeline stage that has none."""
+    return next((blocks.pieces.device for blocks in groups), torch.device("cpu"))
 
 
 def _paired_heads(blocks: Blocks, pages: Any, heads: HeadSlice) -> Iterator[tuple[torch.Tensor, Any]]:
@@ -170,7 +175,7 @@ def _view_memory(address: int, rows: int, row_bytes: int) -> ByteArray:
 
 
 class Copier(Protocol):
-    """Copies blocks on one background thread. A copy has ended when its call returns or raises."""
+    """Copies blocks on one thread of a `start_device_pool`. A copy has ended when its call returns or raises."""
 
     def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
         """Copy each block to the page at its address."""
@@ -217,6 +222,28 @@ class HostCopier:
         pass
 
 
+class _QueueLimit:
+    """Keeps at most 512 operations queued on the calling thread's stream, without letting it run empty.
+
+    A stream takes about 1,000. A caller beyond that blocks inside the driver, where it can also block
+    the model's thread. So operations are queued in segments, and each begins when the one before last has ended.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._operations = 0  # in the current segment
+        self._previous_end: Any = None  # event after the segment before it
+
+    def admit(self, operations: int) -> None:
+        """Wait until the caller may queue that many operations, which must fit one segment."""
+        if self._operations + operations > _SEGMENT_OPERATIONS:
+            before_last, self._previous_end = self._previous_end, record_event(self._device)
+            self._operations = 0
+            if before_last is not None:
+                before_last.synchronize()
+        self._operations += operations
+
+
 class DeviceCopier:
     """Copies for a KV cache in device memory, on a stream of its own.
 
@@ -240,70 +267,65 @@ class DeviceCopier:
         self._module.set_device(device)
         self._stream = self._module.Stream(priority=-1)  # its kernels run ahead of the model's
         self._buffer = torch.empty(max(BATCH_BYTES, slot_bytes), dtype=torch.uint8, device=device)
-        self._pinned: list[torch.Tensor] = []  # allocated on first use
+        self._pinned: deque[torch.Tensor] = deque()  # allocated on first use
+        self._pinned_reads: deque[Any] = deque()  # events after the last two transfers out of them
+        self._limit = _QueueLimit(device)
         self._threads = start_pool(_CPU_THREADS, "kvtier-copy")
 
     def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
         with self._copying(addresses) as direct:
             for index, batch, targets in self._batches(blocks, ids[direct], addresses[direct]):
+                self._limit.admit(1)
                 torch.index_select(blocks.pieces, 0, index, out=batch)
                 starts, buffered, sizes = self._runs(blocks.page_bytes, targets)
                 self._transfer(starts, buffered, sizes)
 
+            # Empty one pinned buffer while the other is being filled.
+            previous = None
             for index, batch, targets in self._batches(blocks, ids[~direct], addresses[~direct]):
+                pinned = self._next_pinned_buffer(batch)
+                self._limit.admit(3)
                 torch.index_select(blocks.pieces, 0, index, out=batch)
-                pinned = self._pinned_buffer(0, batch)
                 pinned.copy_(batch, non_blocking=True)
-                record_event(self._device).synchronize()
-                self._copy_on_cpu(pinned, targets, to_pages=True)
+                current = record_event(self._device), pinned, targets
+                if previous is not None:
+                    self._empty(*previous)
+                previous = current
+            if previous is not None:
+                self._empty(*previous)
 
     def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, on_device: bool = False) -> None:
         with self._copying(addresses) as direct:
             direct |= on_device and self._pinner is not None  # without a driver, the pool is emulated
-            for index, batch, sources in self._batches(blocks, ids[direct], addresses[direct]):
-                starts, buffered, sizes = self._runs(blocks.page_bytes, sources)
-                self._transfer(buffered, starts, sizes)
-                blocks.pieces.index_copy_(0, index, batch)
-
-            # Fill one pinned buffer while the other is being transferred.
-            transferred: list[Any] = []
-            for index, batch, sources in self._batches(blocks, ids[~direct], addresses[~direct]):
-                if len(transferred) >= 2:
-                    transferred[-2].synchronize()
-                pinned = self._pinned_buffer(len(transferred) % 2, batch)
-                self._copy_on_cpu(pinned, sources, to_pages=False)
-                batch.copy_(pinned, non_blocking=True)
-                transferred.append(record_event(self._device))
-                blocks.pieces.index_copy_(0, index, batch)
+            for rows, by_dma in ((direct, True), (~direct, False)):
+                for index, batch, sources in self._batches(blocks, ids[rows], addresses[rows]):
+                    self._fill(batch, sources, by_dma)
+                    self._limit.admit(1)
+                    blocks.pieces.index_copy_(0, index, batch)
 
     def load_heads(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, heads: HeadSlice) -> None:
         """Whole pages cross the bus, because a head's share is too small for DMA."""
         blocks.check(ids)
         with self._copying(addresses) as direct:
             if len(self._buffer) < heads.page_bytes:
-                self._buffer, self._pinned = self._buffer.new_empty(heads.page_bytes), []
+                self._buffer = self._buffer.new_empty(heads.page_bytes)
+                self._pinned.clear()
 
+            device_ids = self._upload(ids)
             count = len(self._buffer) // heads.page_bytes
             for rows in (slice(start, start + count) for start in range(0, len(ids), count)):
                 sources = addresses[rows]
                 batch = self._buffer[: len(sources) * heads.page_bytes].view(len(sources), -1)
-                if direct[rows].all():
-                    starts, buffered, sizes = self._runs(heads.page_bytes, sources)
-                    self._transfer(buffered, starts, sizes)
-                else:
-                    record_event(self._device).synchronize()  # the previous batch may still be in the pinned buffer
-                    pinned = self._pinned_buffer(0, batch)
-                    self._copy_on_cpu(pinned, sources, to_pages=False)
-                    batch.copy_(pinned, non_blocking=True)
-
-                device_ids = torch.from_numpy(ids[rows]).to(self._device)
+                self._fill(batch, sources, by_dma=bool(direct[rows].all()))
                 for cache, pages in _paired_heads(blocks, batch, heads):
-                    cache.index_copy_(0, device_ids, pages)
+                    self._limit.admit(1)
+                    cache.index_copy_(0, device_ids[rows], pages)
 
     @contextlib.contextmanager
     def _copying(self, addresses: Int64Array) -> Iterator[npt.NDArray[np.bool_]]:
         """Yield which addresses are registered, run the block on the copier's stream, and wait for its work."""
-        self._module.set_device(self._device)  # a new thread starts on device 0
+        self._limit = _QueueLimit(self._device)
+        self._pinned_reads.clear()
         hold = self._pinner.hold(addresses) if self._pinner else contextlib.nullcontext(np.zeros(len(addresses), bool))
         with hold as registered, torch.inference_mode(), self._module.stream(self._stream):
             try:
@@ -320,16 +342,42 @@ class DeviceCopier:
         blocks.check(ids)
 
         # The layout is uploaded every time, because an engine that sleeps may discard device memory.
-        table = torch.from_numpy(np.concatenate([blocks.first_pieces, blocks.piece_strides, ids]))
-        if self._device.type != "cpu":
-            table = table.pin_memory().to(self._device, non_blocking=True)
+        table = self._upload(np.concatenate([blocks.first_pieces, blocks.piece_strides, ids]))
         first, strides, device_ids = table.split([len(blocks.first_pieces)] * 2 + [len(ids)])
 
         count = len(self._buffer) // blocks.page_bytes
         buffer = self._buffer[: count * blocks.page_bytes].view(blocks.pieces.dtype).view(-1, blocks.pieces.shape[1])
         for i, batch_ids in enumerate(device_ids[:, None].split(count)):
+            self._limit.admit(1)
             index = torch.addcmul(first, batch_ids, strides).view(-1)
             yield index, buffer[: len(index)], addresses[i * count : (i + 1) * count]
+
+    def _upload(self, values: Int64Array) -> torch.Tensor:
+        """Queue a copy to the device. One from pageable memory would wait for the stream."""
+        tensor = torch.from_numpy(values)
+        self._limit.admit(1)
+        return tensor if self._device.type == "cpu" else tensor.pin_memory().to(self._device, non_blocking=True)
+
+    def _fill(self, batch: torch.Tensor, sources: Int64Array, by_dma: bool) -> None:
+        """Queue the transfer of pages into batch, which is the start of the device buffer."""
+        if by_dma:
+            starts, buffered, sizes = self._runs(batch.nbytes // len(sources), sources)
+            self._transfer(buffered, starts, sizes)
+            return
+
+        # Fill one pinned buffer while the other is being transferred.
+        if len(self._pinned_reads) == 2:
+            self._pinned_reads.popleft().synchronize()
+        pinned = self._next_pinned_buffer(batch)
+        self._copy_on_cpu(pinned, sources, to_pages=False)
+        self._limit.admit(2)
+        batch.copy_(pinned, non_blocking=True)
+        self._pinned_reads.append(record_event(self._device))
+
+    def _empty(self, filled: Any, pinned: torch.Tensor, targets: Int64Array) -> None:
+        """Copy a pinned buffer to pages, after the event `filled`."""
+        filled.synchronize()
+        self._copy_on_cpu(pinned, targets, to_pages=True)
 
     def _runs(self, page_bytes: int, addresses: Int64Array) -> tuple[Int64Array, Int64Array, Int64Array]:
         """Return each run of adjacent pages as its address, its address in the device buffer and its size."""
@@ -338,16 +386,22 @@ class DeviceCopier:
         return addresses[starts], self._buffer.data_ptr() + starts * page_bytes, sizes
 
     def _transfer(self, targets: Int64Array, sources: Int64Array, sizes: Int64Array) -> None:
+        """Queue copies. The driver may expand a batch call, so it counts as its copies, up to one segment."""
         assert self._pinner is not None
-        self._pinner.device.copy(targets, sources, sizes, self._stream.cuda_stream)
+        device = self._pinner.device
+        is_split = len(sizes) > _SEGMENT_OPERATIONS and not device.copies_batches
+        step = _SEGMENT_OPERATIONS if is_split else len(sizes)
+        for part in (slice(start, start + step) for start in range(0, len(sizes), step)):
+            self._limit.admit(min(len(sizes[part]), _SEGMENT_OPERATIONS))
+            device.copy(targets[part], sources[part], sizes[part], self._stream.cuda_stream)
 
-    def _pinned_buffer(self, number: int, batch: torch.Tensor) -> torch.Tensor:
-        """Return one of the two pinned buffers, shaped like batch."""
+    def _next_pinned_buffer(self, batch: torch.Tensor) -> torch.Tensor:
+        """Return the two pinned buffers in turn, shaped like batch."""
         if not self._pinned:
-            log.info("the CPU copies pages that lie in unregistered memory: see the buffered_bytes metric")
             pin_memory = self._device.type != "cpu"
-            self._pinned = [torch.empty_like(self._buffer, device="cpu", pin_memory=pin_memory) for _ in range(2)]
-        return self._pinned[number][: batch.nbytes].view(batch.dtype).view_as(batch)
+            self._pinned.extend([torch.empty_like(self._buffer, device="cpu", pin_memory=pin_memory) for _ in range(2)])
+        self._pinned.rotate()
+        return self._pinned[0][: batch.nbytes].view(batch.dtype).view_as(batch)
 
     def _copy_on_cpu(self, pinned: torch.Tensor, addresses: Int64Array, to_pages: bool) -> None:
         """Copy between a pinned buffer and pages. Each thread makes one numpy call, which releases the GIL."""
@@ -373,6 +427,32 @@ class DeviceCopier:
         self._threads.shutdown()
 
 
+def _is_nvidia(device: torch.device) -> bool:
+    return device.type == "cuda" and not torch.version.hip
+
+
+def start_device_pool(threads: int, name: str, device: torch.device) -> futures.ThreadPoolExecutor:
+    """Start threads that may use a device through PyTorch. No other thread of ours may do that.
+
+    A new thread starts on GPU 0, so even a wait for an event would create a context there, in memory
+    that the engine has already given to its KV cache. It also starts in global capture mode, in which
+    its waits and allocations invalidate a graph that the engine captures while it serves.
+
+    Raises:
+        Exception: PyTorch's error, if it cannot select the device.
+    """
+
+    def bind() -> None:
+        torch.get_device_module(device).set_device(device)
+        if _is_nvidia(device):
+            try:
+                relax_capture_mode()
+            except CudaError as e:  # by default, no engine captures while it serves
+                log_failure("protecting the engine's CUDA graph captures from transfers", str(e))
+
+    return start_pool(threads, name, bind)
+
+
 def start_pinner(
     client: Client,
     device: torch.device,
@@ -388,7 +468,7 @@ def start_pinner(
 
     reporter = CopyReporter(client, count)
     reason = "the device is not an NVIDIA GPU"
-    if device.type == "cuda" and not torch.version.hip:
+    if _is_nvidia(device):
         try:
             return Pinner(client, Device(ordinal=device.index), settings, reporter)
         except CudaError as e:

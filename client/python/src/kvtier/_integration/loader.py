@@ -17,11 +17,10 @@ from typing import Any
 import numpy as np
 
 from kvtier._integration import reshard
-from kvtier._integration.blocks import Blocks, Copier, Int64Array
+from kvtier._integration.blocks import Blocks, Copier, Int64Array, device_of, start_device_pool
 from kvtier._integration.jobs import LoadJob, Shard
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
-from kvtier._util.threads import start_pool
 from kvtier.errors import InvalidError, NotFoundError
 from kvtier.lease import Lease
 from kvtier.types import Namespace, Tier, pack_hashes
@@ -97,8 +96,9 @@ class Loader:
         self._idle_copiers: queue.SimpleQueue[Copier] = queue.SimpleQueue()
         for copier in copiers:
             self._idle_copiers.put(copier)
-        self._resident_threads = start_pool(len(copiers), "kvtier-load")
-        self._waiting_threads = start_pool(_WAITING_THREADS, "kvtier-fetch")
+        device = device_of(shards.values())
+        self._resident_threads = start_device_pool(len(copiers), "kvtier-load", device)
+        self._waiting_threads = start_device_pool(_WAITING_THREADS, "kvtier-fetch", device)
 
     def submit(
         self,

@@ -15,9 +15,16 @@ import numpy.typing as npt
 
 from kvtier._integration.cpu_copies import Cause, CopyReporter, NotRegisteredError
 from kvtier._integration.logs import log_failure
-from kvtier._integration.pin_policy import DEFAULT_PAGE_TABLE_BYTES, Allowance, ExtentUse, Pacer
+from kvtier._integration.pin_policy import (
+    DEFAULT_PAGE_TABLE_BYTES,
+    LOCK_SHARE,
+    LOST_NODE_LOCK_SHARE,
+    Allowance,
+    ExtentUse,
+    Pacer,
+)
 from kvtier._integration.settings import Options
-from kvtier._memory.cuda import OUT_OF_MEMORY, CudaError, Device
+from kvtier._memory.cuda import HOST_PAGE_TABLES, OUT_OF_MEMORY, CudaError, Device
 from kvtier._memory.extents import Mapping
 from kvtier.client import Client
 from kvtier.errors import KvtierError
@@ -103,8 +110,9 @@ class _Extent(ExtentUse):
 
 
 class Pinner:
-    """Keeps the extents that loads use most registered, one call at a time, on a background thread.
+    """Keeps the staging memory and the extents that loads use most registered, on a background thread.
 
+    A registration stalls the engine, so an extent that no load has used is never registered.
     A registered extent stays mapped, so the node learns that a recalled extent is free only after
     it has been unregistered.
 
@@ -115,7 +123,7 @@ class Pinner:
 
     def __init__(self, client: Client, device: Device, settings: PinSettings, reporter: CopyReporter) -> None:
         self.device = device
-        self.allowance = Allowance(settings.page_table_bytes)
+        self.allowance = Allowance(settings.page_table_bytes, is_free=bool(device.attribute(HOST_PAGE_TABLES)))
         self.reporter = reporter
         self._client = client
         self._settings = settings
@@ -125,6 +133,7 @@ class Pinner:
         # Used only by the thread.
         self._extents: dict[Mapping, _Extent] = {}  # those that the client has
         self._retired: list[_Extent] = []  # registered, but withdrawn from new copies
+        self._has_lost_node = False  # the retired extents are of an attachment that has ended
         self._pacer = Pacer(settings.rank, settings.workers)
         self._driver_seconds = 0.0  # of the current turn
         self._halve_at = time.monotonic() + _HALF_LIFE
@@ -154,33 +163,46 @@ class Pinner:
     def _run(self) -> None:
         pause = 0.0
         while not self._closing.wait(pause):
-            self._follow_client()
-            self._count_copies()
-            pause = min(self._step(), _POLL_INTERVAL)
+            pause = min(self._poll(), _POLL_INTERVAL)
 
-        self._retire([extent for extent in self._extents.values() if extent.table_bytes])
+        self._retire([extent for extent in self._extents.values() if extent.is_registered])
         while self._retired:
             self._unregister(self._retired[0])
         self._extents.clear()
         self.reporter.report(None)
 
+    def _poll(self) -> float:
+        """Take in what has happened, and act on it. Returns how long to pause."""
+        # Take the copies first. A later one may use an extent that has arrived after _follow_client.
+        copies = [self._uncounted.popleft() for _ in range(len(self._uncounted))]
+        self._follow_client()
+        self._count_copies(copies)
+        return self._step()
+
     def _follow_client(self) -> None:
         """Add the extents that the client has mapped, and retire those that it has lost."""
         mapped = set(self._client._mappings())
+
+        # A node that is still attached never takes the staging memory back.
+        if self._extents and mapped.isdisjoint(self._extents):
+            self._has_lost_node = True
+        elif not self._retired:
+            self._has_lost_node = False
+
         self._extents |= {mapping: _Extent(mapping) for mapping in mapped.difference(self._extents)}
         lost = [self._extents.pop(mapping) for mapping in self._extents.keys() - mapped]
-        self._retire([extent for extent in lost if extent.table_bytes])
+        self._retire([extent for extent in lost if extent.is_registered])
 
-    def _count_copies(self) -> None:
-        """Credit recent copies to their extents."""
+    def _count_copies(self, copies: list[npt.NDArray[np.int64]]) -> None:
+        """Credit the addresses of copies to their extents."""
         if (now := time.monotonic()) >= self._halve_at:
             self._halve_at = now + _HALF_LIFE
             for extent in self._extents.values():
                 extent.loaded_bytes /= 2
-        if not self._uncounted:
+        if not copies:
             return
 
-        addresses = np.sort(np.concatenate([self._uncounted.popleft() for _ in range(len(self._uncounted))]))
+        addresses = np.sort(np.concatenate(copies))
         ranges = np.array([(m.address, m.address + m.size) for m in self._extents], np.int64).reshape(-1, 2)
         counts = np.diff(np.searchsorted(addresses, ranges)).ravel()
         for extent, pages in zip(self._extents.values(), counts.tolist(), strict=True):
@@ -189,10 +211,12 @@ class Pinner:
     def _step(self) -> float:
         """Make the most urgent call to the driver if it is this worker's turn. Returns how long to pause."""
         now = time.monotonic()
-        pending = [extent for extent in self._extents.values() if not extent.table_bytes]
-        ready = (e for e in pending if e.retry_at <= now and (e.mapping.staging or self._settings.register_ram))
+        pending = [extent for extent in self._extents.values() if not extent.is_registered]
+        wanted = (e for e in pending if e.mapping.staging or (e.loaded_bytes and self._settings.register_ram))
+        ready = (e for e in wanted if e.retry_at <= now)
         best = max(ready, key=lambda e: (e.mapping.staging, e.heat, -e.id), default=None)
         over_allowance = False
+        share = LOCK_SHARE
         extent: _Extent | None
 
         # Saves need the staging memory. Then the node's recalls come first, which also free some allowance.
@@ -200,6 +224,7 @@ class Pinner:
             extent, call = best, self._register
         elif self._retired:
             extent, call = self._retired[0], self._unregister
+            share = LOST_NODE_LOCK_SHARE if self._has_lost_node else LOCK_SHARE
         elif best is not None and (victims := self._victims(best)) == []:
             extent, call = best, self._register
         elif best is not None and victims:
@@ -211,15 +236,15 @@ class Pinner:
         if extent is None:
             return _POLL_INTERVAL
 
-        if (wait := self._pacer.turn(now, extent.size) - now) > 0:
+        if (wait := self._pacer.turn(now, extent.size, share) - now) > 0:
             return wait
         self._driver_seconds = 0.0
         call(extent)
-        self._pacer.record(time.monotonic(), self._driver_seconds, extent.size)
+        self._pacer.record(time.monotonic(), self._driver_seconds, extent.size, share)
         return 0
 
     def _victims(self, candidate: _Extent) -> list[_Extent] | None:
-        registered = [e for m, e in self._extents.items() if e.table_bytes and not m.staging]
+        registered = [e for m, e in self._extents.items() if e.is_registered and not m.staging]
         return self.allowance.victims(candidate, registered)
 
     def _problem(self, pending: list[_Extent], over_allowance: bool, now: float) -> NotRegisteredError | None:
@@ -256,7 +281,8 @@ class Pinner:
             nonlocal measured
             with self._in_driver():
                 free = self.device.free_bytes()
-                if free - self.allowance.estimate(size) < _MIN_FREE_BYTES and not extent.mapping.staging:
+                is_exempt = extent.mapping.staging or self.allowance.is_free
+                if free - self.allowance.estimate(size) < _MIN_FREE_BYTES and not is_exempt:
                     raise NotRegisteredError(Cause.DEVICE_MEMORY, f"only {free >> 20} MiB of device memory is free")
                 self.device.register(address, size, read_only)
                 with contextlib.suppress(CudaError):  # the registration must be recorded in any case
@@ -298,7 +324,7 @@ class Pinner:
 
     def _publish(self) -> None:
         retired = set(self._retired)
-        usable = (m for m, extent in self._extents.items() if extent.table_bytes and extent not in retired)
+        usable = (m for m, extent in self._extents.items() if extent.is_registered and extent not in retired)
         self._bounds = np.sort(np.array([bound for m in usable for bound in (m.address, m.address + m.size)], np.int64))
 
     def close(self) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from kvtier._integration.blocks import Blocks, Copier, Int64Array
+from kvtier._integration.blocks import Blocks, Copier, Int64Array, device_of, start_device_pool
 from kvtier._integration.jobs import SaveJob, Shard
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
@@ -96,9 +96,10 @@ class Saver:
         self._shards = shards
         self._copier = copier
         self._report = report
-        self._waiting_thread = start_pool(1, "kvtier-computed")
+        device = device_of(shards.values())
+        self._waiting_thread = start_device_pool(1, "kvtier-computed", device)
         self._calling_thread = start_pool(1, "kvtier-commit")
-        self._copying_thread = start_pool(1, "kvtier-save")
+        self._copying_thread = start_device_pool(1, "kvtier-save", device)
         self._computed: deque[_Save] = deque()  # from the waiting thread to the calling thread
 
         # Owned by the calling thread.

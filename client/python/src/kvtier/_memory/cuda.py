@@ -20,6 +20,8 @@ _RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 _READ_ONLY = 8  # CU_MEMHOSTREGISTER_READ_ONLY
 _STREAM_ORDER = 1  # CU_MEMCPY_SRC_ACCESS_ORDER_STREAM
 _COMPUTE_MAJOR = 75  # CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR
+_HOST_POINTERS = 91  # CU_DEVICE_ATTRIBUTE_CAN_USE_HOST_POINTER_FOR_REGISTERED_MEM
+HOST_PAGE_TABLES = 100  # CU_DEVICE_ATTRIBUTE_PAGEABLE_MEMORY_ACCESS_USES_HOST_PAGE_TABLES
 OUT_OF_MEMORY = 2  # CUDA_ERROR_OUT_OF_MEMORY
 _TIB = 1 << 40
 
@@ -110,6 +112,15 @@ class _Driver:
 def _check_result(name: str, code: int) -> None:
     if code:
         raise CudaError(f"{name}: CUDA error {code}", code)
+
+
+def relax_capture_mode() -> None:
+    """Keep this thread's CUDA calls, including PyTorch's, from invalidating another thread's graph capture.
+
+    Raises:
+        CudaError: NVIDIA's driver is missing or has refused.
+    """
+    _Driver("")("cuThreadExchangeStreamCaptureMode", ctypes.byref(ctypes.c_int(_RELAXED)))
 
 
 class Device:
@@ -244,10 +255,14 @@ class Device:
         return version.value
 
     @cached_property
-    def _copies_batches(self) -> bool:
-        """Batches need CUDA 12.8. Version 580 drivers (CUDA 13.0) are reported to hang in them on Blackwell."""
+    def copies_batches(self) -> bool:
+        """Whether `copy` makes a single call to the driver, which needs CUDA 12.8.
+
+        Version 580 drivers (CUDA 13.0) are reported to hang in that call on Blackwell. It also hands
+        host addresses to the device untranslated, which is a fatal fault where they differ, as on WSL2.
+        """
         may_hang = self.attribute(_COMPUTE_MAJOR) >= 10 and self.driver_version <= 13000
-        return "cuMemcpyBatchAsync" in self._driver and not may_hang
+        return "cuMemcpyBatchAsync" in self._driver and bool(self.attribute(_HOST_POINTERS)) and not may_hang
 
     def copy(self, targets: Any, sources: Any, sizes: Any, stream: int) -> None:
         """Queue copies on a stream: in one call if the driver can, or else one by one.
@@ -256,7 +271,7 @@ class Device:
         """
         handle = ctypes.c_void_p(stream)
         with self._use_context() as driver:
-            if not self._copies_batches:
+            if not self.copies_batches:
                 for copy in zip(targets.tolist(), sources.tolist(), sizes.tolist(), strict=True):
                     driver("cuMemcpyAsync", *map(ctypes.c_uint64, copy), handle)
                 return

@@ -67,7 +67,7 @@ class Transfers:
         self._saver = Saver(link, pools.rank, pools.shards, save_copier, self._on_saved)
         self._loader = Loader(link, pools.shards, load_copiers, self._on_loaded, device_kind="", in_place_tier=Tier.RAM)
         self._lookup_threads = start_pool(_LOOKUP_THREADS, "kvtier-lookup")
-        self._starter = start_pool(1, "kvtier-start")  # waits for slot indices to leave the device
+        self._starter = blocks.start_device_pool(1, "kvtier-start", pools.device)  # waits for slot indices
         self._load_ids = itertools.count()
         self._loads: dict[str, Future[bool]] = {}
         self._saves: dict[int, Future[bool]] = {}

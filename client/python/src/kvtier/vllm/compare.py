@@ -20,11 +20,10 @@ import numpy.typing as npt
 import torch
 from vllm.platforms import current_platform
 
-from kvtier._integration.blocks import Blocks, record_event
+from kvtier._integration.blocks import Blocks, record_event, start_device_pool
 from kvtier._integration.jobs import LoadJob, Shard
 from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
-from kvtier._util.threads import start_pool
 from kvtier.errors import IncompatibleError
 from kvtier.vllm.layout import Group, WorkerShard
 
@@ -105,7 +104,7 @@ class Comparer:
         self._loader = loader
         self._report = report
         self._device = next((cache.device for cache in caches.values()), torch.device("cpu"))
-        self._thread = start_pool(1, "kvtier-audit")
+        self._thread = start_device_pool(1, "kvtier-audit", self._device)
         self.obstacle = ""
         by_index, cache_dtype = {group.index: group for group in groups}, vllm_config.cache_config.cache_dtype
         try:

@@ -62,29 +62,35 @@ def _pin_settings(vllm_config: Any, settings: Settings, rank: int, page_bytes: i
     )
 
 
+@torch.inference_mode()  # type: ignore[untyped-decorator]
 def _check_round_trip(group_blocks: blocks.Blocks, layers: Sequence[torch.Tensor], device: torch.device) -> None:
     """Copy block 1 to a page and that to block 3, and check the result through vLLM's own tensors.
 
+    This also loads the copy kernels. Loading one later would stall the steps that are running.
+
     Raises:
         IncompatibleError: Block 3 differs from block 1, or block 2 has changed.
+        Exception: The check could not run.
     """
     by_block = [layer.unflatten(0, (group_blocks.count, -1))[1:4].view(torch.uint8) for layer in layers]
-    for layer in by_block:
-        layer.copy_(torch.from_numpy(np.random.default_rng().integers(256, size=layer.shape, dtype=np.uint8)))
-    before = [layer.clone() for layer in by_block]
+    try:
+        for layer in by_block:
+            layer.copy_(torch.from_numpy(np.random.default_rng().integers(256, size=layer.shape, dtype=np.uint8)))
+        before = [layer.clone() for layer in by_block]
 
-    page = np.empty(group_blocks.slot_bytes, np.uint8)
-    address = np.array([page.ctypes.data])
-    blocks.record_event(device).synchronize()
-    with contextlib.closing(blocks.new_copier(device, len(page))) as copier:
-        copier.save(group_blocks, np.array([1]), address)
-        copier.load(group_blocks, np.array([3]), address)
+        page = np.empty(group_blocks.slot_bytes, np.uint8)
+        address = np.array([page.ctypes.data])
+        blocks.record_event(device).synchronize()
+        with contextlib.closing(blocks.new_copier(device, len(page))) as copier:
+            copier.save(group_blocks, np.array([1]), address)
+            copier.load(group_blocks, np.array([3]), address)
 
-    is_intact = all(torch.equal(layer, old[[0, 1, 0]]) for layer, old in zip(by_block, before, strict=True))
-    for layer in by_block:
-        layer.zero_()
-    if not is_intact:
-        raise IncompatibleError("a block did not survive a round trip")
+        if not all(torch.equal(layer, old[[0, 1, 0]]) for layer, old in zip(by_block, before, strict=True)):
+            raise IncompatibleError("a block did not survive a round trip, so loads would give wrong tokens")
+    finally:
+        # Random bytes include NaN, which spreads even from the entries that attention masks.
+        for layer in by_block:
+            layer.zero_()
 
 
 class Worker:
@@ -118,8 +124,7 @@ class Worker:
         try:
             for group in filter(lambda group: group.specs, groups):
                 group_blocks = blocks.Blocks(group.layer_bytes, caches, block_count)
-                if not release.is_tested():
-                    _check_round_trip(group_blocks, [caches[name] for name in group.specs], self._device)
+                self._check_copies(group_blocks, [caches[name] for name in group.specs])
                 self._described.append(describe_shard(vllm_config, group, rank, caches))
                 self._shards[self._described[-1]] = group_blocks
         except Exception as e:
@@ -164,6 +169,15 @@ class Worker:
         self.comparer = Comparer(vllm_config, groups, described, caches, self._loader, self._report_audit)
         self._short_loads: dict[str, int] = {}  # by request, the ID of the first missing block
         self._short_loads_reported: set[str] = set()  # vLLM knows their missing blocks
+
+    def _check_copies(self, group_blocks: blocks.Blocks, layers: Sequence[torch.Tensor]) -> None:
+        """Do the round trip. On a tested release, it raises only if the bytes differ."""
+        try:
+            _check_round_trip(group_blocks, layers, self._device)
+        except Exception as e:
+            if isinstance(e, IncompatibleError) or not release.is_tested():
+                raise
+            log.warning("cannot check copies with a round trip, so serving starts without that check: %s", e)
 
     def _enable_in_place(
         self,
