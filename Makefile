@@ -96,17 +96,22 @@ bench-vllm: build $(ENGINES)/ready ## Compare kvtier with vLLM's own offloading 
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
 	$(PLOTS)/bin/python bench/scripts/publish.py
 
+# The stub driver, which only rehearsals need, builds only on and for amd64.
+TARGET_ARCH    = $(shell $(GO) env GOARCH)
+REHEARSAL_STUB = $(if $(filter amd64-amd64,$(TARGET_ARCH)-$(shell $(GO) env GOHOSTARCH)),$(CUDA_STUB))
+WHEEL_PLATFORM = manylinux2014_$(if $(filter arm64,$(TARGET_ARCH)),aarch64,x86_64)
+
 # Of the client's dependencies, vLLM lacks only xxhash. The package has it for each Python that vLLM supports.
-gpu-check: build $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine and execute its run.sh
+gpu-check: $(REHEARSAL_STUB) ## Package bin/gpu-check; copy it to a GPU machine and execute its run.sh
 	rm -rf $(GPU_CHECK) && mkdir -p $(GPU_CHECK)/kernels
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./bench/gpucheck
+	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/kvtier ./cmd/kvtier && gzip $(GPU_CHECK)/kvtier
 	$(GO) test -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
-	cp $(CUDA_STUB) bench/gpucheck/*.py bench/gpucheck/run.sh bench/scripts/host_offloading.py $(GPU_CHECK)/
-	gzip -c bin/kvtier > $(GPU_CHECK)/kvtier.gz
+	cp $(REHEARSAL_STUB) bench/gpucheck/*.py bench/gpucheck/run.sh bench/scripts/host_offloading.py $(GPU_CHECK)/
 	$(PYTHON) -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $(GPU_CHECK)/python ./client/python
 	for version in 3.11 3.12 3.13 3.14; do \
 		$(PYTHON) -m pip download -q --disable-pip-version-check --only-binary :all: --python-version $$version \
-			-d $(GPU_CHECK) xxhash==4.1.0 && \
+			--platform $(WHEEL_PLATFORM) -d $(GPU_CHECK) xxhash==4.1.0 && \
 		$(PYTHON) -m zipfile -e $(GPU_CHECK)/*.whl $(GPU_CHECK)/python && rm $(GPU_CHECK)/*.whl || exit 1; done
 	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
 	@test $$(du -sm $(GPU_CHECK) | cut -f1) -le 64 || { echo "$(GPU_CHECK) exceeds 64 MiB"; exit 1; }

@@ -57,27 +57,75 @@ func TestPackagedCheck(t *testing.T) {
 	}
 	t.Setenv("PATH", python+":"+os.Getenv("PATH"))
 
+	// Each case runs as in a container: as process 1, or under one that reaps no orphans.
+	container := strings.Fields("unshare --map-root-user --pid --fork --kill-child --mount-proc")
+	careless := []string{"python3", "-c", "import subprocess, sys; sys.exit(subprocess.call(sys.argv[1:]))"}
 	for _, c := range []struct {
 		setting, args string
+		init          []string
+		gpus          int
+		attention     string
 		want          []string // the start of each failure
 	}{
-		{"CUDA_STUB_READONLY=1", "--only device dma", []string{"kvtier: skipped"}},
-		{"CUDA_STUB_READONLY=0", "", []string{"kvtier: ModuleNotFoundError"}},
-		{"KVTIER_SEAL_MEMORY=true", "--only dma", []string{"dma: gpu0, writable", "kvtier: skipped"}},
-		{"CUDA_STUB_DEVICES=2", "--only dma --tensor-parallel-size 2 --ram 1TiB", []string{"kvtier: skipped"}},
-		{"CUDA_STUB_DEVICES=0", "--only device dma", []string{"dma: CudaError", "kvtier: skipped", "device: "}},
+		{"CUDA_STUB_READONLY=1", "--only device dma attention", nil, 1, "passed", []string{"kvtier: skipped"}},
+		{"CUDA_STUB_READONLY=0", "", careless, 1, "not checked", []string{"kvtier: ModuleNotFoundError"}},
+		{
+			"KVTIER_SEAL_MEMORY=true", "--only dma", nil, 1, "not checked",
+			[]string{"dma: gpu0, writable", "kvtier: skipped"},
+		},
+		{"CUDA_STUB_DEVICES=4", "--only dma --ram 1TiB", nil, 2, "not checked", []string{"kvtier: skipped"}},
+		{
+			"CUDA_STUB_DEVICES=0", "--only device dma attention", nil, 1, "FAILED",
+			[]string{"dma: CudaError", "kvtier: skipped", "device: "},
+		},
 	} {
-		args := strings.Fields("--rehearse --quick " + c.args)
-		cmd := exec.CommandContext(t.Context(), filepath.Join(dir, "run.sh"), args...)
+		check := append([]string{filepath.Join(dir, "run.sh")}, strings.Fields("--rehearse --quick "+c.args)...)
+		args := slices.Concat(container, c.init, check)
+		cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)
 		cmd.Dir, cmd.Env = t.TempDir(), append(os.Environ(), c.setting)
 		out, exit := cmd.Output()
 
-		var report struct{ Failures []string }
+		var report struct {
+			Failures  []string
+			GPUs      int
+			Attention string `json:"attention_verdict"`
+		}
 		if err := json.Unmarshal(out, &report); err != nil {
 			t.Fatalf("%s: no report: %v, %v", c.setting, exit, err)
 		}
 		if exit == nil || !slices.EqualFunc(report.Failures, c.want, strings.HasPrefix) {
 			t.Errorf("%s: got %v, want status 1 and the failures %q:\n%s", c.setting, exit, c.want, out)
 		}
+		if report.GPUs != c.gpus || report.Attention != c.attention {
+			t.Errorf("%s: got %+v, want %d GPUs and attention %q", c.setting, report, c.gpus, c.attention)
+		}
+		if strings.Contains(string(out), `"processes_ended": false`) {
+			t.Errorf("%s: the check waited in vain for a part's processes:\n%s", c.setting, out)
+		}
+	}
+}
+
+// The package for arm64 has every program, including the conformance suite.
+func TestPackageForArm64(t *testing.T) {
+	if testing.Short() {
+		t.Skip("compiles the daemon for arm64")
+	}
+
+	dir := t.TempDir()
+	cmd := exec.CommandContext(t.Context(), "make", "-C", "../..", "gpu-check", "GPU_CHECK="+dir)
+	cmd.Env = append(os.Environ(), "GOARCH=arm64")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+
+	for _, name := range []string{"check", "conformance.test", "python/xxhash/_xxhash.cpython-312-aarch64-linux-gnu.so"} {
+		program, err := elf.Open(filepath.Join(dir, name))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if program.Machine != elf.EM_AARCH64 {
+			t.Errorf("%s is for %v", name, program.Machine)
+		}
+		program.Close()
 	}
 }

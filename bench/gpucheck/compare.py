@@ -1,5 +1,6 @@
 """Checks and times one variant of vLLM, through its public interface and with its default settings."""
 
+import itertools
 import random
 import statistics
 import time
@@ -9,15 +10,26 @@ import torch
 import transformers
 import vllm
 from vllm.platforms import current_platform
+from vllm.sampling_params import RequestOutputKind
 
 VOCABULARY = 256
 ROUNDS = 5
+LONG_PROMPT_TOKENS = 128 << 10
+IDLE_STEPS = 32  # that are timed before the long load
 WAIT_TIMEOUT = 120  # seconds, for saves to end and for a load to take its path
 
 
 def require_platform(rehearse):
     if not (current_platform.is_cpu() if rehearse else current_platform.is_cuda()):
         raise RuntimeError("a rehearsal needs vLLM's CPU build" if rehearse else "vLLM finds no NVIDIA GPU")
+
+
+def long_prompt_tokens(config, args):
+    """Return the length of the long prompt, whose 16-bit KV cache must fit half of the RAM tier."""
+    head_size = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
+    heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
+    token_bytes = 4 * config.num_hidden_layers * max(heads, args.tensor_parallel_size) * head_size
+    return min(LONG_PROMPT_TOKENS // args.scale, args.ram_bytes // 2 // token_bytes)
 
 
 def save_model(directory, args):
@@ -31,9 +43,9 @@ def save_model(directory, args):
         hidden_size=128 * heads,
         intermediate_size=128 * heads,
         vocab_size=VOCABULARY,
-        max_position_embeddings=16384 // args.scale + 512,
         initializer_range=(128 * heads) ** -0.5,
     )
+    config.max_position_embeddings = long_prompt_tokens(config, args) + 512
     model = transformers.LlamaForCausalLM(config).requires_grad_(False)
 
     # Attention must be sharp enough for the prefix to matter. But layers that change much would amplify
@@ -50,6 +62,8 @@ def save_model(directory, args):
 def start_engine(variant, model, args):
     """Start vLLM with only the settings that the variant needs."""
     options = {"skip_tokenizer_init": True, "disable_log_stats": False, "enforce_eager": args.rehearse}
+    options["worker_extension_cls"] = "contexts.WorkerExtension"
+    options["max_model_len"] = -1  # as long as fits, because a small GPU has no room for the long prompt
     if args.rehearse:
         options["block_size"] = 32
 
@@ -95,6 +109,36 @@ class Engine:
         """Return the next tokens and their log probability."""
         (output,) = self.generate([prompt], 8, logprobs=0)[0].outputs
         return tuple(output.token_ids), output.cumulative_logprob
+
+    def time_steps_during_load(self, prompt, max_tokens):
+        """Load a prompt while another request decodes, for at most max_tokens. Times that request's steps."""
+        engine = self._llm.llm_engine
+
+        def add(name, tokens, count):
+            options = {"ignore_eos": True, "detokenize": False, "output_kind": RequestOutputKind.DELTA}
+            sampling = vllm.SamplingParams(temperature=0, max_tokens=count, **options)
+            engine.add_request(name, {"prompt_token_ids": tokens}, sampling)
+
+        add("decoding", [0], max_tokens)
+        token_times, load_start, loaded = [], None, None
+        while loaded is None:
+            for output in engine.step():
+                if output.request_id == "decoding":
+                    token_times.append(time.perf_counter())
+                else:
+                    loaded = output
+            if load_start is None and len(token_times) >= IDLE_STEPS:
+                load_start = len(token_times) - 1
+                add("loading", prompt, 1)
+        engine.abort_request(["decoding"])
+
+        steps = [1e3 * (end - start) for start, end in itertools.pairwise(token_times)]
+        return {
+            "prompt_tokens": len(prompt),
+            "loaded_tokens": loaded.num_cached_tokens,
+            "usual_step_ms": statistics.median(steps[:load_start]),
+            "longest_step_ms": max(steps[load_start:], default=None),
+        }
 
     def metrics(self):
         """Return the counters and gauges, without the prefix "vllm:"."""
@@ -158,9 +202,21 @@ def path_checks(variant, tokens, cached_tokens, change):
     return checks
 
 
-def measure(llm, variant, scale):
+def measure_long_load(engine, llm, rng, args):
+    """Measure how long the load of a long prompt holds up a request that is decoding."""
+    model = llm.llm_engine.model_config
+    length = min(long_prompt_tokens(model.hf_text_config, args), model.max_model_len - 8)
+    prompt = rng.choices(range(VOCABULARY), k=length + 3)
+    engine.generate([prompt], 1)
+    own_hit, _ = engine.generate([prompt], 1)
+    path, _ = engine.load(prompt, own_hit.num_cached_tokens)  # which has its memory registered
+    engine.clear_own_cache()
+    return engine.time_steps_during_load(prompt, max_tokens=length) | {"path": path}
+
+
+def measure(llm, variant, args):
     """Check the answers from loaded prefixes, and time prefills, loads and decoding."""
-    engine, rng = Engine(llm, variant), random.Random(0)
+    engine, rng, scale = Engine(llm, variant), random.Random(0), args.scale
 
     def random_tokens(count):
         return rng.choices(range(VOCABULARY), k=count)
@@ -196,6 +252,9 @@ def measure(llm, variant, scale):
         requests = count = 256 // scale
         seconds = [engine.generate([random_tokens(64) for _ in range(requests)], count)[1] for _ in range(ROUNDS)]
         result["decode_tokens_per_s"] = requests * count / statistics.median(seconds)
+
+    if variant in ("offloading", "kvtier") and all(checks.values()):
+        result["long_load"] = measure_long_load(engine, llm, rng, args)
 
     if variant.startswith("kvtier"):
         metrics = engine.metrics()

@@ -37,7 +37,7 @@ ATTRIBUTES = {
 
 
 def warm_up(socket, ram_bytes):
-    """Fill the node and empty it again, so that an engine finds all of its RAM to register. Returns its size."""
+    """Fill the node and empty it again, so that an engine finds all of its RAM allocated. Returns its size."""
     with kvtier.Client(socket) as client:
         client.wait_ready(60)
         ns = client.register(LAYOUT)

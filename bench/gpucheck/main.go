@@ -1,5 +1,5 @@
-// Command gpucheck tests and benchmarks one CUDA device. "make gpu-check" packages it as one
-// part of run.sh. It prints a JSON report and exits with 1 on any failure.
+// Command gpucheck tests and benchmarks one CUDA device. "make gpu-check" packages it as two
+// parts of run.sh. It prints a JSON report and exits with 1 on any failure.
 package main
 
 import (
@@ -29,11 +29,18 @@ type result struct {
 	OpenMS       float64             `json:"open_ms"` // context creation
 	Copies       *bench.DeviceReport `json:"copies,omitempty"`
 	Attention    []attentionResult   `json:"attention,omitempty"`
-	CrossProcess string              `json:"foreign_reader"` // "ok" if another process can read a pool, or the error
+	CrossProcess string              `json:"foreign_reader,omitempty"` // "ok" if another process can read a pool
 	Torch        json.RawMessage     `json:"torch,omitempty"`
 	Conformance  string              `json:"conformance"` // "ok", or what went wrong
 	Errors       []string            `json:"errors"`
 	Seconds      float64             `json:"seconds"`
+}
+
+// recordFailure adds err to the report, unless it is nil.
+func (r *result) recordFailure(what string, err error) {
+	if err != nil {
+		r.Errors = append(r.Errors, what+": "+err.Error())
+	}
 }
 
 // attentionResult is the result of one decode benchmark.
@@ -56,10 +63,11 @@ const runTimeout = 270 * time.Second
 
 // options holds the command-line settings.
 type options struct {
-	library string
-	ordinal int
-	scale   int64  // divisor for all workload sizes
-	dir     string // directory of this program and its helper files
+	library   string
+	ordinal   int
+	attention bool   // check the attention kernels, and nothing else
+	scale     int64  // divisor for all workload sizes
+	dir       string // directory of this program and its helper files
 }
 
 // copyBytes returns the bytes per copy round, a multiple of the largest page size.
@@ -70,6 +78,7 @@ func main() {
 	flag.StringVar(&o.library, "library", "", "path of the CUDA driver library (default: libcuda.so.1)")
 	flag.IntVar(&o.ordinal, "device", 0, "CUDA device ordinal")
 	flag.Int64Var(&o.scale, "scale", 1, "divide all workload sizes by this factor")
+	flag.BoolVar(&o.attention, "attention", false, "check the attention kernels instead of what a node uses")
 	isReader := flag.Bool("reader", false, "run as the child process that imports a pool (internal)")
 	flag.Parse()
 
@@ -103,67 +112,74 @@ func main() {
 	}
 }
 
-// run runs every check and collects the results.
+// run runs the selected checks and collects the results.
 func run(ctx context.Context, opts options) *result {
 	start := time.Now()
 	report := &result{Errors: []string{}}
 	defer func() { report.Seconds = time.Since(start).Seconds() }()
 
-	recordFailure := func(what string, err error) {
-		if err != nil {
-			report.Errors = append(report.Errors, what+": "+err.Error())
-		}
-	}
-
 	var err error
 	report.Probe, err = cuda.Probe(opts.library)
-	recordFailure("probe", err)
+	report.recordFailure("probe", err)
 
 	// Every later check needs a device, so this is the only failure that ends the run.
 	openStart := time.Now()
 	device, err := cuda.Open(cuda.Config{Library: opts.library, Ordinal: opts.ordinal})
 	if err != nil {
-		recordFailure("open", err)
+		report.recordFailure("open", err)
 		return report
 	}
 
 	report.OpenMS = toMillis(time.Since(openStart))
 	report.Device = device.Info()
-	report.Copies, err = bench.Device(ctx, bench.DeviceConfig{Device: device, Bytes: opts.copyBytes(), Rounds: 5})
-	recordFailure("copies", err)
-	if err == nil {
-		recordFailure("copies", report.Copies.Err())
-	}
 
+	// The kernels get a process of their own, because a fault in one fails every later call.
+	if opts.attention {
+		checkAttention(ctx, device, opts, report)
+	} else {
+		checkMemory(ctx, device, opts, report)
+	}
+	report.recordFailure("close", device.Close())
+
+	// The conformance suite runs in its own process, which opens the device itself.
+	err = runConformance(ctx, opts)
+	report.Conformance = okOrError(err)
+	report.recordFailure("conformance", err)
+	return report
+}
+
+// checkMemory checks what a node does with a device: copies, and pools that other processes read.
+func checkMemory(ctx context.Context, device gpu.Device, opts options, report *result) {
+	var err error
+	report.Copies, err = bench.Device(ctx, bench.DeviceConfig{Device: device, Bytes: opts.copyBytes(), Rounds: 5})
+	if err == nil {
+		err = report.Copies.Err()
+	}
+	report.recordFailure("copies", err)
+
+	err = checkCrossProcess(ctx, device, opts)
+	report.CrossProcess = okOrError(err)
+	report.recordFailure("cross-process read", err)
+}
+
+// checkAttention checks and times the attention kernels, which a node never launches.
+func checkAttention(ctx context.Context, device gpu.Device, opts options, report *result) {
 	for _, dtype := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		attention, err := measureAttention(ctx, device, dtype, opts.scale)
-		recordFailure("attention "+dtype.String(), err)
 		if err == nil {
 			report.Attention = append(report.Attention, *attention)
 
 			// The comparison is negated so that NaN also fails.
 			if !(attention.RelErr <= maxRelErr) {
-				err := fmt.Errorf("relative error %g exceeds %g", attention.RelErr, maxRelErr)
-				recordFailure("attention "+dtype.String(), err)
+				err = fmt.Errorf("relative error %g exceeds %g", attention.RelErr, maxRelErr)
 			}
 		}
+		report.recordFailure("attention "+dtype.String(), err)
 	}
 
-	report.CrossProcess = okOrError(checkCrossProcess(ctx, device, opts))
-	if report.CrossProcess != "ok" {
-		recordFailure("cross-process read", errors.New(report.CrossProcess))
-	}
-
+	var err error
 	report.Torch, err = compareWithTorch(ctx, device, opts)
-	recordFailure("torch", err)
-	recordFailure("close", device.Close())
-
-	// The conformance suite runs in its own process, which opens the device itself.
-	report.Conformance = okOrError(runConformance(ctx, opts))
-	if report.Conformance != "ok" {
-		recordFailure("conformance", errors.New(report.Conformance))
-	}
-	return report
+	report.recordFailure("torch", err)
 }
 
 // okOrError returns "ok", or the text of err.
@@ -376,6 +392,9 @@ func runReader(o options) error {
 	return errors.Join(pool.Free(), s.Close(), d.Close())
 }
 
+// attentionTests matches the tests of the conformance suite that launch our kernels.
+const attentionTests = "^TestRealDevice$/^Attention"
+
 // runConformance runs the device conformance suite against this driver.
 func runConformance(ctx context.Context, o options) error {
 	suite := filepath.Join(o.dir, "conformance.test")
@@ -383,7 +402,12 @@ func runConformance(ctx context.Context, o options) error {
 		return fmt.Errorf("not run: %w", err)
 	}
 
-	cmd := exec.CommandContext(ctx, suite, "-test.run", "^TestRealDevice$", "-test.timeout", "4m")
+	selection := []string{"-test.run", "^TestRealDevice$", "-test.skip", attentionTests}
+	if o.attention {
+		selection = []string{"-test.run", attentionTests}
+	}
+
+	cmd := exec.CommandContext(ctx, suite, append(selection, "-test.timeout", "4m")...)
 	cmd.Env = append(os.Environ(), "KVTIER_TEST_STUB=none", "KVTIER_GPU="+fmt.Sprint(o.ordinal),
 		"KVTIER_CUDA_LIBRARY="+o.library)
 	if out, err := cmd.CombinedOutput(); err != nil {

@@ -1,15 +1,18 @@
 """Check kvtier on this machine's GPUs, and compare it with vLLM's own offloading. No GPU has run this yet.
 
 Each part runs in its own process. The report is printed as JSON and kept as report.json in the current
-directory. The exit status is 1 if a part fails, cannot run or is left out.
+directory. The exit status is 1 if a part fails, cannot run or is left out. The attention kernels, which a
+node never launches, have a verdict of their own and do not affect it.
 """
 
 # Only the parts import more than the standard library, so that a broken environment still gets a report.
 import argparse
 import contextlib
+import ctypes
 import gzip
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -18,14 +21,17 @@ import time
 import traceback
 from pathlib import Path
 
+import contexts
+
 HERE = Path(__file__).resolve().parent
-PARTS = ("device", "dma", "none", "offloading", "kvtier", "kvtier_hbm", "in_place")
+PARTS = ("device", "dma", "none", "offloading", "kvtier", "kvtier_hbm", "in_place", "attention")
 QUICK_PARTS = ("dma", "kvtier")
 PART_TIMEOUT = 1800  # seconds
 TIMEOUT_PER_GIB = 4  # further seconds, to fill the RAM tier
 MIN_RAM_GIB = 8
 HBM_MIB = 2048
 REHEARSAL_SCALE = 64
+PR_SET_CHILD_SUBREAPER = 36
 
 # kvtier is on a par with vLLM's offloading within these ratios.
 MAX_LOAD_RATIO = 1.1
@@ -35,7 +41,9 @@ MIN_DECODE_RATIO = 0.98
 def parse_args(argv):
     parser = argparse.ArgumentParser(prog="run.sh", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="check only DMA and the default path, with one engine")
-    parser.add_argument("--tensor-parallel-size", type=int, default=1, choices=(1, 2, 4, 8), help="GPUs to use")
+    parser.add_argument(
+        "--tensor-parallel-size", type=int, choices=(1, 2, 4, 8), help="GPUs to use (default: 2, or the only one)"
+    )
     parser.add_argument("--ram", type=gibibytes, default=MIN_RAM_GIB, help="size of the RAM tier, such as 512GiB")
     parser.add_argument("--model", help="a model to use instead of the random one")
     parser.add_argument("--only", nargs="+", choices=PARTS, help="repeat these parts; the others count as failed")
@@ -48,6 +56,8 @@ def parse_args(argv):
     args.scale = REHEARSAL_SCALE if args.rehearse else 1
     args.ram_bytes = (args.ram << 30) // args.scale
     args.library = str(HERE / "libcuda-stub.so") if args.rehearse else ""
+    if args.rehearse and not os.path.exists(args.library):
+        parser.error("--rehearse needs the stub driver, which only the package for amd64 has")
     return args
 
 
@@ -55,13 +65,13 @@ def gibibytes(text):
     return int(text.removesuffix("TiB")) << 10 if text.endswith("TiB") else int(text.removesuffix("GiB"))
 
 
-def check_device(args):
-    """Test the node's use of the first GPU."""
-    command = [HERE / "check", "-library", args.library, "-scale", str(args.scale)]
+def check_device(args, attention):
+    """Test the node's use of the first GPU, or else the attention kernels."""
+    command = [HERE / "check", "-library", args.library, "-scale", str(args.scale), f"-attention={attention}"]
     process = subprocess.run(command, stdout=subprocess.PIPE)
     result = json.loads(process.stdout)
     checks = {"no_errors": process.returncode == 0}
-    if not args.rehearse:  # PyTorch cannot use the stub
+    if attention and not args.rehearse:  # PyTorch cannot use the stub
         checks["compared_with_torch"] = "relerr" in result.get("torch", {})
     return {"checks": checks, **result}
 
@@ -90,8 +100,13 @@ def start_node(part, args, directory):
 
 def check_part(part, args, directory):
     """Run a part in this process. Its result has "checks", which must all be true."""
-    if part == "device":
-        return check_device(args)
+    if part in ("device", "attention"):
+        return check_device(args, attention=part == "attention")
+    if part == "offloading" and (free := shutil.disk_usage("/dev/shm").free) < args.ram_bytes:
+        raise OSError(
+            f"vLLM's offloading keeps all of --ram in /dev/shm, where {free >> 20} MiB are free: "
+            "give Docker --ipc=host, or lower --ram"
+        )
 
     import host_memory
 
@@ -112,7 +127,7 @@ def check_part(part, args, directory):
     mapped_bytes = host_memory.warm_up(socket, args.ram_bytes) if socket else 0
     llm = compare.start_engine(part, args.model or compare.save_model(model, args), args)
     try:
-        return compare.measure(llm, part, args.scale) | {"mapped_bytes": mapped_bytes}
+        return compare.measure(llm, part, args) | {"mapped_bytes": mapped_bytes, "workers": contexts.inspect(llm)}
     finally:
         llm.llm_engine.engine_core.shutdown()  # a killed engine would leave its files in /dev/shm
 
@@ -134,6 +149,7 @@ def run_part(part, args):
     start = time.monotonic()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         command = [sys.executable, "-u", __file__, *sys.argv[1:], "--part", part, directory]
+        command += [f"--tensor-parallel-size={args.tensor_parallel_size}"]
         child = subprocess.Popen(command, stdout=sys.stderr, start_new_session=True)
         try:
             status = child.wait(PART_TIMEOUT + TIMEOUT_PER_GIB * args.ram)
@@ -143,19 +159,42 @@ def run_part(part, args):
         except (OSError, ValueError):
             result = {"failures": [f"ended with status {status} and no result"]}
         finally:
-            kill_group(child, timeout=10 + args.ram)
-    return result | {"seconds": round(time.monotonic() - start)}
+            has_ended = kill_group(child, timeout=10 + args.ram)
+    return result | {"processes_ended": has_ended, "seconds": round(time.monotonic() - start)}
 
 
 def kill_group(leader, timeout):
-    """End a process group, and give the kernel time to free its memory."""
+    """End a process group, and give the kernel time to free its memory. Returns whether it has ended in time."""
     start = time.monotonic()
-    with contextlib.suppress(ProcessLookupError):
-        while (waited := time.monotonic() - start) < timeout:
+    while (waited := time.monotonic() - start) < timeout:
+        try:
             # Python's resource tracker survives SIGTERM, and removes the others' shared memory.
             os.killpg(leader.pid, signal.SIGTERM if waited < 5 else signal.SIGKILL)
-            leader.poll()
-            time.sleep(0.1)
+        except ProcessLookupError:
+            return True
+
+        # The leader's orphans are this process's children, and stay in the group until it reaps them.
+        if leader.poll() is not None:
+            with contextlib.suppress(ChildProcessError):
+                while os.waitpid(-1, os.WNOHANG)[0]:
+                    pass
+        time.sleep(0.1)
+    return False
+
+
+def compare_contexts(parts, args):
+    """Judge the contexts of each engine with kvtier. If it takes an engine without kvtier to tell, run one."""
+    ours = {name: result for name, result in parts.items() if name.startswith("kvtier") and "workers" in result}
+    baseline = parts.get("none", {}).get("workers")
+    if baseline is None and any(contexts.foreign(result["workers"]) for result in ours.values()):
+        baseline = run_part("none", args).get("workers")
+
+    reasons = {}
+    for name, result in ours.items():
+        passed, reasons[name] = contexts.judge(result["workers"], baseline)
+        if not passed:
+            result["failures"].append(reasons[name])
+    return reasons
 
 
 def compare_speed(parts):
@@ -163,6 +202,8 @@ def compare_speed(parts):
     passed = {name: result for name, result in parts.items() if not result["failures"]}
     ours, none, offloading = (passed.get(name) for name in ("kvtier", "none", "offloading"))
     speed = {}
+    if ours:
+        speed["longest_step_during_load_ms"] = ours["long_load"]["longest_step_ms"]
     if ours and none:
         speed["decode_vs_none"] = ours["decode_tokens_per_s"] / none["decode_tokens_per_s"]
     if ours and offloading:
@@ -170,6 +211,23 @@ def compare_speed(parts):
         decode = speed["decode_vs_offloading"] = ours["decode_tokens_per_s"] / offloading["decode_tokens_per_s"]
         speed["on_a_par"] = load <= MAX_LOAD_RATIO and decode >= MIN_DECODE_RATIO
     return speed
+
+
+def summarize(parts, context_reasons, args):
+    """Return the start of the report."""
+    by_part = {part: result["failures"] for part, result in parts.items()}
+    attention = by_part.pop("attention", ["skipped"])
+    failures = [f"{part}: {failure}" for part, failed in by_part.items() for failure in failed]
+    form = f"{'quick' if args.quick else 'full'} {'rehearsal without a GPU' if args.rehearse else 'check'}"
+    return {
+        "verdict": f"{form} {'FAILED' if failures else 'passed'}",
+        "failures": failures,
+        "attention_verdict": "not checked" if attention == ["skipped"] else "FAILED" if attention else "passed",
+        "contexts": context_reasons,
+        "speed": compare_speed(parts),
+        "gpus": args.tensor_parallel_size,
+        "arguments": sys.argv[1:],
+    }
 
 
 def main():
@@ -183,19 +241,26 @@ def main():
         signal.signal(number, signal.default_int_handler)
     Path("report.json").write_text("")
 
+    # In a container, process 1 may never reap the nodes that the parts leave behind. So adopt them.
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+
+    # Some faults show only in a worker whose GPU is not the first.
+    os.environ[contexts.LIBRARY_VARIABLE] = args.library
+    args.tensor_parallel_size = args.tensor_parallel_size or (2 if contexts.count_gpus() >= 2 else 1)
+
     required = QUICK_PARTS if args.quick else PARTS
     parts = {part: {"failures": ["skipped"]} for part in required}
     parts |= {part: run_part(part, args) for part in args.only or required}
-    failures = [f"{part}: {failure}" for part, result in parts.items() for failure in result["failures"]]
-    form = f"{'quick' if args.quick else 'full'} {'rehearsal without a GPU' if args.rehearse else 'check'}"
-    verdict = f"{form} {'FAILED' if failures else 'passed'}"
-
-    summary = {"verdict": verdict, "failures": failures, "speed": compare_speed(parts), "arguments": sys.argv[1:]}
+    summary = summarize(parts, compare_contexts(parts, args), args)
     report = json.dumps(summary | {"parts": parts}, indent=2)
     Path("report.json").write_text(report + "\n")
     print(report, flush=True)
-    print(verdict, *failures, sep="\n  ", file=sys.stderr)
-    sys.exit(1 if failures else 0)
+
+    for name, reason in summary["contexts"].items():
+        print(f"contexts of {name}: {reason}", file=sys.stderr)
+    print(f"attention kernels: {summary['attention_verdict']}", file=sys.stderr)
+    print(summary["verdict"], *summary["failures"], sep="\n  ", file=sys.stderr)
+    sys.exit(1 if summary["failures"] else 0)
 
 
 if __name__ == "__main__":

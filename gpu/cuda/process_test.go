@@ -230,3 +230,14 @@ func TestOwnerKilled(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// KVTIER_GPU selects the device. The stub driver only has device 0.
+func TestRealDeviceNumber(t *testing.T) {
+	for ordinal, wantSuccess := range map[string]bool{"0": true, "5": false} {
+		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestRealDevice$/^Info$")
+		cmd.Env = append(os.Environ(), "KVTIER_GPU="+ordinal, "KVTIER_CUDA_LIBRARY="+stub.path, stubPathEnv+"="+noStub)
+		if out, err := cmd.CombinedOutput(); (err == nil) != wantSuccess {
+			t.Errorf("KVTIER_GPU=%s: got %v, want success: %v\n%s", ordinal, err, wantSuccess, out)
+		}
+	}
+}

@@ -1,10 +1,9 @@
-//go:build linux && amd64 && !nocuda
+//go:build linux && (amd64 || arm64) && !nocuda
 
 package cuda
 
 import (
 	"os"
-	"os/exec"
 	"strconv"
 	"testing"
 
@@ -31,15 +30,4 @@ func TestRealDevice(t *testing.T) {
 		return d
 	}
 	gputest.Run(t, gputest.Target{Open: open, Tolerance: 1e-4, Operations: 2000})
-}
-
-// KVTIER_GPU selects the device. The stub driver only has device 0.
-func TestRealDeviceNumber(t *testing.T) {
-	for ordinal, wantSuccess := range map[string]bool{"0": true, "5": false} {
-		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestRealDevice$/^Info$")
-		cmd.Env = append(os.Environ(), "KVTIER_GPU="+ordinal, "KVTIER_CUDA_LIBRARY="+stub.path, stubPathEnv+"="+noStub)
-		if out, err := cmd.CombinedOutput(); (err == nil) != wantSuccess {
-			t.Errorf("KVTIER_GPU=%s: got %v, want success: %v\n%s", ordinal, err, wantSuccess, out)
-		}
-	}
 }

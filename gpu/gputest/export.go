@@ -22,10 +22,16 @@ func testExportPool(e *env) {
 	// The import sees the exporter's bytes, and remains valid after the descriptor is closed.
 	f, err := pool.Export()
 	e.must(err)
-	for _, size := range []int64{0, -4096, pool.Size() + e.dev.Info().GranuleBytes} {
+	for _, size := range []int64{0, -4096} {
 		_, err := e.dev.Import(f, size)
 		e.expectError(err, gpu.ErrArgument, fmt.Sprintf("import of %d bytes", size))
 	}
+
+	// Only the driver can refuse this, and NVIDIA documents several error codes for it.
+	if _, err := e.dev.Import(f, pool.Size()+e.dev.Info().GranuleBytes); err == nil {
+		e.Error("an import of more than the pool holds succeeded")
+	}
+
 	view, err := e.dev.Import(f, pool.Size())
 	e.must(err)
 	e.must(f.Close())

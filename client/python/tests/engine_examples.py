@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -170,19 +171,42 @@ def test_bench_runs_every_measurement() -> None:
         assert re.search(rf"^{label}.* \d", output, re.MULTILINE), output
 
 
-def test_gpu_check_rehearsal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Runs every part of `make gpu-check`, on a CPU and a stub driver that refuses read-only memory."""
-    package = tmp_path / "package"
-    subprocess.run(["make", "-C", ROOT, "gpu-check", f"GPU_CHECK={package}"], check=True)
-    monkeypatch.chdir(tmp_path)
-    output = run_script(
-        [str(package / "run.py"), "--rehearse"],
-        PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        CUDA_STUB_READONLY="0",
-        VLLM_CPU_CI_ENV="1",
-    )
-    report = json.loads(output)
-    assert report["verdict"] == "full rehearsal without a GPU passed"
+@pytest.fixture
+def package(tmp_path: Path) -> Path:
+    """The directory that `make gpu-check` builds."""
+    subprocess.run(["make", "-C", ROOT, "gpu-check", f"GPU_CHECK={tmp_path}/package"], check=True)
+    return tmp_path / "package"
+
+
+def rehearse(package: Path, *args: str, **settings: str) -> dict[str, Any]:
+    """Run the GPU check as process 1 of a PID namespace, and return its report."""
+    env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "VLLM_CPU_CI_ENV": "1"}
+    env |= {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", **settings}
+    container = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    command = [*container, package / "run.sh", "--rehearse", *args]
+    result = subprocess.run(command, stdout=subprocess.PIPE, timeout=2400, env=env, cwd=package.parent)
+    report: dict[str, Any] = json.loads(result.stdout)
+    assert result.returncode == bool(report["failures"])
+    assert all(part["processes_ended"] for part in report["parts"].values())
+    return report
+
+
+def test_gpu_check_finds_a_context_on_another_gpu(package: Path) -> None:
+    """The quick check takes two GPUs, and starts an engine without kvtier to compare with."""
+    with (package / "python/kvtier/vllm/worker.py").open("a") as worker:
+        worker.write(f"from kvtier._memory.cuda import Device\nDevice(library='{package}/libcuda-stub.so')\n")
+    report = rehearse(package, "--quick", CUDA_STUB_DEVICES="2")
+    assert report["failures"] == ["kvtier: kvtier adds a CUDA context: worker 1 on GPU 0"]
+
+
+def test_gpu_check_rehearsal(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs every part, on a CPU and a stub driver that refuses read-only memory."""
+    report = rehearse(package, CUDA_STUB_READONLY="0")
+    assert (report["verdict"], report["attention_verdict"]) == ("full rehearsal without a GPU passed", "passed")
+    assert report["contexts"]["kvtier"] == "cannot tell, because the engine has only one GPU"
+    long_load = report["parts"]["kvtier"]["long_load"]
+    assert long_load["loaded_tokens"] >= 0.98 * long_load["prompt_tokens"]
+    assert report["speed"]["longest_step_during_load_ms"] == long_load["longest_step_ms"] is not None
 
     monkeypatch.syspath_prepend(package)
     import run

@@ -429,6 +429,7 @@ API int cuDeviceGetAttribute(int *v, int attribute, int) {
   case 16: *v = 4; break; // multiprocessors
   case 75: *v = (int)settings["compute"]; break;
   case 76: *v = 0; break; // minor compute capability
+  case 91: *v = 1; break; // the device can use host addresses of registered memory
   case 102: *v = (int)settings["vmm"]; break;
   case 103: *v = (int)settings["fd"]; break;
   case 113: *v = (int)settings["readonly"]; break;
@@ -460,6 +461,14 @@ API int cuDevicePrimaryCtxRelease_v2(int d) {
   BEGIN(NEED_INIT)
   if (d < 0 || d >= max_devices || !contexts[d].retains) return INVALID;
   if (!--contexts[d].retains) charge_memory(d, -contexts[d].cost);
+  return OK;
+}
+
+API int cuDevicePrimaryCtxGetState(int d, u32 *flags, int *active) {
+  BEGIN(NEED_INIT)
+  if (!is_visible(d)) return BAD_DEVICE;
+  *flags = 0;
+  *active = contexts[d].retains > 0;
   return OK;
 }
 
