@@ -28,6 +28,7 @@ from kvtier._integration import weights as digests
 from kvtier._integration.loader import Loader
 from kvtier.vllm import loaded, plugin
 from kvtier.vllm.salts import HashSalts
+from kvtier.vllm.saves import SavePlanner
 from kvtier.vllm.weights import WeightTracker
 
 # ruff: noqa: F811
@@ -131,6 +132,20 @@ def test_change_under_load_gives_no_other_engine_a_page(start_any: Start, node: 
     other = start_any(node)
     prompts = list(running.all_token_ids), list(queued.all_token_ids), prompt(100, seed=2), prompt(100, seed=3)
     assert [hit(other, tokens) for tokens in prompts] == [96, 0, 0, 0]
+
+
+def test_failed_step_leaves_no_request_with_its_old_salt(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = mixing(start(node))
+    running = engine.add(prompt(100), new=100)
+    engine.step_until(lambda: running.num_output_tokens > 2)
+    call_extension(engine)
+    with monkeypatch.context() as patch:
+        patch.setattr(SavePlanner, "change_salt", mock.Mock(side_effect=RuntimeError("injected")))
+        engine.step()
+    engine.drain()
+    assert hit(start(node), list(running.all_token_ids)) == 96
 
 
 def test_replicas_share_again_only_after_their_reset(start: Start, node: Node, weights: str) -> None:

@@ -563,6 +563,7 @@ class Scheduler:
                 self._matcher.prefetch(self._queued_prefetches)
         except Exception as e:  # loads must still be sent, because requests wait for them
             log_failure("planning saves", e)
+            self._weights.unsettle()  # a request may not have received its new salt
 
         plan = self._plan
         self._plan = StepPlan()
@@ -574,11 +575,11 @@ class Scheduler:
         """Identify the weights that the step will use."""
         requests = self._weights.prepare_step(output)
         if self._weights.base_salt != self._base_salt:
-            self._base_salt = self._weights.base_salt
             self._saves.reset()  # the change may be older than the call that revealed it
             self.link.client.declare_private_hashes()
             if self.event_publisher is not None:
                 self.event_publisher.clear()
+            self._base_salt = self._weights.base_salt  # last, so that a failure above is retried
 
         for request in requests:
             self._update_salt(self._requests[request.request_id])
