@@ -16,6 +16,7 @@ VOCABULARY = 256
 ROUNDS = 5
 LONG_PROMPT_TOKENS = 128 << 10
 IDLE_STEPS = 32  # that are timed before the long load
+DECODED_TOKENS = 4096  # at most, by the request whose steps are timed
 WAIT_TIMEOUT = 120  # seconds, for saves to end and for a load to take its path
 
 
@@ -45,7 +46,7 @@ def save_model(directory, args):
         vocab_size=VOCABULARY,
         initializer_range=(128 * heads) ** -0.5,
     )
-    config.max_position_embeddings = long_prompt_tokens(config, args) + 512
+    config.max_position_embeddings = long_prompt_tokens(config, args) + DECODED_TOKENS // args.scale + 512
     model = transformers.LlamaForCausalLM(config).requires_grad_(False)
 
     # Attention must be sharp enough for the prefix to matter. But layers that change much would amplify
@@ -132,12 +133,14 @@ class Engine:
                 add("loading", prompt, 1)
         engine.abort_request(["decoding"])
 
+        # The steps say nothing if the prompt was computed, or if decoding ended before the load.
+        is_valid = loaded.num_cached_tokens >= 0.9 * len(prompt) and len(token_times) < max_tokens
         steps = [1e3 * (end - start) for start, end in itertools.pairwise(token_times)]
         return {
             "prompt_tokens": len(prompt),
             "loaded_tokens": loaded.num_cached_tokens,
             "usual_step_ms": statistics.median(steps[:load_start]),
-            "longest_step_ms": max(steps[load_start:], default=None),
+            "longest_step_ms": max(steps[load_start:], default=None) if is_valid else None,
         }
 
     def metrics(self):
@@ -205,13 +208,16 @@ def path_checks(variant, tokens, cached_tokens, change):
 def measure_long_load(engine, llm, rng, args):
     """Measure how long the load of a long prompt holds up a request that is decoding."""
     model = llm.llm_engine.model_config
-    length = min(long_prompt_tokens(model.hf_text_config, args), model.max_model_len - 8)
+
+    # On a small GPU, max_model_len is the whole KV cache, which the two requests must share.
+    decoded = min(DECODED_TOKENS // args.scale + IDLE_STEPS, model.max_model_len // 4)
+    length = min(long_prompt_tokens(model.hf_text_config, args), model.max_model_len - decoded - 256)
     prompt = rng.choices(range(VOCABULARY), k=length + 3)
     engine.generate([prompt], 1)
     own_hit, _ = engine.generate([prompt], 1)
     path, _ = engine.load(prompt, own_hit.num_cached_tokens)  # which has its memory registered
     engine.clear_own_cache()
-    return engine.time_steps_during_load(prompt, max_tokens=length) | {"path": path}
+    return engine.time_steps_during_load(prompt, max_tokens=decoded) | {"path": path}
 
 
 def measure(llm, variant, args):

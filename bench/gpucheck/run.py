@@ -105,7 +105,7 @@ def check_part(part, args, directory):
     if part == "offloading" and (free := shutil.disk_usage("/dev/shm").free) < args.ram_bytes:
         raise OSError(
             f"vLLM's offloading keeps all of --ram in /dev/shm, where {free >> 20} MiB are free: "
-            "give Docker --ipc=host, or lower --ram"
+            "lower --ram, or enlarge /dev/shm, in Docker with --ipc=host"
         )
 
     import host_memory
