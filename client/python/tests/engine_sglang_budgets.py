@@ -139,6 +139,7 @@ def test_cpu_copies_are_explained(engines: Any, nodes: Nodes, caplog: Any) -> No
 
 def test_python_calls_do_not_grow_per_block(engines: Any, node: Node) -> None:  # noqa: F811
     """Counts the calls from kvtier's code on all threads. The pages are so small that 2,048 fit one batch."""
+    recording_cuda.configure(expands_batches=False)
     calls: list[None] = []
 
     def count(frame: Any, event: str, _: Any) -> None:

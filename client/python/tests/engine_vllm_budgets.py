@@ -211,13 +211,13 @@ def test_python_calls_do_not_grow_with_the_blocks(
     threading.setprofile(counter)
     sys.setprofile(counter)
     request.addfinalizer(lambda: (threading.setprofile(None), sys.setprofile(None)))
-    for method in ("load", "save"):
-        monkeypatch.setattr(f"kvtier._integration.blocks.HostCopier.{method}", lambda *_, **__: None)
 
     tokens = 8192 * BLOCK + 16
     options = {"max_model_len": tokens, "max_num_batched_tokens": tokens, "num_gpu_blocks_override": 17_000}
     options["hf_overrides"] = {"max_position_embeddings": tokens}
     engine = start(nodes(ram="1GiB"), MODELS[model], engine=options, staging_bytes=128 << 20)
+    for method in ("load", "save"):
+        monkeypatch.setattr(f"kvtier._integration.blocks.HostCopier.{method}", lambda *_, **__: None)
     engine.run(prompt(100))
 
     # Step only when the background work is done, so that the number of steps is fixed.

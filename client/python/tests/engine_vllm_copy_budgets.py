@@ -276,6 +276,7 @@ def test_copies_move_the_right_bytes(
 @pytest.mark.parametrize("register_ram", [True, False])
 def test_python_calls_do_not_grow_per_block(shared_node: Node, new_rank: Any, register_ram: bool) -> None:
     """The pages are so small that 8,192 of them fit one batch."""
+    recording_cuda.configure(expands_batches=False)
     rank = new_rank(shared_node, PinSettings(register_ram))
     blocks = Blocks({"layer": 2048}, {"layer": torch.empty(9000, 2048, dtype=torch.uint8, device=GPU)}, 9000)
     calls = []
@@ -411,7 +412,9 @@ SINGLE_COPIES = {"old driver": {"version": 12040}, "no host pointers": {"host_po
 
 @pytest.mark.parametrize("driver", [{}, *SINGLE_COPIES.values()], ids=["batch calls", *SINGLE_COPIES])
 @pytest.mark.parametrize(
-    ("layers", "layer_bytes"), [(80, 8192), (80, 32768), (2, 2048)], ids=["70B at TP=8", "70B at TP=2", "tiny pages"]
+    ("layers", "layer_bytes"),
+    [(80, 8192), (80, 32768), (16, 8192), (16, 2048), (2, 2048)],
+    ids=["70B at TP=8", "70B at TP=2", "128 KiB", "32 KiB", "4 KiB"],
 )
 def test_long_copies_keep_the_queue_short_and_busy(driver: dict[str, Any], layers: int, layer_bytes: int) -> None:
     """128k tokens lie in pages of which none are adjacent. The runtime rejects a 513th queued operation."""
@@ -424,21 +427,24 @@ def test_long_copies_keep_the_queue_short_and_busy(driver: dict[str, Any], layer
     ids, addresses = np.arange(1, pages + 1), start + 4 * blocks.page_bytes * np.arange(pages)
     heads = HeadSlice(2 * blocks.page_bytes, 1, 2, slice(1, 2), 1, slice(0, 1))
 
-    recording_cuda.configure(**driver)
+    recording_cuda.configure(**driver, expands_batches=blocks.page_bytes >= 32 << 10)
     with contextlib.ExitStack() as cleanup:
         device = cleanup.enter_context(contextlib.closing(Device(ordinal=GPU.index)))
         pinner: Any = SimpleNamespace(device=device, hold=lambda a: contextlib.nullcontext(np.ones(len(a), bool)))
         copier = cleanup.enter_context(contextlib.closing(DeviceCopier(GPU, blocks.slot_bytes, pinner)))
+        thread = cleanup.enter_context(blocks_module.start_device_pool(1, "copies", GPU))
         device.register(start, len(memory), read_only=False)
         cleanup.callback(device.unregister, start)
 
         recording_cuda.take_counts()
         load_heads = functools.partial(copier.load_heads, heads=heads)  # it takes a kernel for each layer
         for copy, count in ((copier.save, pages), (copier.load, pages), (load_heads, pages // 16)):
-            copy(blocks, ids[:count], addresses[:count])
+            thread.submit(copy, blocks, ids[:count], addresses[:count]).result()
             counts = recording_cuda.take_counts()
             assert counts["bytes to host"] + counts["bytes to device"] >= count * blocks.page_bytes
-            assert (counts["waits that leave a stream empty"], counts["pageable bytes"]) == (1, 0)
+            assert counts["pageable bytes"] == 0
+            if copy is not load_heads:  # whose kernels alone fill the queue
+                assert counts["waits that leave no copy queued"] == 1
 
 
 @pytest.mark.parametrize("driver", SINGLE_COPIES)

@@ -55,6 +55,7 @@ def configure(
     table_entry_bytes: int = 8,
     host_pointers: bool = True,
     host_page_tables: bool = False,
+    expands_batches: bool = True,
 ) -> None:
     """Set the driver's behavior.
 
@@ -66,6 +67,7 @@ def configure(
         table_entry_bytes: The device memory that it takes for each 4 KiB that is registered.
         host_pointers: Whether the device can use the host's addresses of registered memory, unlike on WSL2.
         host_page_tables: Whether the device uses the host's page tables, as a GB200 does.
+        expands_batches: Whether each copy of a batch call takes a place in the queue. NVIDIA does not say.
     """
     for name, value in dict(locals()).items():
         _library.recording_set(name.encode(), ctypes.c_long(value))

@@ -31,7 +31,7 @@ struct Context {
 
 // A stream's operations are numbered from 1. One finishes only when the host waits for it.
 struct Stream {
-  long queued, finished;
+  long queued, finished, last_copy;
 };
 
 struct Range {
@@ -47,7 +47,7 @@ struct State {
   std::map<std::string, long> counts;
   std::map<std::string, long> settings{{"version", 13000}, {"free_bytes", 8L << 30}, {"read_only", 1},
                                        {"writable", 1}, {"table_entry_bytes", 8}, {"host_pointers", 1},
-                                       {"host_page_tables", 0}};
+                                       {"host_page_tables", 0}, {"expands_batches", 1}};
   Context contexts[device_count]{};
   std::map<uintptr_t, Range> ranges;
   std::map<void *, std::pair<void *, long>> events; // the stream and number of each one's record
@@ -93,7 +93,7 @@ CUresult queue(void *handle) {
 cudaError_t finish(void *handle, long number) {
   LOCK;
   Stream &stream = state.streams[handle];
-  if (handle && stream.finished < number && number == stream.queued) count("waits that leave a stream empty");
+  if (handle && stream.finished < number && number >= stream.last_copy) count("waits that leave no copy queued");
   stream.finished = std::max(stream.finished, number);
   return cudaSuccess;
 }
@@ -151,6 +151,7 @@ CUresult copy(uintptr_t target, uintptr_t source, size_t size, void *stream) {
   if (!to || !from) return reject("copy of unregistered memory");
   if (to->read_only) return reject("copy to read-only memory");
   to->last_use[stream] = from->last_use[stream] = state.streams[stream].queued;
+  state.streams[stream].last_copy = state.streams[stream].queued;
   count(!to->on_device ? "bytes to host" : from->on_device ? "bytes within device" : "bytes to device", size);
   return CUDA_SUCCESS;
 }
@@ -306,7 +307,12 @@ cudaError_t cudaEventSynchronize(cudaEvent_t event) {
 }
 
 // An engine polls instead of waiting. PyTorch's allocator also does, which must not hide a missing wait of ours.
-cudaError_t cudaEventQuery(cudaEvent_t event) { return is_engine_thread ? cudaEventSynchronize(event) : cudaSuccess; }
+cudaError_t cudaEventQuery(cudaEvent_t event) {
+  LOCK;
+  auto [stream, number] = state.events[event];
+  if (is_engine_thread) state.streams[stream].finished = std::max(state.streams[stream].finished, number);
+  return cudaSuccess;
+}
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   MAY_BREAK_CAPTURE;
@@ -476,8 +482,9 @@ CUresult cuMemcpyBatchAsync(CUdeviceptr *targets, CUdeviceptr *sources, size_t *
   }
 
   LOCK;
-  if (CUresult result = queue(stream)) return result;
   for (size_t i = 0; i < n; i++) {
+    if (i == 0 || state.settings["expands_batches"])
+      if (CUresult result = queue(stream)) return result;
     if (CUresult result = copy(targets[i], sources[i], sizes[i], stream)) return result;
     bool uses_host = !find(targets[i], 1)->on_device || !find(sources[i], 1)->on_device;
     if (uses_host && !state.settings["host_pointers"]) return reject("host address in a batch");

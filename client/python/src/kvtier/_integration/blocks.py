@@ -30,7 +30,9 @@ Int64Array = npt.NDArray[np.int64]
 
 BATCH_BYTES = 32 << 20  # per transfer to or from a device
 _CPU_THREADS = 4  # per copier, for memory that is not registered
-_SEGMENT_OPERATIONS = 250  # two segments and their events stay within 512 operations; see _QueueLimit
+_MAX_QUEUED = 512  # operations on a copier's stream
+_COPIES_PER_CALL = 250  # so that one call's copies can wait while another's run
+_MAX_CALLS_PER_BATCH = 5  # where the driver takes many copies in one call
 
 
 class Blocks:
@@ -223,25 +225,31 @@ class HostCopier:
 
 
 class _QueueLimit:
-    """Keeps at most 512 operations queued on the calling thread's stream, without letting it run empty.
+    """Bounds the operations that are queued on the calling thread's stream, without letting it run empty.
 
     A stream takes about 1,000. A caller beyond that blocks inside the driver, where it can also block
-    the model's thread. So operations are queued in segments, and each begins when the one before last has ended.
+    the model's thread. So events divide the queue into segments, and the caller waits for the oldest.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._operations = 0  # in the current segment
-        self._previous_end: Any = None  # event after the segment before it
+        self._segments: deque[tuple[Any, int]] = deque()  # each one's last event, and its operations
+        self._unmarked = 0  # operations after the last event
+        self._queued = 1  # including the event that will follow them
 
     def admit(self, operations: int) -> None:
-        """Wait until the caller may queue that many operations, which must fit one segment."""
-        if self._operations + operations > _SEGMENT_OPERATIONS:
-            before_last, self._previous_end = self._previous_end, record_event(self._device)
-            self._operations = 0
-            if before_last is not None:
-                before_last.synchronize()
-        self._operations += operations
+        """Wait until the caller may queue that many operations, at most _COPIES_PER_CALL."""
+        if self._unmarked >= _MAX_QUEUED // 4:
+            self._segments.append((record_event(self._device), self._unmarked + 1))
+            self._unmarked = 0
+            self._queued += 1
+
+        self._unmarked += operations
+        self._queued += operations
+        while self._queued > _MAX_QUEUED:
+            end, count = self._segments.popleft()
+            end.synchronize()
+            self._queued -= count
 
 
 class DeviceCopier:
@@ -386,13 +394,16 @@ class DeviceCopier:
         return addresses[starts], self._buffer.data_ptr() + starts * page_bytes, sizes
 
     def _transfer(self, targets: Int64Array, sources: Int64Array, sizes: Int64Array) -> None:
-        """Queue copies. The driver may expand a batch call, so it counts as its copies, up to one segment."""
+        """Queue copies. Each counts as an operation even in a batch call, which the driver may expand."""
         assert self._pinner is not None
         device = self._pinner.device
-        is_split = len(sizes) > _SEGMENT_OPERATIONS and not device.copies_batches
-        step = _SEGMENT_OPERATIONS if is_split else len(sizes)
+        calls = -(-len(sizes) // _COPIES_PER_CALL)
+        if calls > _MAX_CALLS_PER_BATCH and device.copies_batches:
+            calls = _MAX_CALLS_PER_BATCH  # with tiny pages, further calls would take longer than their copies
+
+        step = -(-len(sizes) // calls)
         for part in (slice(start, start + step) for start in range(0, len(sizes), step)):
-            self._limit.admit(min(len(sizes[part]), _SEGMENT_OPERATIONS))
+            self._limit.admit(min(len(sizes[part]), _COPIES_PER_CALL))
             device.copy(targets[part], sources[part], sizes[part], self._stream.cuda_stream)
 
     def _next_pinned_buffer(self, batch: torch.Tensor) -> torch.Tensor:
