@@ -113,7 +113,8 @@ type Config struct {
 	// Closed means that the node's last tenant was removed, so it admits no engine. See DetectClosed.
 	Closed bool `yaml:"-"`
 
-	// Origins maps the keys that were set explicitly to "file", "env" or "flag", for display.
+	// Origins maps the keys that were set explicitly to "file", "env" or "flag". It is for display,
+	// and distinguishes an explicit nvme of 0 from the default.
 	Origins map[string]string `yaml:"-"`
 }
 
@@ -215,7 +216,7 @@ func (c *Config) StoreEpochFile() string { return c.statePath(datadir.StoreEpoch
 
 // statePath returns the path of a file in the data directory or, if there is none, beside the socket.
 func (c *Config) statePath(name string) string {
-	if c.Dir == "" || c.isRAMOnly() {
+	if c.Dir == "" {
 		return cmp.Or(c.Socket, defaultSocket) + "." + name
 	}
 	return filepath.Join(c.Dir, name)
@@ -328,7 +329,7 @@ func (c Config) WithDefaults() Config {
 	c.HTTPSListen = cmp.Or(c.HTTPSListen, Off)
 	c.MetricsListen = cmp.Or(c.MetricsListen, Off)
 	c.RAMBytes = cmp.Or(c.RAMBytes, defaultRAMBytes)
-	if c.Dir != "" {
+	if c.Dir != "" && !c.isRAMOnly() {
 		c.NVMeBytes = cmp.Or(c.NVMeBytes, defaultNVMeBytes)
 	}
 	c.NVMeReadDepth = cmp.Or(c.NVMeReadDepth, nvme.DefaultReadDepth)

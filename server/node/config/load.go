@@ -4,17 +4,20 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/agnivade/levenshtein"
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
@@ -61,6 +64,10 @@ func (l Loader) Load() (*Config, error) {
 	settings := c.Settings()
 	errs := slices.Concat(l.readFile(c, settings), l.readEnv(c, settings), l.readFlags(c, settings))
 	if len(errs) == 0 {
+		// Without disks, only a member needs the data directory: for its identity, Raft log and sessions.
+		if c.isRAMOnly() && !c.isMember() {
+			c.Dir = ""
+		}
 		c.DetectClosed()
 		errs = c.validateLoaded()
 	}
@@ -69,23 +76,19 @@ func (l Loader) Load() (*Config, error) {
 	}
 
 	c.deriveSpillBandwidth(os.DirFS("/"))
-
-	// With Dir set, WithDefaults would restore the default size.
-	if c.isRAMOnly() {
-		if c.WantsCluster() {
-			return nil, errors.New(
-				"nvme: 0 disables the data directory, which a cluster member needs; set it to at least 16MiB")
-		}
-		if len(c.NVMeDirs) > 0 {
-			return nil, errors.New("nvme: 0 disables all disks, but nvme-dir is set; remove one of the two")
-		}
-		c.Dir = ""
-	}
 	return c, nil
 }
 
-// isRAMOnly reports whether nvme is explicitly 0, which disables the data directory.
+// isRAMOnly reports whether nvme is explicitly 0, which disables the disk tier.
 func (c *Config) isRAMOnly() bool { return c.Origins["nvme"] != "" && c.NVMeBytes == 0 }
+
+// isMember reports whether the node is in a cluster or is to join one. A member needs neither
+// Bootstrap nor Join after its first start. A damaged record counts, so that startup reports it.
+func (c *Config) isMember() bool {
+	record, err := datadir.ReadCluster(c.Dir)
+	isInaccessible := errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.ENOTDIR)
+	return c.WantsCluster() || record != nil || (err != nil && !isInaccessible)
+}
 
 // validateLoaded extends Validate with the log and policy settings.
 func (c *Config) validateLoaded() []error {

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/spf13/pflag"
+
+	"github.com/kvtier/kvtier/server/node/datadir"
 )
 
 // writeConfig writes a temporary configuration file and returns its path.
@@ -177,8 +179,8 @@ func TestConfigErrors(t *testing.T) {
 			want: []string{"insecure-listener: grpc"}},
 		{name: "exposed metrics", args: []string{"--http-listen", "0.0.0.0:7445"}, want: []string{"http-listen"}},
 		{name: "newline in the name", args: []string{"--name", "a\nb"}, want: []string{"name: "}},
-		{name: "a cluster without a data directory", args: []string{"--bootstrap", "--nvme", "0"},
-			want: []string{"nvme: 0 disables the data directory"}},
+		{name: "a cluster without a data directory", args: []string{"--bootstrap", "--nvme", "0", "--dir="},
+			want: []string{"dir: required for a cluster member"}},
 		{name: "long socket", args: []string{"--socket", "/" + strings.Repeat("x", 120)},
 			want: []string{"socket: the path has 121 bytes"}},
 		{name: "several data directories", args: []string{"--dir", "/a,/b"}, want: []string{"use nvme-dir"}},
@@ -261,5 +263,40 @@ func TestListSettings(t *testing.T) {
 		if !slices.Equal(c.NUMANodes, []int{0, 2}) {
 			t.Errorf("%s: got %v, want [0 2]", name, c.NUMANodes)
 		}
+	}
+}
+
+func TestOnlyMembersKeepDataDirectoryWithoutDisks(t *testing.T) {
+	for name, test := range map[string]struct {
+		args     []string
+		record   string // the contents of the cluster file, if any
+		keepsDir bool
+	}{
+		"standalone":       {},
+		"founder":          {args: []string{"--bootstrap"}, keepsDir: true},
+		"new member":       {args: []string{"--join", "127.0.0.1:7441"}, keepsDir: true},
+		"restarted member": {record: `{"format": 1, "cluster": "c"}`, keepsDir: true},
+		"damaged member":   {record: `{"form`, keepsDir: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			if test.record != "" {
+				if err := os.WriteFile(filepath.Join(dir, datadir.ClusterFile), []byte(test.record), 0o600); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			loaded, err := Loader{Flags: parsedFlags(t, append(test.args, "--nvme", "0", "--dir", dir)...)}.Load()
+			if err != nil {
+				t.Fatal(err)
+			}
+			c, restart := loaded.Reload(*loaded)
+			if len(c.DiskPaths()) > 0 || len(restart) > 0 {
+				t.Errorf("got disks %q and changed settings %q, want none", c.DiskPaths(), restart)
+			}
+			if (c.Dir == dir) != test.keepsDir || (filepath.Dir(c.TenantsMarker()) == dir) != test.keepsDir {
+				t.Errorf("got directory %q and marker %q; want both kept: %v", c.Dir, c.TenantsMarker(), test.keepsDir)
+			}
+		})
 	}
 }

@@ -43,7 +43,7 @@ func (c *Config) Settings() (all []Setting) {
 	f := group("Common")
 	f.Var(&c.RAMBytes, "ram", "size of the RAM tier, including staging; 0 selects the default")
 	f.Var(&c.NVMeBytes, "nvme",
-		"size of the NVMe tier on each disk; 0 stores nothing on disk, and is only for standalone nodes")
+		"size of the NVMe tier on each disk; with 0, pages stay in RAM, and only a cluster member uses --dir")
 	f.Var(stringList(&c.NVMeDirs), "nvme-dir",
 		"existing `directory` on a cache disk; repeatable (default: nvme under --dir)")
 	f.StringVar(&c.Dir, "dir", c.Dir,

@@ -120,7 +120,9 @@ func (c *Config) validateSizes(p *problems) {
 }
 
 func (c *Config) validateDisks(p *problems) {
-	if len(c.NVMeDirs) > 0 && c.Dir == "" {
+	if len(c.NVMeDirs) > 0 && c.isRAMOnly() {
+		p.add("nvme", "0 disables all disks, but nvme-dir is set; remove one of the two")
+	} else if len(c.NVMeDirs) > 0 && c.Dir == "" {
 		p.add("nvme-dir", "requires a data directory for the node identity; set dir")
 	}
 	if len(c.NVMeDirs) > tier.MaxDisks {

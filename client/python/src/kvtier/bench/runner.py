@@ -44,6 +44,7 @@ def _temporary_node(binary: str) -> Iterator[str]:
             "serve",
             f"--socket={socket}",
             "--nvme=0",
+            "--dir=",  # the default directory may belong to a cluster member
             "--ram=2GiB",
             "--http-listen=off",
             "--log-level=error",
