@@ -36,6 +36,8 @@ func TestChartTemplates(t *testing.T) {
 		{"objectStore.url=s3://b,objectStore.upload=written", "object-store-upload: written"},
 		{"objectStore.url=s3://b,objectStore.keySecret=k", "object-store-key: /etc/kvtier/store-key/store.key"},
 		{"objectStore.url=s3://b,objectStore.keySecret=k", "{secretName: k, defaultMode: 0440}"},
+		{"disks.size=0", `nvme: "0"`},
+		{"disks.size=0Gi,ram=16Gi", `"requests":{"cpu":"2","memory":"18176Mi"}`},
 		{"spillBandwidth=0", `spill-bandwidth: "0"`},
 		{"objectStore.files[0].secret.name=aws", `sources: [{"secret":{"name":"aws"}}]`},
 		{"objectStore.files[0].secret.name=aws", `AWS_SHARED_CREDENTIALS_FILE, value: "/etc/kvtier/aws/credentials"`},
@@ -88,7 +90,7 @@ func TestChartTemplates(t *testing.T) {
 	t.Run("bad values are refused", func(t *testing.T) {
 		for _, value := range []string{
 			"rma=1Gi", "ram=lots", "init.expect=0", "disks.paths={nvme}", "config.bootstrap=true", "gpus.hbm=2Gi",
-			"vllmExample.enabled=true,vllmExample.image=vllm", "disks.size=0", "disks.size=0Gi",
+			"vllmExample.enabled=true,vllmExample.image=vllm", "disks.size=0,disks.paths={/a}",
 			"neverVoting.label=type", "neverVoting.values={spot}", "config.never-vote=true",
 			"hostNetwork=true,secondaryNetworks={a}", "rdma=true,hostNetwork=true", "rdma=true,devices.rdma/hca=1",
 		} {

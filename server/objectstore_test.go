@@ -50,6 +50,7 @@ var objectStoreTests = map[string]func(*testing.T, *testStore){
 	"RefusesAForeignPrefix":     testStoreRefusesAForeignPrefix,
 	"PurgeWaitsForTheStore":     testStorePurgeWaitsForTheStore,
 	"ServesARAMOnlyNode":        testStoreServesARAMOnlyNode,
+	"ServesDisklessMembers":     testStoreServesDisklessMembers,
 	"PurgeSkipsWaitingUploads":  testStorePurgeSkipsWaitingUploads,
 	"NeedsEveryPurge":           testStoreNeedsEveryPurge,
 	"SurvivesATakeover":         testStoreSurvivesATakeover,

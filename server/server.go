@@ -247,6 +247,10 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	}
 
 	// Opening a disk may reset or shrink it, so do it only after the steps above have succeeded.
+	if err := disks.RemoveUnused(s.cfg, s.log); err != nil {
+		s.warnings = append(s.warnings, err.Error())
+		s.log.Warn(err.Error())
+	}
 	s.tiers.disks.Start(ctx, s.tiers.hier, diskOwner)
 	loadCtx, cancel := context.WithTimeout(ctx, diskLoadWait)
 	s.AwaitDisks(loadCtx)

@@ -214,10 +214,10 @@ func (t *tierSet) saveLearned() {
 	}
 }
 
-// usage returns the budget and the used bytes of each tier, for drain and rebalance plans.
+// usage returns the space for pages and the used bytes of each tier, for drain and rebalance plans.
 func (t *tierSet) usage() (budget, used placement.TierBytes) {
 	u := t.ram.Usage()
-	budget[placement.RAM], used[placement.RAM] = u.BudgetBytes, u.PageBytes
+	budget[placement.RAM], used[placement.RAM] = u.BudgetBytes-u.StagingBytes, u.PageBytes
 	u = disks.Total(t.disks.Statuses()).Usage
 	budget[placement.NVMe], used[placement.NVMe] = u.BudgetBytes, u.PageBytes
 	u = t.devices.TotalUsage()

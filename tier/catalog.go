@@ -54,8 +54,11 @@ func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 	c.pool.signal = make(chan struct{}, 1)
 
 	newMemoryLevel := func(kind paging.Tier, a Arena) *level {
-		budget := a.Usage().BudgetBytes
-		return &level{kind: kind, arena: a, free: a.Free, budget: budget, policyName: cfg.RAMPolicy, index: c.index}
+		u := a.Usage()
+		return &level{
+			kind: kind, arena: a, free: a.Free, budget: u.BudgetBytes, staging: u.StagingBytes,
+			policyName: cfg.RAMPolicy, index: c.index,
+		}
 	}
 	for i, device := range cfg.Devices {
 		l := newMemoryLevel(paging.TierHBM, device)

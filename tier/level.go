@@ -24,6 +24,7 @@ type level struct {
 	arena      Arena // nil for the disks
 	free       func(refs ...Ref)
 	budget     int64
+	staging    int64 // the part of budget that holds no pages
 	policyName string
 	index      *index
 	isLast     bool // see catalog.lastLevel

@@ -148,7 +148,7 @@ func reserveOf(spaceBytes int64) int64 { return min(spaceBytes/reserveDivisor, m
 func (h *Hierarchy) roomLocked(s *tenantShare) (bytes int64, evicts *tenantShare) {
 	c := h.catalog
 	if c.lastLevel() == c.ram {
-		bytes = min(s.limit-s.used(), c.ram.budget-c.ram.used())
+		bytes = min(s.limit-s.used(), c.ram.budget-c.ram.staging-c.ram.used())
 		if s.capacity > 0 {
 			bytes = min(bytes, s.capacity-s.used())
 		}

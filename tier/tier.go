@@ -261,6 +261,7 @@ type Usage struct {
 	Growing bool // extents are still being allocated at startup
 
 	BudgetBytes    int64 // hard limit
+	StagingBytes   int64 // the part of BudgetBytes that is kept for staging, and so holds no pages
 	AllocatedBytes int64 // allocated from the OS as extents or files
 	UsedBytes      int64 // occupied slots, including padding
 	PageBytes      int64 // stored pages

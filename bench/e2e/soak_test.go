@@ -27,6 +27,9 @@ import (
 // survivorNode is the node that the soak test never kills, so that its leaks accumulate.
 const survivorNode = 0
 
+// disklessNode keeps its pages only in RAM.
+const disklessNode = 2
+
 // resourceUse is one sample of a daemon's resources.
 type resourceUse struct {
 	heapMiB, goroutines, descriptors float64
@@ -127,7 +130,13 @@ func (c *faultCluster) soakRound(random *rand.Rand, round int, tenants *tenantLo
 
 	owner, victim := random.IntN(faultClusterNodes), random.IntN(faultClusterNodes)
 	name := fmt.Sprint("soak-", round)
-	hashes, err := c.StoreProbes(ctx, owner, bench.ProbeBlocks, true)
+
+	// The session's pages must survive any fault, so they need a disk.
+	holder := owner
+	if owner == disklessNode {
+		holder = survivorNode
+	}
+	hashes, err := c.StoreProbes(ctx, holder, bench.ProbeBlocks, true)
 	c.must(err)
 	e := c.Engines[owner]
 	s, err := e.Client.OpenSession(ctx, client.SessionOptions{Name: name, Namespace: e.Namespace})
@@ -179,6 +188,9 @@ func TestSoak(t *testing.T) {
 	}
 	cluster := startFaultCluster(t, func(cfg *harness.NodeConfig) {
 		cfg.RAM, cfg.NVMe = 80<<20, 256<<20
+		if filepath.Base(cfg.Dir) == harness.NodeName(disklessNode) {
+			cfg.RAM, cfg.NVMe = 160<<20, 0
+		}
 		cfg.SetFlags("--config", config)
 	})
 	if !cluster.net.canDrop() {

@@ -36,6 +36,7 @@ type testCluster struct {
 	*clustertest.Cluster[*testNode]
 	twoRankNamespace   *paging.Namespace // tensor-parallel: two parts, which different nodes write
 	twoRankNamespaceID paging.NamespaceID
+	disklessNodes      []int // have no disk, whatever DiskMiB is
 }
 
 // testNode adds this package's read and write helpers to a clustertest.Node.
@@ -63,7 +64,12 @@ func startCluster(t *testing.T, nodes int, configure func(*testCluster)) *testCl
 	if configure != nil {
 		configure(tc)
 	}
-	tc.Start(nodes, func(n *clustertest.Node) *testNode { return &testNode{Node: n, tc: tc} })
+	tc.Start(nodes, func(n *clustertest.Node) *testNode {
+		if slices.Contains(tc.disklessNodes, n.Index) {
+			n.Disk = tiertest.NewMap(paging.TierNVMe, 0)
+		}
+		return &testNode{Node: n, tc: tc}
+	})
 	return tc
 }
 

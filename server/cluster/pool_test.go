@@ -23,13 +23,20 @@ const (
 
 func withDisks(tc *testCluster) { tc.RAMMiB, tc.DiskMiB, tc.SpillBandwidth = 1, 2, 1<<30 }
 
-// withEachLastTier runs a test on nodes with disks, and on nodes without.
+// withEachLastTier runs a test on nodes with disks, on nodes without, and on both kinds together.
 func withEachLastTier(t *testing.T, nodes int, test func(t *testing.T, tc *testCluster)) {
 	t.Helper()
 	t.Run("disk", func(t *testing.T) { withCluster(t, nodes, withDisks, test) })
 	t.Run("ram", func(t *testing.T) {
 		withCluster(t, nodes, func(tc *testCluster) { tc.RAMMiB, tc.DiskMiB, tc.SpillBandwidth = 2, 0, 1<<30 }, test)
 	})
+	for name, diskless := range map[string][]int{"ram beside disks": {0}, "disk beside ram": {1, 2, 3}} {
+		t.Run(name, func(t *testing.T) {
+			withCluster(t, nodes, func(tc *testCluster) {
+				tc.RAMMiB, tc.DiskMiB, tc.SpillBandwidth, tc.disklessNodes = 2, 2, 1<<30, diskless
+			}, test)
+		})
+	}
 }
 
 // writePrompts writes the prompts [from, to) on each of nodes, one every 200 ms.

@@ -10,6 +10,8 @@ import (
 	"strconv"
 	"strings"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 )
@@ -269,9 +271,36 @@ func (t *Tier) checkOwner() error {
 	return nil
 }
 
-// removeAll wipes the tier, deleting only its own files. It is safe to interrupt at any point.
-func (t *Tier) removeAll() error {
-	entries, err := t.vol.List(segmentDir)
+// Remove deletes the tier in dir, and reports whether it had page files. It returns the errors of Check
+// without modifying anything, and is safe to interrupt at any point.
+func Remove(dir string) (hadPages bool, err error) {
+	vol := &diskVolume{dir: dir}
+	if entries, err := vol.List(""); err != nil || len(entries) == 0 {
+		return false, err
+	}
+	d, err := openDirectory(vol, dir, true /* mustExist */)
+	if err != nil {
+		return false, err
+	}
+	defer d.lock.Close()
+
+	if err := removePages(vol); err != nil {
+		return false, err
+	}
+
+	// The format file goes after the entries that would look foreign without it.
+	for _, name := range []string{indexName, probeName, ownerName + tmpSuffix, formatName, lockName} {
+		if err := os.RemoveAll(vol.path(name)); err != nil {
+			return false, err
+		}
+	}
+	_ = unix.Rmdir(dir) // a mount point or a symbolic link stays
+	return len(d.entries) > 0, nil
+}
+
+// removePages resets a tier, deleting only its own files. It is safe to interrupt at any point.
+func removePages(vol volume) error {
+	entries, err := vol.List(segmentDir)
 	if err != nil {
 		return fmt.Errorf("list segments: %w", err)
 	}
@@ -286,7 +315,7 @@ func (t *Tier) removeAll() error {
 	// Without the segment directory, the next Open starts a new index. The owner file is deleted
 	// last, so that another node cannot take over the pages after an interrupted wipe.
 	for _, name := range append(names, speedProbeName, segmentDir, ownerName) {
-		if err := t.vol.Remove(name); err != nil && !errors.Is(err, os.ErrNotExist) {
+		if err := vol.Remove(name); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return fmt.Errorf("reset the disk: %w", err)
 		}
 	}

@@ -321,7 +321,7 @@ func (t *Tier) releaseFiles() error {
 	}
 
 	if t.indexCorrupt.Load() {
-		errs = append(errs, t.removeAll())
+		errs = append(errs, removePages(t.vol))
 	}
 	t.bounceBuffers.close()
 	return errors.Join(append(errs, t.lock.Close())...)

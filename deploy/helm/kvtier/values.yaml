@@ -43,7 +43,7 @@ devices: {}
 statePath: /var/lib/kvtier
 
 disks:
-  # Size of the NVMe tier on each disk; at least 16Mi.
+  # Size of the NVMe tier on each disk; at least 16Mi, or 0 to keep pages only in RAM.
   size: 100Gi
   # An empty host directory on each cache disk. Without any, the cache is kept under statePath.
   paths: []

@@ -190,6 +190,9 @@ func (n *Node) clusterConfig() cluster.Config {
 		},
 	}
 
+	if bytes := n.Disk.Usage().BudgetBytes; bytes > 0 {
+		cfg.Capacity = []*kvtierv1.TierCapacity{{Tier: kvtierv1.Tier_TIER_NVME, Bytes: uint64(bytes)}}
+	}
 	if n.env.Store != nil {
 		cfg.Store = transport.NewStoreCarrier(n.env.Store, 4 /* requests */)
 	}

@@ -418,7 +418,9 @@ func (c *Config) validateTenants(p *problems) {
 		if t.HBMBytes < 0 || t.HBMBytes > c.HBMBytes {
 			p.add(path+".hbm", "%v is more than hbm, %v", t.HBMBytes, c.HBMBytes)
 		}
-		if t.NVMeBytes < 0 || t.NVMeBytes > c.TotalDiskBytes() {
+
+		// A node without disks ignores the quota, so that it can share its tenants' settings with other nodes.
+		if t.NVMeBytes < 0 || (t.NVMeBytes > c.TotalDiskBytes() && !c.isRAMOnly()) {
 			p.add(path+".nvme", "%v is more than nvme, %v", t.NVMeBytes, c.TotalDiskBytes())
 		}
 	}

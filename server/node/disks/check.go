@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"time"
@@ -77,6 +78,24 @@ func CheckDefault(cfg config.Config) error {
 	err := inspect(paths[0])
 	if errors.Is(err, nvme.ErrInUse) || errors.Is(err, paging.ErrIncompatible) || errors.Is(err, fs.ErrPermission) {
 		return fmt.Errorf("nvme tier: %w", err)
+	}
+	return nil
+}
+
+// RemoveUnused deletes the disk under the data directory if the node has no disk tier. No purge or maximum
+// age would ever erase the pages that an earlier run has left there.
+func RemoveUnused(cfg config.Config, log *slog.Logger) error {
+	if cfg.Dir == "" || len(cfg.DiskPaths()) > 0 {
+		return nil
+	}
+
+	path := filepath.Join(cfg.Dir, datadir.NVMeDir)
+	hadPages, err := nvme.Remove(path)
+	if err != nil {
+		return fmt.Errorf("nvme is 0, but old pages in %s cannot be removed; delete them by hand: %w", path, err)
+	}
+	if hadPages {
+		log.Info("removed the pages of an earlier run, because nvme is 0", "disk", path)
 	}
 	return nil
 }

@@ -22,7 +22,8 @@ type choice struct {
 // nodes that already hold the session's shared blocks. Sessions and nodes are identified by their
 // indexes in the ledger.
 type chooser struct {
-	ledger *ledger
+	ledger    *ledger
+	needsDisk bool // the session must fit on the target's disks
 	// tooLarge, if not 0, is a session size known to fit on no target. It is used only during a
 	// drain, where free space never grows.
 	minUnplaceableBytes int64
@@ -43,7 +44,7 @@ func (c *chooser) evaluate(i int, to int32, accepts func(load float64) bool) (ch
 	// Only the bytes that the target lacks need room there.
 	missingBytes := l.missingBytes(session, from, to)
 	tiers, fits := target.assignToTiers(missingBytes)
-	if !fits {
+	if !fits || (c.needsDisk && (!target.usage.HasDisks() || missingBytes.Sum() > l.roomOf(to))) {
 		return choice{}, false
 	}
 

@@ -158,12 +158,21 @@ func (p *Plan) atLimit(o *Options) bool {
 // placeSession plans the migration of session i. It returns false if no target has room.
 func (d *drainPlanner) placeSession(i int) bool {
 	l := d.ledger
-	chosen, ok := d.chooser.choose(i, exhaustiveSearch, func(float64) bool { return true })
+	from := l.owner[i]
+	anyLoad := func(float64) bool { return true }
+	chosen, ok := d.chooser.choose(i, exhaustiveSearch, anyLoad)
 	if !ok {
 		return false
 	}
 
-	from := l.owner[i]
+	// The pages of a session on disk should still survive a restart after the drain.
+	if l.nodes[from].usage.HasDisks() && !l.nodes[chosen.node].usage.HasDisks() {
+		amongDisks := chooser{ledger: l, needsDisk: true}
+		if onDisk, ok := amongDisks.choose(i, exhaustiveSearch, anyLoad); ok {
+			chosen = onDisk
+		}
+	}
+
 	s := &l.usage.Sessions[i]
 	reason := l.name(from) + " is being drained; " + l.name(chosen.node) + " is " + loadText(l.nodes[chosen.node].load)
 	if shared := s.Bytes.Sum() + l.sharedBytes(s) - chosen.missingBytes; shared > 0 {
@@ -202,39 +211,50 @@ func (d *drainPlanner) placeUnreplicated(from int32) {
 	d.spreadCopies(from, n.UnreplicatedColdBytes, false)
 }
 
-// spreadCopies divides bytes as evenly as possible among the targets.
+// spreadCopies divides bytes among the targets. Those of a node with disks go to targets with disks first.
 func (d *drainPlanner) spreadCopies(from int32, bytes int64, hot bool) {
 	l := d.ledger
-	if bytes <= 0 {
-		return
-	}
-
-	l.recomputeShares()
-	targets := make([]int32, 0, l.order.Len())
+	var preferred, others []int32
 	for i := range l.nodes {
-		if l.nodes[i].isTarget && l.nodes[i].freeBytes() > 0 {
-			targets = append(targets, int32(i))
+		switch e := &l.nodes[i]; {
+		case !e.isTarget:
+		case e.usage.HasDisks() || !l.nodes[from].usage.HasDisks():
+			preferred = append(preferred, int32(i))
+		default:
+			others = append(others, int32(i))
 		}
 	}
 
-	// Fill the smallest target first, so that the others absorb what it cannot take.
-	slices.SortStableFunc(
-		targets,
-		func(a, b int32) int { return cmp.Compare(l.nodes[a].freeBytes(), l.nodes[b].freeBytes()) },
-	)
-	for k, to := range targets {
-		target := &l.nodes[to]
+	bytes = d.spreadAmong(preferred, from, bytes, hot)
+	bytes = d.spreadAmong(others, from, bytes, hot)
+	if bytes > 0 {
+		kind := "cold"
+		if hot {
+			kind = "hot"
+		}
+		d.plan.Unplaced = append(d.plan.Unplaced, UnplacedData{Node: l.nodes[from].usage.ID, Bytes: bytes,
+			Reason: "no live node has room for " + units.FormatBytes(bytes) + " of unreplicated " + kind + " blocks"})
+	}
+}
 
+// spreadAmong divides bytes as evenly as possible among some targets, and returns how many do not fit.
+func (d *drainPlanner) spreadAmong(targets []int32, from int32, bytes int64, hot bool) int64 {
+	l := d.ledger
+
+	// Fill the smallest target first, so that the others absorb what it cannot take.
+	slices.SortStableFunc(targets, func(a, b int32) int { return cmp.Compare(l.roomOf(a), l.roomOf(b)) })
+	for k, to := range targets {
 		// Offer an equal part of what remains, rounded up.
-		shareBytes := min(target.freeBytes(), (bytes+int64(len(targets)-k)-1)/int64(len(targets)-k))
-		tiers := target.assignBlocksToTiers(shareBytes, hot)
-		shareBytes = tiers.Sum()
-		if shareBytes == 0 {
+		shareBytes := min(l.roomOf(to), (bytes+int64(len(targets)-k)-1)/int64(len(targets)-k))
+		if shareBytes <= 0 {
 			continue
 		}
 
 		// Count the copy against the target's room, so that the node's other blocks are planned
 		// around it.
+		target := &l.nodes[to]
+		var tiers TierBytes
+		tiers[target.usage.lastTier()] = shareBytes
 		target.unevictable = target.unevictable.plus(tiers)
 		target.bytes += shareBytes
 		bytes -= shareBytes
@@ -248,26 +268,5 @@ func (d *drainPlanner) spreadCopies(from int32, bytes int64, hot bool) {
 			Reason: "only " + l.name(from) + " holds these blocks; " + l.name(to) + " takes a share",
 		})
 	}
-
-	if bytes > 0 {
-		kind := "cold"
-		if hot {
-			kind = "hot"
-		}
-		d.plan.Unplaced = append(d.plan.Unplaced, UnplacedData{Node: l.nodes[from].usage.ID, Bytes: bytes,
-			Reason: "no live node has room for " + units.FormatBytes(bytes) + " of unreplicated " + kind + " blocks"})
-	}
-}
-
-// assignBlocksToTiers assigns hot blocks to RAM first and cold blocks to disk first.
-func (e *nodeEntry) assignBlocksToTiers(bytes int64, hot bool) (tiers TierBytes) {
-	order := [...]int{NVMe, RAM}
-	if hot {
-		order = [...]int{RAM, NVMe}
-	}
-	for _, t := range order {
-		tiers[t] = min(bytes, max(0, e.limit[t]-e.unevictable[t]))
-		bytes -= tiers[t]
-	}
-	return tiers
+	return bytes
 }

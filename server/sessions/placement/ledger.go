@@ -247,6 +247,11 @@ func (e *nodeEntry) freeBytes() (sum int64) {
 	return sum
 }
 
+// roomOf returns the free bytes in the last tier of node i.
+func (l *ledger) roomOf(i int32) int64 {
+	return l.nodes[i].usage.roomInLastTier(l.nodes[i].unevictable, l.opts.MaxUtilization)
+}
+
 // move applies a session's migration to the ledger.
 func (l *ledger) move(i int, to int32, tiers TierBytes) {
 	s := &l.usage.Sessions[i]

@@ -61,6 +61,29 @@ type NodeUsage struct {
 	UnreplicatedHotBytes, UnreplicatedColdBytes int64
 }
 
+// HasDisks reports whether the node has a disk tier.
+func (n *NodeUsage) HasDisks() bool { return n.Budget[NVMe] > 0 }
+
+// RoomForCopies returns the bytes that the node can accept from a drain, at the default MaxUtilization.
+func (n *NodeUsage) RoomForCopies() int64 {
+	return n.roomInLastTier(n.Used.minus(n.Evictable), defaultMaxUtilization)
+}
+
+// lastTier returns the tier whose evictions lose blocks.
+func (n *NodeUsage) lastTier() int {
+	if n.HasDisks() {
+		return NVMe
+	}
+	return RAM
+}
+
+// roomInLastTier returns the bytes that the last tier has beyond the unevictable ones. The faster tiers add no
+// room, because their blocks are written to the last tier too.
+func (n *NodeUsage) roomInLastTier(unevictable TierBytes, maxUtilization float64) int64 {
+	limit := int64(maxUtilization * float64(n.Budget[n.lastTier()]))
+	return max(0, limit-unevictable[HBM]-unevictable[RAM]-unevictable[NVMe])
+}
+
 // SessionUsage is the planner's view of a session. Each block counts in its fastest tier.
 type SessionUsage struct {
 	ID       ids.SessionID
@@ -122,12 +145,14 @@ type Options struct {
 	HasObjectStore bool
 }
 
+const defaultMaxUtilization = 0.95
+
 func (o Options) withDefaults() Options {
 	if o.Weights == (Weights{}) {
 		o.Weights.Bytes = 1
 	}
 	o.Slack = cmp.Or(o.Slack, 0.10)
-	o.MaxUtilization = cmp.Or(o.MaxUtilization, 0.95)
+	o.MaxUtilization = cmp.Or(o.MaxUtilization, defaultMaxUtilization)
 	o.HotWindow = cmp.Or(o.HotWindow, time.Minute)
 	return o
 }

@@ -241,3 +241,76 @@ func TestDescribeLost(t *testing.T) {
 		}
 	}
 }
+
+// A plan promises no more than the drain can place: a target's free RAM does not add to its disk.
+func TestDrainPlanCountsOnlyTheLastTier(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		const diskBytes = 1 << 20
+		drained := tc.Follower()
+		target := tc.Running(drained)[0]
+		target.restartWithDisk(diskBytes)
+		drained.put(3, 600)
+
+		proposal, err := target.runner.ProposeDrain(t.Context(), drained.ID, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		left := target.waitForPlanState(target.startDrain(drained, nil), planFailed).GetRemainingBytes()
+		planned, copied := proposal.GetBytes(), 600*pageBytes-left
+		if planned < copied || planned > copied+diskBytes/groupCapacityDivisor || len(proposal.GetUnplaced()) == 0 {
+			t.Errorf("the plan places %d bytes and leaves %v; the drain placed %d", planned, proposal.GetUnplaced(), copied)
+		}
+	})
+}
+
+// Beside a node without disks, a drain puts what it can on the other disk, and the rest in that node's RAM.
+func TestDrainPrefersTargetsWithDisks(t *testing.T) {
+	t.Parallel()
+	const sessionChain, grantedChain, plainChain, blocks = 1, 2, 3, 200
+	for name, test := range map[string]struct {
+		prepare       func(withDisk, diskless *testNode)
+		fitsOnTheDisk bool
+	}{
+		"room on the disk": {func(_, _ *testNode) {}, true},
+		"copies in RAM": {func(_, diskless *testNode) {
+			diskless.put(grantedChain, blocks)
+			diskless.put(plainChain, blocks)
+		}, true},
+		"small disk": {func(withDisk, _ *testNode) { withDisk.restartWithDisk(1 << 20) }, false},
+		"failing disk": {func(withDisk, _ *testNode) {
+			withDisk.FaultyDisk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
+		}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+				drained, diskless, withDisk := tc.Nodes[0], tc.Nodes[1], tc.Nodes[2]
+				diskless.restartWithDisk(0)
+				test.prepare(withDisk, diskless)
+				drained.createSession("a", sessionChain, blocks)
+				drained.putGranted(grantedChain, blocks)
+				drained.put(plainChain, blocks)
+				time.Sleep(20 * time.Second) // wait for write-back
+
+				diskless.waitForPlanState(diskless.startDrain(drained, nil), planDone)
+				drained.Crash()
+				reader := diskless
+				if test.fitsOnTheDisk {
+					if owner := diskless.owner("a"); owner != withDisk || len(diskless.Tiers.GrantedBlocks()) > 0 {
+						t.Errorf("the session is on node %d, or the grants are in RAM", owner.Index)
+					}
+					time.Sleep(time.Second) // for the flush of blocks that the other node has confirmed
+					diskless.Crash()
+					withDisk.Crash()
+					withDisk.Start()
+					reader = withDisk
+				}
+				for _, c := range []int{sessionChain, grantedChain, plainChain} {
+					if got := reader.fetch(c, blocks); got != blocks {
+						t.Errorf("%d of %d blocks of chain %d hit", got, blocks, c)
+					}
+				}
+			})
+		})
+	}
+}

@@ -234,12 +234,14 @@ func (e *evacuation) run(ctx context.Context) {
 	granted, _ := e.scanGrants()
 	e.reportRemaining(granted)
 	e.placeGrants(ctx, granted)
+	e.copyToDisks(ctx)
 
 	reason, skipped := "", ""
 	remaining := []unreplicatedBlock(nil)
 	for range maxPasses {
 		start := time.Now()
-		backlog, finder := e.scanBacklog(ctx)
+		finder := e.r.newReplicaFinder()
+		backlog := e.scanBacklog(ctx, finder)
 		if finder.misplaced > 0 {
 			skipped = "skipped the pages of " + units.Count(finder.misplaced, "block") +
 				" that an engine wrote at conflicting positions"
@@ -327,6 +329,39 @@ func (e *evacuation) run(ctx context.Context) {
 		p.Ended = true
 		p.Reason = reason
 	})
+}
+
+// copyToDisks offers the blocks of a node with disks to the peers that have disks too, so that they still survive
+// a restart. It does nothing unless there are peers of both kinds. The passes take care of whatever is left.
+func (e *evacuation) copyToDisks(ctx context.Context) {
+	finder := e.r.newReplicaFinder()
+	preferred, lessDurable := finder.peersByDurability()
+	if len(preferred) == 0 || len(lessDurable) == 0 {
+		return
+	}
+
+	e.capacityBytes = e.queryCapacity(ctx, finder)
+	for _, id := range lessDurable {
+		delete(finder.up, id)
+	}
+	finder.hasFallback = true
+
+	copyBacklog := func() {
+		backlog := slices.DeleteFunc(e.scanBacklog(ctx, finder), func(b unreplicatedBlock) bool {
+			_, limits := e.r.tier.LimitsOf(b.id.Namespace)
+			return limits.RAMOnly
+		})
+		sortHottestFirst(backlog)
+		e.copyPass(ctx, backlog, finder)
+	}
+
+	// Blocks without any other copy get the room first, and then those whose other copies are all in RAM.
+	copyBacklog()
+	for _, id := range lessDurable {
+		delete(finder.trusted, id)
+	}
+	copyBacklog()
+	e.blockedReason = ""
 }
 
 // isRefusedByAll reports whether no target will ever take a namespace's blocks.
@@ -506,8 +541,7 @@ func (e *evacuation) reportRemaining(remaining []unreplicatedBlock) {
 }
 
 // scanBacklog returns the blocks to copy, according to the local tiers and the directory.
-func (e *evacuation) scanBacklog(ctx context.Context) ([]unreplicatedBlock, *replicaFinder) {
-	finder := e.r.newReplicaFinder()
+func (e *evacuation) scanBacklog(ctx context.Context, finder *replicaFinder) []unreplicatedBlock {
 	finder.dropUnresponsive(ctx)
 
 	// Record every block that the scan visits, so that verifyReplicated can tell a failed copy from
@@ -538,7 +572,7 @@ func (e *evacuation) scanBacklog(ctx context.Context) ([]unreplicatedBlock, *rep
 		p.DroppedBlocks = dropped
 		p.DroppedBytes = droppedBytes
 	})
-	return backlog, finder
+	return backlog
 }
 
 // coldBefore returns the Unix time before which a block's last use makes it droppable. The cutoff
@@ -657,6 +691,11 @@ func (e *evacuation) copyPass(
 		delivered, problem := e.sendBatch(ctx, next, finder)
 		arrived = append(arrived, delivered...)
 		reason = cmp.Or(problem, reason)
+
+		// Do not wait for failing targets batch after batch if others can take the blocks.
+		if finder.hasFallback && len(delivered) == 0 {
+			break
+		}
 	}
 	e.awaitClaims(ctx, arrived)
 	return len(arrived), reason

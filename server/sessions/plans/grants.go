@@ -94,7 +94,7 @@ func (e *evacuation) placeGrants(ctx context.Context, blocks []unreplicatedBlock
 	}
 	finder := e.r.newReplicaFinder()
 	finder.dropUnresponsive(ctx)
-	peers := slices.SortedFunc(maps.Keys(finder.up), func(a, b ids.NodeID) int { return slices.Compare(a[:], b[:]) })
+	preferred, lessDurable := finder.peersByDurability()
 
 	ctx, cancel := e.whileActive(ctx)
 	defer cancel()
@@ -104,24 +104,36 @@ func (e *evacuation) placeGrants(ctx context.Context, blocks []unreplicatedBlock
 			continue // purged meanwhile
 		}
 
-		// Peers that have a copy come first, and then those that have received the least.
-		for _, to := range peers {
-			work.blocks = e.confirmGrants(ctx, to, work)
-		}
-		targets := slices.Clone(peers)
-		slices.SortStableFunc(targets, func(a, b ids.NodeID) int { return cmp.Compare(e.sent[a], e.sent[b]) })
-
-		for _, to := range targets {
-			for target := (refusal{work.ns.ID(), to}); len(work.blocks) > 0 && !isFull[target] && !e.failingDisks[to]; {
-				before := len(work.blocks)
-				e.copyTo(ctx, to, work)
-				work.blocks = e.confirmGrants(ctx, to, work)
-				isFull[target] = len(work.blocks) == before
-			}
-		}
+		work.blocks = e.offerGrants(ctx, preferred, work, isFull)
+		work.blocks = e.offerGrants(ctx, lessDurable, work, isFull)
 		left = append(left, work.blocks...)
 	}
 	return left
+}
+
+// offerGrants offers a batch to some peers, and returns the blocks that none has taken. It updates isFull.
+func (e *evacuation) offerGrants(
+	ctx context.Context,
+	peers []ids.NodeID,
+	work batch,
+	isFull map[refusal]bool,
+) []unreplicatedBlock {
+	// Peers that have a copy come first, and then those that have received the least.
+	for _, to := range peers {
+		work.blocks = e.confirmGrants(ctx, to, work)
+	}
+	targets := slices.Clone(peers)
+	slices.SortStableFunc(targets, func(a, b ids.NodeID) int { return cmp.Compare(e.sent[a], e.sent[b]) })
+
+	for _, to := range targets {
+		for target := (refusal{work.ns.ID(), to}); len(work.blocks) > 0 && !isFull[target] && !e.failingDisks[to]; {
+			before := len(work.blocks)
+			e.copyTo(ctx, to, work)
+			work.blocks = e.confirmGrants(ctx, to, work)
+			isFull[target] = len(work.blocks) == before
+		}
+	}
+	return work.blocks
 }
 
 // confirmGrants passes the grants of a batch to a peer's copies, and waits until those are in its last tier. It

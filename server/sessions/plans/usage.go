@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -63,9 +64,12 @@ type replicaFinder struct {
 	r          *Runner
 	up         map[ids.NodeID]bool // peers that accept copies
 	trusted    map[ids.NodeID]bool // peers whose claims count
+	hasDisks   map[ids.NodeID]bool // includes this node
 	namespaces map[paging.NamespaceID]*paging.Namespace
 	seen       *blockSet // if set, collects the blocks that eachUnreplicated visits
 	misplaced  int       // blocks in which filterUnreplicated has left out pages
+
+	hasFallback bool // up omits some peers, which get the blocks that the others do not take
 }
 
 // newReplicaFinder takes a snapshot of the live peers and the local namespaces.
@@ -74,11 +78,13 @@ func (r *Runner) newReplicaFinder() *replicaFinder {
 		r:          r,
 		up:         map[ids.NodeID]bool{},
 		trusted:    map[ids.NodeID]bool{},
+		hasDisks:   map[ids.NodeID]bool{},
 		namespaces: map[paging.NamespaceID]*paging.Namespace{},
 	}
 
 	r.directory().Read(func(s *dirstate.State) {
 		for _, n := range s.Nodes() {
+			finder.hasDisks[n.ID] = n.HasDisks()
 			if n.ID != r.cfg.Self && n.State == nodeUp {
 				finder.up[n.ID] = true
 				finder.trusted[n.ID] = !n.MissedBatch // a lost batch of updates may leave wrong claims
@@ -90,6 +96,20 @@ func (r *Runner) newReplicaFinder() *replicaFinder {
 		finder.namespaces[ns.ID()] = ns
 	}
 	return finder
+}
+
+// peersByDurability returns the peers that accept copies, in a fixed order. lessDurable holds those that lack
+// disks although this node has some.
+func (finder *replicaFinder) peersByDurability() (preferred, lessDurable []ids.NodeID) {
+	peers := slices.SortedFunc(maps.Keys(finder.up), func(a, b ids.NodeID) int { return slices.Compare(a[:], b[:]) })
+	for _, id := range peers {
+		if finder.hasDisks[id] || !finder.hasDisks[finder.r.cfg.Self] {
+			preferred = append(preferred, id)
+		} else {
+			lessDurable = append(lessDurable, id)
+		}
+	}
+	return preferred, lessDurable
 }
 
 // dropUnresponsive excludes peers that do not respond now, because the directory needs several

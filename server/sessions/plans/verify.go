@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/binary"
 	"maps"
-	"math"
 	"slices"
 	"sync"
 	"time"
@@ -14,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -24,7 +24,6 @@ import (
 const (
 	verifyChunkBlocks = 65536            // blocks per round of queries
 	flushTimeout      = 10 * time.Second // how long peers may go without flushing a block
-	maxUtilization    = 0.95             // usable fraction of a tier, as in the planner
 )
 
 // blockSet is a compact set of blocks, keyed by 8 bytes of the claim key. It may hold millions.
@@ -296,24 +295,14 @@ func (e *evacuation) queryCapacity(ctx context.Context, finder *replicaFinder) m
 			usage, err := e.r.getNodeUsage(ctx, id,
 				&kvtierv1.GetNodeUsageRequest{HotWindowMs: uint64(hotAge.Milliseconds())})
 			if err == nil {
+				var node placement.NodeUsage
+				decodeUsage(&node, usage)
 				mu.Lock()
 				defer mu.Unlock()
-				capacities[id] = capacityOf(usage)
+				capacities[id] = node.RoomForCopies()
 			}
 		})
 	}
 	calls.Wait()
 	return capacities
-}
-
-// capacityOf returns the available bytes on a node's disk, or in its RAM if it has no disk.
-func capacityOf(usage *kvtierv1.GetNodeUsageResponse) (room int64) {
-	for _, use := range usage.GetTiers() { // NVMe is listed last, so it overrides RAM
-		if use.GetBudgetBytes() > 0 && use.GetTier() != kvtierv1.Tier_TIER_HBM {
-			usable := int64(maxUtilization * float64(use.GetBudgetBytes()))
-			reserved := int64(min(use.GetSessionBytes()+usage.GetUnreplicatedHotBytes(), math.MaxInt64))
-			room = usable - reserved
-		}
-	}
-	return max(0, room)
 }

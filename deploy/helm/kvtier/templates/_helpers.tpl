@@ -101,7 +101,7 @@ like this one, and the limit all of max-claims.
 {{- range list "ram" "nvme" "index-memory" "request-memory" }}
 {{- $_ := set $size . (get $settings . | include "kvtier.mebibytes" | int64) }}
 {{- end }}
-{{- $diskCount := max 1 (len .Values.disks.paths) }}
+{{- $diskCount := ternary 0 (max 1 (len .Values.disks.paths)) (eq $size.nvme 0) }}
 {{- $disks := mul $size.nvme $diskCount }}
 {{- $index := get $size "index-memory" | default (max 512 (div $size.ram 32) (div $disks 4096)) }}
 {{- $presence := div $index 4 }}
@@ -139,8 +139,8 @@ like this one, and the limit all of max-claims.
 join: {{ include "kvtier.host" . }}:7441
 socket-group: {{ .Values.socket.group | int64 | quote }}
 ram: {{ .Values.ram | quote }}
-{{- if not (regexMatch "[1-9]" (toString .Values.disks.size)) }}
-{{- fail "disks.size must be at least 16Mi, because a cluster member needs a disk" }}
+{{- if and .Values.disks.paths (not (regexMatch "[1-9]" (toString .Values.disks.size))) }}
+{{- fail "disks.size: 0 disables all disks, but disks.paths is set; remove one of the two" }}
 {{- end }}
 nvme: {{ .Values.disks.size | quote }}
 {{- if .Values.disks.paths }}

@@ -64,6 +64,11 @@ type Node struct {
 	digests *[BucketCount]uint64 // hash of the node's claims in each bucket
 }
 
+// HasDisks reports whether the node had a disk tier when it last joined.
+func (n *Node) HasDisks() bool {
+	return slices.ContainsFunc(n.Capacity, func(t TierBytes) bool { return t.Tier == kvtierv1.Tier_TIER_NVME })
+}
+
 // TierBytes is the budget of one tier.
 type TierBytes struct {
 	Tier  kvtierv1.Tier
