@@ -16,6 +16,7 @@ ENGINES   := bin/engines
 PINNED    := bin/engines-pinned
 LATEST    := bin/engines-latest
 PEERS     := bin/peers
+MOONCAKE  := bin/mooncake
 TOOLS     := bin/tools
 PYPROTO   := $(TOOLS)/protoc-python
 CUDA_H    := $(TOOLS)/cuda-headers
@@ -35,7 +36,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
 .PHONY: build static demo demo-engine demo-migration demo-failover gpu-check clean help \
 	dist dist-packages release-draft vulncheck lint-workflows \
-	bench bench-scale bench-record bench-peers bench-vllm bench-plots \
+	bench bench-scale bench-record bench-peers bench-vllm bench-cluster bench-cluster-check bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
 	test-engines test-vllm-releases test-budgets test-console test-s3 test-deploy test-monitoring test-platforms \
 	test-kubernetes test-all test-llmd-picker soak torture fuzz engines \
@@ -92,6 +93,17 @@ bench-peers: build $(PEERS)/ready ## Compare with Redis, Mooncake Store and LMCa
 bench-vllm: build $(ENGINES)/ready ## Compare kvtier with vLLM's own offloading and LMCache, on CPU vLLM
 	PYTHONPATH=bench/scripts:examples:client/python/src:$(ENGINES)/lmcache $(ENGINE_PYTHON) \
 		bench/scripts/vllm_chat.py --json $(RESULTS)/vllm.json $(BENCHFLAGS)
+
+# PYTHONHASHSEED gives all engines the same block hashes. Further threads would only spin.
+BENCH_CLUSTER = PYTHONHASHSEED=0 OMP_NUM_THREADS=1 GOMAXPROCS=1 VLLM_LOGGING_LEVEL=ERROR DO_NOT_TRACK=1 \
+	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests:$(ENGINES)/lmcache:$(MOONCAKE) \
+	$(ENGINE_PYTHON) -m cluster
+
+bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its peers, on one and three servers (about an hour)
+	$(BENCH_CLUSTER) --json $(RESULTS)/cluster.json $(BENCHFLAGS)
+
+bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes of one short run of bench-cluster
+	$(BENCH_CLUSTER) --check
 
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
 	$(PLOTS)/bin/python bench/scripts/publish.py
@@ -506,7 +518,16 @@ $(ENGINES)/ready: $(wildcard client/python/engines*.txt) client/python/pyproject
 	touch $@
 
 # Mooncake's wheel links against these libraries even when it uses TCP.
-PEER_DEBS := redis-server iproute2 libibverbs1 libnuma1 libcurl4
+MOONCAKE_DEBS := libibverbs1 libnuma1 libcurl4
+PEER_DEBS     := redis-server iproute2 $(MOONCAKE_DEBS)
+
+# Mooncake for the engines' environment, which already has its dependencies.
+$(MOONCAKE)/ready: bench/scripts/requirements-peers.txt | $(ENGINES)/ready
+	dpkg -s $(MOONCAKE_DEBS) >/dev/null 2>&1 || { apt-get update -qq && apt-get install -y -qq $(MOONCAKE_DEBS); } || \
+		echo "if Mooncake does not start, install $(MOONCAKE_DEBS)"
+	rm -rf $(MOONCAKE)
+	$(UV_INSTALL) --no-deps --target $(MOONCAKE) $$(grep ^mooncake $<)
+	touch $@
 
 $(PEERS)/ready: bench/scripts/requirements-peers.txt client/python/pyproject.toml
 	dpkg -s $(PEER_DEBS) >/dev/null 2>&1 || { apt-get update -qq && apt-get install -y -qq $(PEER_DEBS); } || \

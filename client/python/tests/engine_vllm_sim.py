@@ -299,6 +299,10 @@ class SimulatedWorker(_Weights):
             return entries[:, 0] % heads, entries[0] // heads, block_tokens
         return entries[:, 0] // block_tokens, entries[0] % block_tokens, block_tokens
 
+    def receive(self, step: Any) -> Any:
+        """Return a copy of the scheduler's output, as a worker in another process gets."""
+        return copy.deepcopy(step)
+
     def execute(self, step: Any, prompts: Callable[[str], Sequence[int]]) -> Any:
         """Run one scheduler step and return its ModelRunnerOutput. prompts maps a request ID to its tokens."""
         # Update the block tables of new and continuing requests.
@@ -449,7 +453,7 @@ class _SimulatedExecutor(Executor):
         return [run_method(target, method, args, kwargs or {}) for target in targets]
 
     def execute_model(self, step: Any, non_block: bool = False) -> Any:
-        outputs = [worker.execute(copy.deepcopy(step), self._prompts) for worker in self._workers]
+        outputs = [worker.execute(worker.receive(step), self._prompts) for worker in self._workers]
         output = self.kv_output_aggregator.aggregate(outputs)
         if step.total_num_scheduled_tokens:
             self._unsampled.append(output)
@@ -472,6 +476,8 @@ def _completed_future(value: Any) -> Future[Any]:
 
 class SimulatedEngine:
     """vLLM's engine core with simulated workers. Any step raises WrongPageError if the KV cache is wrong."""
+
+    worker_class = SimulatedWorker
 
     def __init__(
         self,
@@ -507,7 +513,7 @@ class SimulatedEngine:
         self.last_outputs: dict[str, Any] = {}  # each request's latest EngineCoreOutput
         self.first_computed: dict[str, int] = {}  # by request, the tokens cached at its first step
         self.workers = [
-            SimulatedWorker(config, rank, model, order) for rank in range(config.parallel_config.world_size)
+            self.worker_class(config, rank, model, order) for rank in range(config.parallel_config.world_size)
         ]
         self.core = EngineCore(config, lambda c: _SimulatedExecutor(c, self.workers, self._tokens), True)
         self.scheduler = self.core.scheduler

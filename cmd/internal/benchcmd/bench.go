@@ -84,7 +84,7 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 		}
 		cmd.AddCommand(sub)
 	}
-	cmd.AddCommand(newDirectoryReplica(os.Stdin, out.W))
+	cmd.AddCommand(newTrace(out.W, stderr), newDirectoryReplica(os.Stdin, out.W))
 	return cmd
 }
 

@@ -1,0 +1,388 @@
+"""The caches below the engines. Each runs its real connector and servers, on loopback."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+import urllib.request
+from collections import Counter
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from demo import WAIT_SECONDS, wait_until
+from engine_vllm_child import BLOCK, transfer_config
+from proxy import accepts_connections, reserve_address
+from stores import HOST, die_with_parent
+
+from cluster.cases import Scenario
+from cluster.engine import STEP_BLOCKS, Engine
+from kvtier._integration import saver
+
+
+def read_metrics(address: str) -> Counter[str]:
+    """Return a server's Prometheus samples, by name and labels."""
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=WAIT_SECONDS) as response:
+        samples = (line.rpartition(" ") for line in response.read().decode().splitlines() if line[:1].isalpha())
+        return Counter({name: float(value) for name, _, value in samples})
+
+
+def port_of(address: str) -> str:
+    return address.rpartition(":")[2]
+
+
+class System:
+    """A cache for all servers. By default, a server's part of it lives and dies with its engine.
+
+    Attributes:
+        counts: The results. "timeouts" counts what a slow machine has cost the system, and voids the run.
+    """
+
+    turn_pause = 0.0  # the least seconds between a reply and the conversation's next request
+
+    def __init__(self, scenario: Scenario, directory: Path) -> None:
+        self.scenario = scenario
+        self.directory = directory
+        self.counts: Counter[str] = Counter()
+        self._processes: list[subprocess.Popen[bytes]] = []
+
+    def spawn(self, *command: object) -> subprocess.Popen[bytes]:
+        self._processes.append(subprocess.Popen([str(word) for word in command], preexec_fn=die_with_parent))
+        return self._processes[-1]
+
+    def connector(self, server: int) -> dict[str, Any]:
+        """Return the KVTransferConfig fields for a server's engine."""
+        raise NotImplementedError
+
+    def attach(self, engine: Engine) -> None:
+        """Make a new engine's transfers finish within their step."""
+
+    def detach(self, engine: Engine) -> None:
+        """Add the counts of an idle engine that gets no more requests."""
+
+    def restart(self, server: int) -> None:
+        """Restart a server whose engine has stopped."""
+
+    def drain(self, server: int) -> None:
+        """Take a server out of the cache for good."""
+
+    def report(self) -> None:
+        """Add the servers' counts at the end of a run."""
+
+    def close(self) -> None:
+        for process in self._processes:
+            process.kill()
+            process.wait()
+
+
+class Offloading(System):
+    """vLLM's OffloadingConnector, with a CPU tier in each engine."""
+
+    def __init__(self, scenario: Scenario, directory: Path, policy: str) -> None:
+        super().__init__(scenario, directory)
+        self._policy = policy
+
+    def connector(self, server: int) -> dict[str, Any]:
+        settings = {"spec_name": "HostTiering", "spec_module_path": "host_offloading", "eviction_policy": self._policy}
+        settings["cpu_bytes_to_use"] = self.scenario.blocks * self.scenario.page_bytes
+        return {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": settings}
+
+
+class Kvtier(System):
+    """A node on each server, or one node for all of them."""
+
+    # The directory takes some milliseconds to list a block. Real turns are seconds apart.
+    turn_pause = 0.25
+
+    def __init__(self, scenario: Scenario, directory: Path, binary: str, disks: bool, shared: bool) -> None:
+        super().__init__(scenario, directory)
+        self._binary = binary
+        self._stopped_totals: Counter[str] = Counter()
+        saver._RESERVE_TIMEOUT = WAIT_SECONDS / 4  # a busy machine must not look like a slow disk
+
+        # Staging is a quarter of a small node's RAM, but 1/128 of a large one's, so it comes on top.
+        last_tier = scenario.blocks * scenario.page_bytes * (scenario.servers if shared else 1)
+        ram = scenario.ram_blocks * scenario.page_bytes if disks else last_tier
+        self._sizes = [f"--ram={ram * 4 // 3}B", f"--nvme={last_tier if disks else 0}B"]
+        self._held_metric = 'kvtier_tier_bytes{state="page",tier="%s"}' % ("nvme" if disks else "ram")
+
+        self._nodes = [self._describe(f"node-{i}") for i in range(1 if shared else scenario.servers)]
+        if len(self._nodes) == 1:
+            self.turn_pause = 0
+        for node in self._nodes:
+            self._start(node)
+        self._command("health", "--wait")
+
+    def _describe(self, name: str) -> SimpleNamespace:
+        addresses = {flag: reserve_address() for flag in ("listen", "peer-listen", "gossip-listen", "http-listen")}
+        return SimpleNamespace(name=name, socket=self.directory / f"{name}.sock", addresses=addresses, process=None)
+
+    def _start(self, node: SimpleNamespace) -> None:
+        flags = [f"--name={node.name}", f"--socket={node.socket}", "--log-level=warn", *self._sizes]
+        flags += [f"--{flag}={address}" for flag, address in node.addresses.items()]
+        flags += [f"--fd-socket={node.socket}.fd", f"--dir={self.directory / node.name}"]
+        if len(self._nodes) > 1:
+            peers = [each.addresses["peer-listen"] for each in self._nodes if each.process and each is not node]
+            flags += [f"--join={','.join(peers)}" if peers else "--bootstrap"]
+            flags += ["--election-timeout=4s", "--peer-timeout=20s"]  # a busy machine must not look like a failure
+        node.process = self.spawn(self._binary, "serve", *flags)
+
+        def is_ready() -> bool:
+            if node.process.poll() is not None:
+                raise RuntimeError(f"{node.name} exited with code {node.process.returncode}")
+            http = node.addresses["http-listen"]
+            return accepts_connections(http) and bool(read_metrics(http)["kvtier_node_ready"])
+
+        wait_until(node.name, is_ready)
+
+    def _stop(self, node: SimpleNamespace) -> None:
+        metrics = read_metrics(node.addresses["http-listen"])
+        self._stopped_totals.update({name: value for name, value in metrics.items() if "_total" in name})
+        node.process.terminate()
+        node.process.wait(WAIT_SECONDS)
+
+    def _command(self, *words: str, check: bool = True) -> None:
+        subprocess.run([self._binary, *words, f"--socket={self._nodes[0].socket}"], timeout=WAIT_SECONDS, check=check)
+
+    def connector(self, server: int) -> dict[str, Any]:
+        socket = str(self._nodes[server % len(self._nodes)].socket)
+        staging_bytes = 2 * STEP_BLOCKS * self.scenario.page_bytes
+        timeouts = {"stall_timeout": WAIT_SECONDS, "fetch_timeout": WAIT_SECONDS}
+        return transfer_config(socket, load_mode="copy", audit="enforce", staging_bytes=staging_bytes, **timeouts)
+
+    def attach(self, engine: Engine) -> None:
+        scheduler, worker = engine.connector_scheduler, engine.workers[0].connector.worker
+        matcher, loader = scheduler._matcher, worker._loader
+        poll, start_loads, report_load = matcher.poll, worker.start_loads, loader._report
+        finished_loads = threading.Semaphore(0)
+
+        def poll_until_answered(match: Any) -> bool:
+            while not poll(match):
+                if match.future is not None:
+                    match.future.exception()
+            return True
+
+        def report_and_signal(load: Any) -> None:
+            report_load(load)
+            finished_loads.release()
+
+        def load_within_step(plan: Any) -> None:
+            # The client reports hits to its node every 50 ms, which would be many requests here.
+            scheduler.link.client._reconnector.conn.reports.send()
+            if matcher._prefetching is not None:
+                matcher._prefetching.result()
+            start_loads(plan)
+            for _ in plan.loads:
+                if not finished_loads.acquire(timeout=2 * WAIT_SECONDS):
+                    raise TimeoutError("a load did not finish")
+            engine.wait_for_transfers = worker.wait_for_jobs if plan.saves or plan.audits else lambda: None
+
+        engine.wait_attached()
+        matcher.poll, worker.start_loads, loader._report = poll_until_answered, load_within_step, report_and_signal
+
+    def detach(self, engine: Engine) -> None:
+        if engine.metric("audit_mismatches"):
+            raise RuntimeError("an audit found a wrong page")
+        self.counts["saved_bytes"] += int(engine.metric("saved_bytes"))
+        self.counts["loads"] += int(engine.metric("loads"))
+        self.counts["failed_loads"] += int(engine.metric("failed_loads"))
+        self.counts["timeouts"] += int(engine.metric("failed_fetches"))
+
+    def restart(self, server: int) -> None:
+        self._stop(self._nodes[server])
+        self._start(self._nodes[server])
+        self._command("health", "--wait")
+
+    def drain(self, server: int) -> None:
+        # In compressed time every block is hot, so the drain fails once the other nodes are full.
+        self._command("drain", self._nodes[server].name, check=False)
+        self._stop(self._nodes.pop(server))
+
+    def report(self) -> None:
+        metrics = sum((read_metrics(node.addresses["http-listen"]) for node in self._nodes), self._stopped_totals)
+
+        def total(prefix: str) -> int:
+            return int(sum(value for name, value in metrics.items() if name.startswith(prefix)))
+
+        self.counts["held_bytes"] = total(self._held_metric)
+        self.counts["disk_written_bytes"] = total("kvtier_disk_written_bytes_total")
+        self.counts["peer_read_bytes"] = total("kvtier_transport_received_bytes_total")
+        self.counts["timeouts"] += total("kvtier_transport_timeouts_total")
+
+
+class _PatientStore:
+    """A Mooncake client that repeats the calls which fail only because the replay compresses time."""
+
+    NO_SPACE, LEASE_EXPIRED = -200, -707
+
+    def __init__(self, store: Any, counts: Counter[str], page_bytes: int) -> None:
+        self._store = store
+        self._counts = counts
+        self._page_bytes = page_bytes
+
+        # Only a stored object reveals the address of the client's own segment.
+        from mooncake.store import ReplicateConfig
+
+        here = ReplicateConfig()
+        here.preferred_segment = store.get_hostname()
+        store.put("probe", b"x", here)
+        (self._own_address,) = self._holders(["probe"])
+        store.remove("probe", True)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._store, name)
+
+    def _holders(self, keys: list[str]) -> list[str]:
+        found = self._store.batch_get_replica_desc(keys).values()
+        return [replicas[0].get_memory_descriptor().buffer_descriptor.transport_endpoint for replicas in found]
+
+    def _repeat(self, call: Any, error: int, columns: tuple[list[Any], ...], *rest: Any) -> list[int]:
+        """Make a batch call, and repeat it for the keys that fail with the error."""
+        results = list(call(*columns, *rest))
+        deadline = time.monotonic() + WAIT_SECONDS
+        while (rows := [row for row, result in enumerate(results) if result == error]) and time.monotonic() < deadline:
+            time.sleep(0.005)
+            rows = rows[:STEP_BLOCKS]  # few enough for one lease
+            again = call(*([column[row] for row in rows] for column in columns), *rest)
+            for row, result in zip(rows, again, strict=True):
+                results[row] = result
+            self._counts["repeated_calls"] += 1
+        self._counts["timeouts"] += len(rows)
+        return results
+
+    def batch_put_from_multi_buffers(self, keys: list[str], addresses: Any, sizes: Any, *rest: Any) -> list[int]:
+        """The master evicts every 10 ms, which is many steps here, so a put waits for space."""
+        results = self._repeat(self._store.batch_put_from_multi_buffers, self.NO_SPACE, (keys, addresses, sizes), *rest)
+        self._counts["saved_bytes"] += self._page_bytes * sum(result >= 0 for result in results)
+        return results
+
+    def batch_get_into_multi_buffers(self, keys: list[str], addresses: Any, sizes: Any) -> list[int]:
+        """A get that outlasts the shortened lease is repeated."""
+        remote_pages = sum(holder != self._own_address for holder in self._holders(keys))
+        results = self._repeat(self._store.batch_get_into_multi_buffers, self.LEASE_EXPIRED, (keys, addresses, sizes))
+        self._counts["peer_read_bytes"] += remote_pages * self._page_bytes
+        self._counts.update(loads=1, failed_loads=int(min(results) < 0))
+        return results
+
+
+class Mooncake(System):
+    """Mooncake Store, with a master, and a segment in each engine."""
+
+    def __init__(self, scenario: Scenario, directory: Path, *master_flags: str) -> None:
+        super().__init__(scenario, directory)
+        rpc, self._http = reserve_address(), reserve_address()
+        self._engines_started = 0
+        master = importlib.metadata.distribution("mooncake-transfer-engine-non-cuda").locate_file("mooncake")
+        self.spawn(
+            master / "mooncake_master",
+            *(f"--rpc_address={HOST}", f"--rpc_port={port_of(rpc)}"),
+            *(f"--metrics_host={HOST}", f"--metrics_port={port_of(self._http)}", "--enable_metric_reporting=false"),
+            "--default_kv_lease_ttl=100ms",  # by default, a read protects a block for 10 s, which is much of a run
+            "--client_ttl=600",  # a busy machine must not look like a failure
+            *master_flags,
+        )
+        wait_until("Mooncake's master", lambda: accepts_connections(rpc))
+
+        config = {"metadata_server": "P2PHANDSHAKE", "master_server_address": rpc, "protocol": "tcp"}
+        config |= {"global_segment_size": scenario.blocks * scenario.page_bytes, "local_buffer_size": 16 << 20}
+        (directory / "mooncake.json").write_text(json.dumps(config))
+        os.environ.update(MOONCAKE_CONFIG_PATH=str(directory / "mooncake.json"), VLLM_RPC_BASE_PATH=str(directory))
+        os.environ.update(MC_STORE_MEMCPY="1", MC_TCP_ENABLE_CONNECTION_POOL="1", MC_TCP_BIND_ADDRESS=HOST)
+
+        # The simulated worker has neither process groups nor a GPU.
+        from vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store import worker
+
+        worker.get_pcp_group = worker.get_dcp_group = lambda: SimpleNamespace(world_size=1, rank_in_group=0)
+        worker.get_tensor_model_parallel_rank = lambda: 0
+        worker.get_tensor_model_parallel_world_size = lambda: 1
+        worker.get_ip = lambda: HOST
+        torch.cuda.Event = lambda: SimpleNamespace(record=lambda: None, synchronize=lambda: None)
+
+    def connector(self, server: int) -> dict[str, Any]:
+        self._engines_started += 1
+        settings = {"lookup_rpc_port": self._engines_started}  # only names a socket
+        return {"kv_connector": "MooncakeStoreConnector", "kv_connector_extra_config": settings}
+
+    def attach(self, engine: Engine) -> None:
+        worker = engine.workers[0].connector.connector_worker
+        store = _PatientStore(worker.store, self.counts, self.scenario.page_bytes)
+        for thread in (worker.kv_send_thread, *worker.kv_recv_threads):
+            thread.store = store
+        start_loads = worker.start_load_kv
+
+        def load_within_step(metadata: Any) -> None:
+            start_loads(metadata)
+            worker.recv_request_queue.join()
+
+        worker.start_load_kv = load_within_step
+        engine.wait_for_transfers = worker.kv_send_thread.request_queue.join
+
+    def report(self) -> None:
+        self.counts["held_bytes"] = int(read_metrics(self._http)["master_key_count"]) * self.scenario.page_bytes
+
+
+class LMCache(System):
+    """One LMCache server."""
+
+    def __init__(self, scenario: Scenario, directory: Path) -> None:
+        super().__init__(scenario, directory)
+        self._address, http = reserve_address(), reserve_address()
+
+        # A write that finds no space is lost, so the highest useful watermark leaves room for one step's blocks.
+        room = (STEP_BLOCKS + 1) / scenario.blocks
+        self.spawn(
+            *(sys.executable, "-m", "cluster.lmcache_server", "server", "--supported-transfer-mode=auto"),
+            *(f"--l1-size-gb={scenario.blocks * scenario.page_bytes / 2**30}", f"--chunk-size={BLOCK}"),
+            *("--eviction-policy=LRU", f"--eviction-trigger-watermark={1 - room}", f"--eviction-ratio={room}"),
+            *(f"--host={HOST}", f"--port={port_of(self._address)}"),
+            *(f"--http-host={HOST}", f"--http-port={port_of(http)}"),
+        )
+        wait_until("the LMCache server", lambda: accepts_connections(http), 5 * WAIT_SECONDS)
+
+    def connector(self, server: int) -> dict[str, Any]:
+        settings = {"lmcache.mp.host": f"tcp://{HOST}", "lmcache.mp.port": int(port_of(self._address))}
+        return {
+            "kv_connector": "LMCacheMPConnector",
+            "kv_connector_module_path": "lmcache.integration.vllm.lmcache_mp_connector",
+            "kv_connector_extra_config": settings,
+        }
+
+    def attach(self, engine: Engine) -> None:
+        worker, scheduler = engine.workers[0].connector.worker_adapter, engine.scheduler.connector.scheduler_adapter
+        get_finished, check_lookup = worker.get_finished, scheduler.check_lookup_result
+
+        def finish_within_step(finished_requests: Any) -> Any:
+            for future in worker.store_futures.values():
+                future.result(timeout=WAIT_SECONDS)
+            for future, *_ in worker.retrieve_futures.values():
+                self.counts.update(loads=1, failed_loads=int(not future.result(timeout=WAIT_SECONDS)))
+            return get_finished(finished_requests)
+
+        def check_until_answered(request: str) -> Any:
+            deadline = time.monotonic() + WAIT_SECONDS
+            while (result := check_lookup(request)) is None:
+                if time.monotonic() > deadline:
+                    raise TimeoutError("a lookup did not finish")
+                time.sleep(0.001)
+            return result
+
+        worker.get_finished, scheduler.check_lookup_result = finish_within_step, check_until_answered
+
+
+def start(name: str, scenario: Scenario, kvtier: str, directory: Path) -> System:
+    """Start one of cases.SYSTEMS."""
+    product, _, variant = name.partition("-")
+    if product == "kvtier":
+        return Kvtier(scenario, directory, kvtier, disks=variant == "disk", shared=variant == "shared")
+    if product == "mooncake":
+        tuning = ("--eviction_high_watermark_ratio=0.98", "--eviction_ratio=0.02") if variant == "tuned" else ()
+        return Mooncake(scenario, directory, *tuning)
+    if product == "offloading":
+        return Offloading(scenario, directory, policy=variant)
+    return LMCache(scenario, directory)
