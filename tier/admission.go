@@ -12,6 +12,8 @@ import (
 const (
 	// windowDivisor limits one window of a windowed fetch to this fraction of the tenant's RAM.
 	windowDivisor = 8
+	// borrowWindowDivisor is the same for a window of borrowed blocks that would displace last copies.
+	borrowWindowDivisor = 64
 	// admissionPollInterval bounds the wait for pins that end without a notification.
 	admissionPollInterval = 50 * time.Millisecond
 )
@@ -31,8 +33,7 @@ func (f *fetch) limitToWindowLocked(firstMissing int) {
 		}
 	}
 
-	windowBytes := f.h.catalog.ram.shares[f.ns.tenant.num].limit / windowDivisor
-	windowRows := int(max(1, windowBytes/f.ns.blockSlotBytes))
+	windowRows := int(max(1, f.windowBytesLocked(firstMissing)/f.ns.blockSlotBytes))
 
 	// Resident rows that fill a window go first, because more may not fit beside them.
 	if firstMissing >= windowRows {
@@ -52,6 +53,20 @@ func (f *fetch) limitToWindowLocked(firstMissing int) {
 			return
 		}
 	}
+}
+
+// windowBytesLocked returns the size of the window that begins at a row.
+//
+// Each window of borrowed blocks replaces the one before, so a load displaces one window of the node's own blocks.
+// Without disks, those are lost. Every window costs a round trip, so it is small only in that case.
+func (f *fetch) windowBytesLocked(row int) int64 {
+	c := f.h.catalog
+	share := c.ram.shares[f.ns.tenant.num]
+	bytes := share.limit / windowDivisor
+	if c.lastLevelOf(f.ns.tenant) == c.ram && f.isOnPeer(row) && c.borrowsFromPeers() {
+		bytes = min(bytes, max(c.roomInRAM(share)+share.disposableBytes(), share.limit/borrowWindowDivisor))
+	}
+	return bytes
 }
 
 // admitLocked waits until the planned pages fit in RAM beside those that others have pinned, and

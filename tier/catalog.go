@@ -5,6 +5,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/speed"
@@ -38,6 +39,7 @@ type catalog struct {
 	spaceFreed broadcast // a write-back or offload has ended, so an allocation may succeed now
 	loadEnded  broadcast // a load or a lease has ended, so a waiting load may fit now
 	metrics    *Metrics
+	gate       *release.Gate
 
 	onPublish func(b *block, part int) // a page has become visible in RAM
 	onRemove  func(b *block)           // b was dropped, or has lost its last copy
@@ -45,7 +47,7 @@ type catalog struct {
 
 // newCatalog creates an empty catalog with one level for each tier in cfg.
 func newCatalog(cfg *Config, metrics *Metrics) *catalog {
-	c := &catalog{index: newIndex(), disks: newDiskSet(cfg.Disks), metrics: metrics}
+	c := &catalog{index: newIndex(), disks: newDiskSet(cfg.Disks), metrics: metrics, gate: cfg.Gate}
 	c.index.extraBytes = cfg.ExtraBytesPerBlock
 	c.changes = changeLog{enabled: cfg.TrackChanges, signal: make(chan struct{}, 1)}
 	c.uploads = uploadQueues{policy: cfg.Uploads, due: make(chan struct{}, 1)}
@@ -271,7 +273,7 @@ func (c *catalog) freeReserved(l *level, n *namespace, part int, ref Ref) {
 // remove the block.
 func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
 	// Count the eviction separately if it loses the only copy of a page.
-	if lost := c.partsMissingBelow(l, b).Intersect(parts); !lost.IsEmpty() {
+	if lost := c.partsMissingBelow(l, b).Intersect(parts); !lost.IsEmpty() && !b.has(borrowed) {
 		if l.kind == paging.TierHBM || !c.partsOnDevices(b).Contains(lost) {
 			c.metrics.EvictedLastCopies++
 		}
@@ -306,7 +308,7 @@ func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted 
 		if cp.has(holdsGrant) {
 			c.reviewGrantSoon(b)
 		}
-		if c.storedParts(b).IsEmpty() {
+		if c.storedParts(b).IsEmpty() && !b.has(borrowed) {
 			key := c.index.hash(c.index.namespaceOf(b).current().num, &b.hash)
 			c.history.append(key, removalReasonOf(b, evicted))
 		}
@@ -403,6 +405,10 @@ func (c *catalog) drop(b *block) (freedNow bool) {
 // markDirty queues the pages of b that are in RAM but not on disk for write-back, with at least the
 // given urgency.
 func (c *catalog) markDirty(b *block, u urgency) {
+	if u >= flushNow {
+		c.adopt(b) // the caller relies on the write
+	}
+
 	cp := c.ram.copyOf(b)
 	if c.lastLevelOf(c.index.namespaceOf(b).tenant) == c.ram || cp == nil || b.has(dropped) {
 		return
@@ -484,9 +490,20 @@ func (h hit) refreshesMeta() bool {
 func (c *catalog) recordHit(h hit) {
 	b := h.block
 
-	// A peer that reads an outgoing or offered block has a copy afterwards, so this one is needed even less.
-	if h.byPeer && b.has(offered|outgoing) {
+	if b.has(borrowed) && c.staysBorrowed(h) {
 		return
+	}
+
+	// A peer that reads an offered block may be taking it, which EndOffer finds out. Any other reader only
+	// borrows, so its read takes an outgoing block back. Until the upgrade is finalized, every reader keeps a copy.
+	if h.byPeer && b.has(offered|outgoing) {
+		if !c.borrowsFromPeers() {
+			return
+		}
+		if b.has(offered) {
+			b.flags |= peerRead
+			return
+		}
 	}
 	if b.has(offered | outgoing) {
 		c.cancelOffer(b)

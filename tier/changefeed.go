@@ -133,7 +133,7 @@ const changeBatchSize = 256
 
 // currentState returns the current state of a changed block.
 func (c *catalog) currentState(changed *changedBlock) BlockState {
-	if b := c.index.find(changed.ns.current(), &changed.hash); b != nil {
+	if b := c.index.find(changed.ns.current(), &changed.hash); b != nil && !b.has(borrowed) {
 		return c.blockState(b)
 	}
 	return BlockState{ID: paging.BlockID{Namespace: changed.ns.id, Hash: changed.hash}}
@@ -141,7 +141,7 @@ func (c *catalog) currentState(changed *changedBlock) BlockState {
 
 // ScanBlocks calls f for every stored block, without holding the lock. A block that changes during
 // the scan may appear in either state, or twice; Changes reports it again. Like Changes, it leaves
-// out the pages on excluded disks.
+// out borrowed blocks, and the pages on excluded disks.
 func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 	c := h.catalog
 	batch := make([]BlockState, 0, walkBlocks)
@@ -149,7 +149,7 @@ func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 		batch = batch[:0]
 		h.mu.Lock()
 		from = c.index.walk(from, func(b *block) {
-			if c.index.isVisible(b) && !c.servedParts(b).IsEmpty() {
+			if c.index.isVisible(b) && !b.has(borrowed) && !c.servedParts(b).IsEmpty() {
 				batch = append(batch, c.blockState(b))
 			}
 		})

@@ -318,6 +318,8 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 		blk.lastUsed = res.chainStart
 	}
 
+	catalog.adopt(blk) // its owner may lack these parts
+
 	// The catalog takes ownership of the slots. Clearing the refs afterwards keeps
 	// releaseSlotsLocked from freeing them.
 	for i, part := range row.parts.All() {

@@ -13,7 +13,8 @@
 // sliding-window pages go first. A block whose expected parts do not arrive in time is dropped.
 // A block's rank (rank.go) orders it for every eviction and every save. Low-value blocks are evicted
 // before all others (lowvalue.go). In a cluster, so are cold duplicates and the blocks that were
-// spilled to a peer (pool.go). Blocks that another engine is about to read go last (handover.go).
+// spilled to a peer (pool.go), and the copies that engines have read from one (borrow.go).
+// Blocks that another engine is about to read go last (handover.go).
 // Blocks that have been granted a lifetime are not evicted from the last level at all (grants.go).
 // Blocks that the object store should receive are queued, but never pinned (uploads.go).
 // A tenant's maximum age overrides every rank (age.go).

@@ -145,7 +145,8 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 		// than evict a block that is more valuable.
 		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)
 		isProtected := func(victim *block) bool {
-			return opt.prefetch && !l.isStaged(victim) && e.protectedFromPrefetchLocked(victim, opt.priority)
+			isDisposable := l.isStaged(victim) || victim.has(borrowed)
+			return opt.prefetch && !isDisposable && e.protectedFromPrefetchLocked(victim, opt.priority)
 		}
 		if slices.ContainsFunc(victims, isProtected) {
 			return 0, failure
@@ -257,10 +258,10 @@ func (e *evictor) protectedFromPrefetchLocked(b *block, priority uint8) bool {
 }
 
 // offloadVictimLocked starts moving an HBM victim to RAM. It returns false if the victim should be
-// evicted now, because a lower level has it or RAM has no space.
+// evicted now, because a lower level or a peer has it, or RAM has no space.
 func (e *evictor) offloadVictimLocked(l *level, b *block) bool {
 	parts := e.catalog.partsMissingBelow(l, b)
-	if parts.IsEmpty() || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
+	if parts.IsEmpty() || b.has(borrowed) || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
 		return false
 	}
 

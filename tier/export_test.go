@@ -2,6 +2,7 @@ package tier
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -99,6 +100,12 @@ func (h *Hierarchy) checkBlock(b *block) {
 	assertf(b.has(hasTTL) == hasKey(c.index.ttls, id), "block %d: the TTL flag disagrees with index.ttls", id)
 	assertf((b.has(incomplete) && !b.has(dropped)) == hasKey(h.retention.incomplete, id),
 		"block %d: the incomplete flag disagrees with retention.incomplete", id)
+
+	if b.has(borrowed) {
+		isInPolicy := slices.ContainsFunc(c.levels, func(l *level) bool { return l.copyID(b) != 0 && l.copyOf(b).has(inPolicy) })
+		assertf(c.index.rank(b).rank == RankLow && !isInPolicy && !b.has(offered|outgoing),
+			"block %d is borrowed, but is treated as the node's own", id)
+	}
 
 	reserved, loading := c.index.reserved[id].parts, h.scheduler.arrivingPartsLocked(c.ram, b)
 	assertf(!reserved.Overlaps(c.ram.parts(b)), "block %d: a resident part is reserved", id)

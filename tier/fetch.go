@@ -656,6 +656,9 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 	}
 
 	f.linkLocked(i, b)
+	if f.req.Migration {
+		h.catalog.adopt(b) // its source relies on this copy
+	}
 	if f.req.Handover {
 		h.catalog.startHandover(b)
 	}

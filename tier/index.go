@@ -54,6 +54,8 @@ const (
 	outgoing   // its copy in the last level is listed as low-value, and not in the policy
 	keptByPeer // it is outgoing, and a peer has promised to keep it
 	spilledIn  // a peer spilled it to this node, and it has had no hit since
+	peerRead   // a peer has read it while it was offered
+	borrowed   // an engine has read it from a peer, which remains its owner; see borrow.go
 
 	// The windowTracker maintains these for models with sliding-window attention.
 	interior     // far from the end of its chain, so its window pages are spare
@@ -283,6 +285,11 @@ func (idx *index) remove(b *block) {
 	// Otherwise the parent would look forked when its only child is stored again.
 	if parent := idx.resolve(b.parent); parent != nil && !parent.has(forked) {
 		parent.flags &^= hadChild
+	}
+
+	// The owner of a borrowed block still has it, so its child has not lost its parent.
+	if child := idx.childOf(b); child != nil && b.has(borrowed) {
+		child.parent = blockRef{}
 	}
 
 	n := idx.namespaceOf(b)

@@ -351,11 +351,11 @@ func (l *level) freePages(b *block, parts paging.PartSet) (bytes int64) {
 }
 
 // addToPolicy inserts b's copy, if it has one, into the eviction policy. It returns false if there
-// is no copy, or it is outgoing, or the policy already has it. a describes the access; the block's own fields
-// are filled in.
+// is no copy, or it is outgoing or borrowed, or the policy already has it. a describes the access; the block's
+// own fields are filled in.
 func (l *level) addToPolicy(b *block, a policy.Access) bool {
 	c := l.copyOf(b)
-	if c == nil || c.has(inPolicy) || l.isOutgoing(b) {
+	if c == nil || c.has(inPolicy) || l.isOutgoing(b) || b.has(borrowed) {
 		return false
 	}
 

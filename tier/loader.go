@@ -319,6 +319,9 @@ func (l *loader) ensureBlockLocked(i int) *block {
 		if l.req.Spilled != nil {
 			b.arriveSpilled(&l.req.Spilled[i], time.Now())
 		}
+		if l.mayBorrowLocked(i) {
+			b.flags |= borrowed | lowValue
+		}
 	}
 	l.setPinsLocked(i, l.rows[i].pins|pinTarget)
 	if l.alloc.prefetch && l.target.kind == paging.TierHBM && l.target.copyOf(b).units == 0 {

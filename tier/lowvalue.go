@@ -27,8 +27,9 @@ func (c *catalog) lower(b *block) {
 	}
 }
 
-// restore undoes lower.
+// restore undoes lower, and adopts a borrowed block.
 func (c *catalog) restore(b *block) {
+	c.adopt(b)
 	if !b.has(lowValue) {
 		return
 	}

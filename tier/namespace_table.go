@@ -23,6 +23,7 @@ type tenant struct {
 	uploadHolds blockList             // likewise
 	uploadsLag  bool                  // a hold has expired, and the upload queue has not been empty since
 	watcher     PresenceWatcher       // may be nil
+	borrows     borrowHistory         // see borrow.go
 }
 
 // namespaceTable holds the registered namespaces and their tenants. A namespace is a layout, a

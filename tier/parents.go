@@ -61,7 +61,7 @@ func (c *catalog) isContinuedInRAM(b *block) bool {
 func (c *catalog) orphanChild(l *level, b *block, parts paging.PartSet) {
 	child := c.index.childOf(b)
 	needed := parts.Intersect(l.parts(b)).Minus(c.index.namespaceOf(b).windowedParts)
-	if child == nil || needed.IsEmpty() || b.has(keptByPeer) { // a peer's copy leaves no gap
+	if child == nil || needed.IsEmpty() || b.has(keptByPeer|borrowed) { // a peer's copy leaves no gap
 		return
 	}
 
@@ -71,6 +71,7 @@ func (c *catalog) orphanChild(l *level, b *block, parts paging.PartSet) {
 	for _, other := range c.levels {
 		isCutOff := isLastCopy || (other == l && l == c.disk)
 		if cp := other.copyOf(child); isCutOff && cp != nil && cp.has(inPolicy) {
+
 			other.shareOf(child).policy.Orphan(policy.ID(other.copyID(child)))
 		}
 	}
@@ -96,7 +97,9 @@ func (c *catalog) linkByHash(b *block, hash *paging.BlockHash) {
 	}
 
 	key := policyKey(n, hash)
-	if parent == nil && c.wasEvicted(n, hash) {
+
+	// A parent that was borrowed lately is on a peer, even if this node once evicted a copy of its own.
+	if _, isOnPeer := n.tenant.borrows.find(key); parent == nil && !isOnPeer && c.wasEvicted(n, hash) {
 		b.parent = evictedParent
 	}
 

@@ -46,6 +46,7 @@ func (peer *fakePeer) FetchRemote(
 ) {
 	for i, p := range pages {
 		sum, err := peer.copyPage(ctx, ns, p)
+		pages[i].LastUsed = uint32(time.Now().Unix())
 		peer.fetchedPages.Add(1)
 		done(i, sum, err)
 	}
@@ -112,20 +113,6 @@ func runWithPeer(t *testing.T, test func(t *testing.T, cache *testCache, peer *f
 		}
 		peer := &fakePeer{testCache: openNode(tier.Config{})}
 		test(t, openNode(tier.Config{Peers: peer, TrackChanges: true}), peer)
-	})
-}
-
-// Pages from peers are flushed like locally written ones.
-func TestRemotePagesAreFlushed(t *testing.T) {
-	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
-		hashes := promptHashes(1, 3)
-		peer.putPrefix(hashes)
-		synctest.Wait() // the write-back loop is idle
-		cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
-		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
-		if n := cache.countOnDisk(hashes); n != len(hashes) {
-			t.Errorf("%d of %d blocks are on disk", n, len(hashes))
-		}
 	})
 }
 

@@ -15,7 +15,7 @@ import (
 // Eviction cannot wait for a peer, so the work is done ahead of it, in the last level: the disks, or RAM
 // if there are none. Each tenant keeps a reserve there, of free space and of outgoing blocks. An outgoing
 // block has left the eviction policy for the list of low-value copies. It stays readable until its space
-// is needed, and a local hit brings it back. The reserve is refilled with cold duplicates, and only then
+// is needed, and a hit brings it back. The reserve is refilled with cold duplicates, and only then
 // with the policy's victims, which the node spills if a peer takes them. A victim with a priority keeps
 // its rank, and its place in the policy, until a peer has promised to keep it with that priority.
 //
@@ -143,18 +143,27 @@ func (h *Hierarchy) ReserveUsed() <-chan struct{} { return h.catalog.pool.signal
 
 func reserveOf(spaceBytes int64) int64 { return min(spaceBytes/reserveDivisor, maxReserveBytes) }
 
+// disposableBytes returns the low-value bytes beyond the reserve, such as the borrowed blocks that fill a decode
+// node. They are as good as free space.
+func (s *tenantShare) disposableBytes() int64 { return max(0, s.lowValue.bytes-reserveOf(s.stored())) }
+
 // roomLocked returns the bytes that a tenant can add to the last level without an eviction, and the
 // tenant that loses blocks after that.
 func (h *Hierarchy) roomLocked(s *tenantShare) (bytes int64, evicts *tenantShare) {
 	c := h.catalog
 	if c.lastLevel() == c.ram {
-		bytes = min(s.limit-s.used(), c.ram.budget-c.ram.staging-c.ram.used())
-		if s.capacity > 0 {
-			bytes = min(bytes, s.capacity-s.used())
-		}
-		return max(0, bytes), s
+		return c.roomInRAM(s), s
 	}
 	return h.flusher.roomLocked(s)
+}
+
+// roomInRAM returns the bytes that a tenant can add to RAM without an eviction.
+func (c *catalog) roomInRAM(s *tenantShare) int64 {
+	bytes := min(s.limit-s.used(), c.ram.budget-c.ram.staging-c.ram.used())
+	if s.capacity > 0 {
+		bytes = min(bytes, s.capacity-s.used())
+	}
+	return max(0, bytes)
 }
 
 // shortfallsLocked returns the bytes that the reserves lack, for the tenants that need a refill.
@@ -431,12 +440,15 @@ func (h *Hierarchy) EndOffer(blocks []OfferedBlock, kept bool) {
 			continue
 		}
 
-		b.flags &^= offered
+		wasRead := b.has(peerRead)
+		b.flags &^= offered | peerRead
 		if kept && l.copyID(b) != 0 && c.mayRelyOnPeer(b, MaxPriority) {
 			b.flags |= keptByPeer
 			c.makeOutgoing(b)
 		} else if l.rank(b) > 0 {
 			l.shareOf(b).retainedRefused = true // it is still the next victim, so do not offer it in a loop
+		} else if wasRead {
+			c.keep(b) // the reader has only borrowed it
 		}
 	}
 }
@@ -454,12 +466,13 @@ func (c *catalog) makeOutgoing(b *block) {
 
 // cancelOffer makes b an ordinary block again, but leaves it out of the policy.
 func (c *catalog) cancelOffer(b *block) {
-	b.flags &^= offered | outgoing | keptByPeer
+	b.flags &^= offered | outgoing | keptByPeer | peerRead
 	c.lastLevel().updateLowValue(b)
 }
 
-// keep cancels b's offer, and returns it to the policy if it is outgoing.
+// keep cancels b's offer, and returns it to the policy if it is outgoing or borrowed.
 func (c *catalog) keep(b *block) {
+	c.adopt(b)
 	wasOutgoing := b.has(outgoing)
 	c.cancelOffer(b)
 	if wasOutgoing {

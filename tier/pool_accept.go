@@ -41,7 +41,7 @@ func (h *Hierarchy) AdmitsSpill(o *Offer) (bool, error) {
 
 	s := c.lastLevel().shares[n.tenant.num]
 	room, evicts := h.roomLocked(s)
-	if room-c.ram.shares[n.tenant.num].dirty >= bytes+reserveOf(s.stored()) {
+	if room+s.disposableBytes()-c.ram.shares[n.tenant.num].dirty >= bytes+reserveOf(s.stored()) {
 		return true, nil
 	}
 
@@ -123,8 +123,8 @@ func (h *Hierarchy) PromiseToKeep(o *Offer, takeBack PromiseOptions) (kept []boo
 	return kept, nil
 }
 
-// Keep takes blocks back from this node's offers, because a drain or a migration relies on them. It
-// returns the errors of Lookup.
+// Keep takes blocks back from this node's offers and adopts the borrowed ones, because a drain or a migration
+// relies on them. It returns the errors of Lookup.
 func (h *Hierarchy) Keep(ns paging.NamespaceID, hashes []paging.BlockHash) error {
 	return h.forEachBlock(ns, hashes, func(_ int, b *block) { h.catalog.keep(b) })
 }

@@ -528,6 +528,9 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	switch {
 	case err == nil:
 		s.countTransferLocked(t)
+		if t.fromStore {
+			catalog.adopt(blk) // no peer has delivered it
+		}
 		if t.to != nil {
 			catalog.publishQuietly(t.to, blk, t.part, t.slot, sum)
 			t.slot = 0

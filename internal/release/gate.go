@@ -34,10 +34,12 @@ func (g *Gate) Saved() Version { return Version(g.saved.Load()) }
 // Active returns the version whose formats the node writes.
 func (g *Gate) Active() Version { return max(g.Saved(), Previous) }
 
-// Require returns paging.ErrIncompatible unless v, which introduces a feature, is active. A nil Gate allows
-// everything.
+// Allows reports whether v, which introduces a feature, is active. A nil Gate allows everything.
+func (g *Gate) Allows(v Version) bool { return g == nil || g.Active() >= v }
+
+// Require returns paging.ErrIncompatible unless the gate allows v.
 func (g *Gate) Require(v Version, feature string) error {
-	if g == nil || g.Active() >= v {
+	if g.Allows(v) {
 		return nil
 	}
 	return fmt.Errorf("%s needs version %v, but the cluster is at %v; upgrade all nodes, and run "+

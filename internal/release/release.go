@@ -27,6 +27,10 @@ const (
 // PromptCaching is the version that adds grants, maximum ages and RAM-only tenants.
 const PromptCaching Version = 0x0002
 
+// Borrowing is the version from which a node only borrows the blocks that it reads from a peer, and mirrors have no
+// retention priority.
+const Borrowing Version = 0x0002
+
 // String returns the number of the release, such as "0.1".
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v>>8, v&0xff) }
 

@@ -302,7 +302,8 @@ func (node *testNode) fetchablePrefix(ns paging.NamespaceID, hashes []paging.Blo
 	return got.usable
 }
 
-// clusterWidePrefix returns the length of the prefix that the running nodes hold together.
+// clusterWidePrefix returns the length of the prefix that the running nodes hold together, without borrowed
+// copies, which their peers cannot find.
 func (tc *testCluster) clusterWidePrefix(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
@@ -310,13 +311,11 @@ func (tc *testCluster) clusterWidePrefix(
 ) int {
 	parts := make([]paging.PartSet, len(hashes))
 	for _, node := range tc.Running() {
-		held, _, err := node.Tiers.StoredParts(ns, hashes, paging.PartSet{})
-		if err != nil {
-			tc.T.Fatal(err)
-		}
-		for i := range held {
-			parts[i] = parts[i].Union(held[i])
-		}
+		node.Tiers.ScanBlocks(func(b tier.BlockState) {
+			if i := slices.Index(hashes, b.ID.Hash); i >= 0 && b.ID.Namespace == ns {
+				parts[i] = parts[i].Union(b.Parts)
+			}
+		})
 	}
 
 	for i := range parts {

@@ -116,6 +116,12 @@ func (s *Service) Append(
 			return nil, err
 		}
 	}
+
+	// The engine may have read the earlier blocks from a peer for this request.
+	if earlier, err := state.chain.Hashes(0, oldLen); err == nil {
+		s.adoptBlocks(rec, earlier)
+	}
+
 	end := state.chain.End()
 	return &kvtierv1.AppendSessionResponse{Blocks: end.Blocks, Tokens: end.Tokens, Epoch: state.epoch}, nil
 }

@@ -81,8 +81,16 @@ func decodeRetention(r *kvtierv1.RetainSession) *kvtierv1.Retention {
 	return out
 }
 
-// retainBlocks applies a session's retention, if it has one, to local blocks.
+// adoptBlocks makes the copies of a session's blocks that this node has borrowed from peers its own.
+func (e *env) adoptBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
+	for _, ns := range e.familyIDs(rec) {
+		_ = e.tier.Adopt(ns, hashes) // fails only if no block is here
+	}
+}
+
+// retainBlocks adopts local blocks for a session, and applies its retention if it has one.
 func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
+	e.adoptBlocks(rec, hashes)
 	if r := rec.GetRetention(); r.GetPriority() != 0 || r.GetTtlMs() != 0 {
 		e.applyRetention(rec, r, hashes)
 	}

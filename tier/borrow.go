@@ -1,0 +1,132 @@
+package tier
+
+import (
+	"github.com/kvtier/kvtier/internal/release"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
+)
+
+// This file keeps an engine's read from a peer from leaving a duplicate. The peer counts the read as a use
+// and stays the block's owner. The reader's copy is borrowed: it is low-value, so it is evicted first and not
+// written to disk. The policies do not know it, and the change feed leaves it out, so the directory does not
+// list it and no peer relies on it.
+//
+// The node adopts a borrowed block, which makes it an ordinary one, when an engine uses it again, or when
+// anything relies on this copy. A copy seldom lasts until its second use on a full node, so each tenant also
+// remembers what it has borrowed lately.
+
+// A block is adopted if it is borrowed again before the borrowed blocks of other requests add up to
+// 1/recentDivisor of the tenant's RAM, or else after repeatsToAdopt repeats; see borrowRecord.
+const (
+	recentDivisor  = 16
+	repeatsToAdopt = 2
+)
+
+// borrowsFromPeers reports whether all nodes know that readers only borrow. A node of release 0.1 assumes that the reader
+// keeps its copy.
+func (c *catalog) borrowsFromPeers() bool { return c.gate.Allows(release.Borrowing) }
+
+// mayBorrowLocked reports whether row i, which has no record yet, is only borrowed.
+func (l *loader) mayBorrowLocked(i int) bool {
+	// The holder does not count a prefetch as a use if the tenant has a maximum age, so it would let the block expire.
+	isUseOnPeer := !l.req.Migration && (!l.alloc.prefetch || l.ns.tenant.quota.MaxAge == 0)
+	return isUseOnPeer && l.isOnPeer(i) && l.h.catalog.borrowsFromPeers()
+}
+
+// isOnPeer reports whether peers have row i, with no help from the object store.
+func (f *fetch) isOnPeer(i int) bool {
+	return f.peerParts != nil && !f.peerParts[i].IsEmpty() && (f.storeParts == nil || f.storeParts[i].IsEmpty())
+}
+
+// staysBorrowed records a hit on a borrowed block, and reports whether it is part of the read that borrowed it.
+func (c *catalog) staysBorrowed(h hit) bool {
+	b := h.block
+	if h.byPeer {
+		return true
+	}
+
+	c.lastLevel().shareOf(b).usedLocallyAt = h.at
+	b.lastUsed, b.usedAt = h.now, h.at
+	if h.otherRank {
+		return true
+	}
+
+	n := c.index.namespaceOf(b)
+	if b.hits > 0 || n.tenant.borrows.add(policyKey(n, &b.hash), n.blockSlotBytes, h.length, c.ram.shareOf(b).limit) {
+		return false
+	}
+	b.hits = 1
+	return true
+}
+
+// adopt makes b an ordinary block if it is borrowed.
+func (c *catalog) adopt(b *block) {
+	if !b.has(borrowed) {
+		return
+	}
+
+	b.flags &^= borrowed
+	c.restore(b)
+	c.changes.record(c.index.namespaceOf(b), &b.hash)
+
+	// A pinned copy enters the policy with its hit, or when it is unpinned.
+	for _, l := range c.levels {
+		if l.evictable(b) {
+			l.addToPolicy(b, policy.Access{})
+		}
+	}
+}
+
+// Adopt makes the borrowed ones among the blocks this node's own, because a session relies on them. It returns
+// the errors of Lookup.
+func (h *Hierarchy) Adopt(ns paging.NamespaceID, hashes []paging.BlockHash) error {
+	return h.forEachBlock(ns, hashes, func(_ int, b *block) { h.catalog.adopt(b) })
+}
+
+// borrowHistory remembers the blocks that a tenant has borrowed lately. Its clock is the bytes borrowed, so
+// writes do not shorten its memory. Guarded by the indexLock.
+type borrowHistory struct {
+	clock int64
+
+	// Both map a policyKey to its latest read. newer replaces older whenever it covers the tenant's RAM.
+	newer, older map[uint64]borrowRecord
+	newerSince   int64
+}
+
+// borrowRecord describes one read of a block from a peer.
+type borrowRecord struct {
+	at      int64 // borrowHistory.clock
+	length  int32 // of the request, in blocks
+	repeats uint8 // reads so far by a request that was no longer than the one before
+}
+
+// find returns the latest read of a block, if that is remembered.
+func (bh *borrowHistory) find(key uint64) (r borrowRecord, found bool) {
+	if r, found = bh.newer[key]; !found {
+		r, found = bh.older[key]
+	}
+	return r, found
+}
+
+// add records that a request of length blocks has borrowed a block, and reports whether the block is read so
+// often that the node should have its own copy. ramBytes is the tenant's limit.
+func (bh *borrowHistory) add(key uint64, blockBytes int64, length int32, ramBytes int64) (isRepeated bool) {
+	previous, found := bh.find(key)
+	if bh.newer == nil || bh.clock-bh.newerSince >= ramBytes {
+		bh.newer, bh.older, bh.newerSince = map[uint64]borrowRecord{}, bh.newer, bh.clock
+	}
+	bh.clock += blockBytes
+	read := borrowRecord{at: bh.clock, length: length, repeats: previous.repeats}
+
+	// A conversation that visits the nodes in turn also returns again and again, and every node would copy it.
+	// Unlike a shared prefix, it is longer each time. So it counts only if the node has borrowed little else.
+	if found && length <= previous.length {
+		read.repeats++
+	}
+	bytesBetween := bh.clock - previous.at - int64(length)*blockBytes
+	if found && (read.repeats >= repeatsToAdopt || bytesBetween <= ramBytes/recentDivisor) {
+		isRepeated, read.repeats = true, 0
+	}
+	bh.newer[key] = read
+	return isRepeated
+}

@@ -1,0 +1,325 @@
+package tier_test
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/release"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+// borrowerBlocks is how many blocks the RAM of a borrower holds.
+const borrowerBlocks = 256
+
+// withBorrower runs a test on a node that reads from a much larger peer. The node has a disk if hasDisk is set.
+func withBorrower(
+	t *testing.T,
+	cfg tier.Config,
+	hasDisk bool,
+	test func(t *testing.T, cache *testCache, peer *fakePeer),
+) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		peer := &fakePeer{testCache: openCache(t, singlePartNamespace(4096), 16*mib, tier.Config{})}
+		var disks []tier.Durable
+		if hasDisk {
+			disks = append(disks, tiertest.NewMap(paging.TierNVMe, 4*mib))
+		}
+		cfg.Peers, cfg.TrackChanges = peer, true
+		test(t, openCache(t, singlePartNamespace(4096), borrowerBlocks*4096, cfg, disks...), peer)
+	})
+}
+
+// countOwned returns how many of the blocks the node would list in the directory.
+func (cache *testCache) countOwned(hashes []paging.BlockHash) (count int) {
+	cache.ScanBlocks(func(b tier.BlockState) {
+		if slices.Contains(hashes, b.ID.Hash) {
+			count++
+		}
+	})
+	return count
+}
+
+// countAnnounced returns how many blocks the pending changes report as stored.
+func (cache *testCache) countAnnounced() int {
+	changes, _, _ := cache.Changes(timeoutContext(cache.t.(*testing.T), time.Second), nil)
+	stored := map[paging.BlockID]bool{}
+	for _, b := range changes {
+		if !b.Parts.IsEmpty() {
+			stored[b.ID] = true
+		}
+	}
+	return len(stored)
+}
+
+// readInWindows reads a prompt as an engine that copies does, and returns the size of each window.
+func (cache *testCache) readInWindows(hashes []paging.BlockHash) (windows []int) {
+	cache.t.Helper()
+	for first := 0; first < len(hashes); {
+		req := tier.FetchRequest{Hashes: hashes[first:], FirstBlock: first, Windowed: true}
+		pinned := cache.fetch(cache.t.Context(), req)
+		if pinned.Release(); pinned.UsableBlocks == 0 {
+			cache.t.Fatalf("block %d missed: %v", first, pinned.Misses)
+		}
+		first += pinned.UsableBlocks
+		windows = append(windows, pinned.UsableBlocks)
+	}
+	return windows
+}
+
+// prefetchAll prefetches a prompt into RAM, and waits for it.
+func (cache *testCache) prefetchAll(hashes []paging.BlockHash) *tier.PrefetchHandle {
+	cache.t.Helper()
+	handle, err := cache.Prefetch(
+		tier.PrefetchRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Second)})
+	if err != nil {
+		cache.t.Fatal(err)
+	}
+	synctest.Wait()
+	return handle
+}
+
+// A borrowed block is listed and written only once it is reused or something relies on it.
+func TestBorrowedBlocksAreAdopted(t *testing.T) {
+	hashes := promptHashes(1, 8)
+	read := func(req tier.FetchRequest) func(*testCache) {
+		req.Hashes = hashes
+		return func(c *testCache) { c.fetch(c.t.Context(), req).Release() }
+	}
+	for name, test := range map[string]struct {
+		then    func(*testCache)
+		adopted bool
+	}{
+		"nothing":      {func(*testCache) {}, false},
+		"lookup":       {func(c *testCache) { c.lookupPrefixLen(hashes) }, false},
+		"prefetch":     {func(c *testCache) { c.prefetchAll(hashes) }, false},
+		"another rank": {read(tier.FetchRequest{SkipHitStats: true}), false},
+		"peer's read":  {func(c *testCache) { c.serveToPeer(hashes) }, false},
+		"peer's offer": {func(c *testCache) {
+			if c.promises(hashes[:1], tier.PromiseOptions{Offered: true}) {
+				c.t.Error("the node promised to keep a borrowed block")
+			}
+		}, false},
+
+		"second read":    {read(tier.FetchRequest{}), true},
+		"engine hit":     {func(c *testCache) { _ = c.Touch(c.nsID, hashes) }, true},
+		"write":          {func(c *testCache) { c.putPrefix(hashes) }, true},
+		"durable commit": {func(c *testCache) { c.putDurable(hashes) }, true},
+		"session":        {func(c *testCache) { _ = c.Adopt(c.nsID, hashes) }, true},
+		"handover":       {read(tier.FetchRequest{Handover: true, SkipHitStats: true}), true},
+		"grant":          {func(c *testCache) { _, _ = c.Grant(c.nsID, hashes, time.Hour) }, true},
+		"priority": {
+			func(c *testCache) { c.retain(hashes, paging.Retention{Priority: 1}, tier.RetainRaise) }, true,
+		},
+		"copy":   {read(tier.FetchRequest{Migration: true, Mode: tier.ModeSet}), true},
+		"drain":  {func(c *testCache) { _ = c.Keep(c.nsID, hashes) }, true},
+		"flush":  {func(c *testCache) { _, _ = c.RequestFlush(c.nsID, hashes) }, true},
+		"mirror": {func(c *testCache) { _, _ = c.MergeSettings(c.nsID, tier.MirrorSettings(hashes)) }, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
+				peer.putPrefix(hashes)
+				cache.fetchPrefixLen(hashes)
+				if n := cache.countAnnounced(); n > 0 {
+					t.Errorf("the change feed reports %d borrowed blocks", n)
+				}
+
+				test.then(cache)
+				time.Sleep(2 * tier.DefaultFlushDelay)
+				want := 0
+				if test.adopted {
+					want = len(hashes)
+				}
+				owned, announced, onDisk := cache.countOwned(hashes), cache.countAnnounced(), cache.countOnDisk(hashes)
+				if owned != want || announced != want || onDisk != want {
+					t.Errorf("%d blocks are owned, %d announced and %d on disk, want %d", owned, announced, onDisk, want)
+				}
+			})
+		})
+	}
+}
+
+// serveToPeer lets a peer read blocks.
+func (cache *testCache) serveToPeer(hashes []paging.BlockHash) {
+	var blocks []paging.BlockParts
+	for _, hash := range hashes {
+		blocks = append(blocks, paging.BlockParts{Hash: hash, Parts: cache.ns.Layout.AllParts()})
+	}
+	reader, err := cache.OpenPeerReader(cache.nsID, blocks)
+	if err != nil {
+		cache.t.Fatal(err)
+	}
+	reader.Close()
+}
+
+// A node keeps what it reads if the holder would not learn of the use, or would assume that it does.
+func TestReadsThatAreNotBorrowed(t *testing.T) {
+	hashes := promptHashes(1, 8)
+	withMaxAge := map[string]tier.Quota{singlePartNamespace(4096).Tenant: {MaxAge: time.Hour}}
+	for name, test := range map[string]struct {
+		cfg  tier.Config
+		want int
+	}{
+		"finalized":     {tier.Config{Gate: release.NewGate(release.Current, nil)}, 0},
+		"not finalized": {tier.Config{Gate: release.NewGate(release.First, nil)}, len(hashes)},
+		"maximum age":   {tier.Config{Quotas: withMaxAge}, len(hashes)},
+	} {
+		withBorrower(t, test.cfg, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
+			peer.putPrefix(hashes)
+			cache.prefetchAll(hashes)
+			cache.fetchPrefixLen(hashes)
+			time.Sleep(2 * tier.DefaultFlushDelay)
+			if owned, onDisk := cache.countOwned(hashes), cache.countOnDisk(hashes); owned != test.want || onDisk != owned {
+				t.Errorf("%s: %d blocks are owned and %d on disk, want %d", name, owned, onDisk, test.want)
+			}
+		})
+	}
+}
+
+// fillWithOwnPrompts writes enough prompts to replace everything in RAM, numbered from firstID.
+func (cache *testCache) fillWithOwnPrompts(firstID int) (hashes []paging.BlockHash) {
+	for id := range borrowerBlocks / 8 {
+		cache.putPrefix(promptHashes(firstID+id, 8))
+		hashes = append(hashes, promptHashes(firstID+id, 8)...)
+	}
+	return hashes
+}
+
+// However much a full node borrows, it loses one small window of its own blocks.
+func TestBorrowedBlocksAreEvictedFirst(t *testing.T) {
+	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		own := cache.fillWithOwnPrompts(100)
+		before := cache.countOwned(own)
+		for id := range 8 {
+			peer.putPrefix(promptHashes(id, 100))
+			cache.readInWindows(promptHashes(id, 100))
+		}
+		if lost := before - cache.countOwned(own); lost != borrowerBlocks/64 {
+			t.Errorf("%d own blocks were evicted, want %d", lost, borrowerBlocks/64)
+		}
+
+		// Blocks that were used this recently would otherwise make a prefetch fail.
+		peer.putPrefix(promptHashes(8, 4))
+		if handle := cache.prefetchAll(promptHashes(8, 4)); handle.AdmittedBlocks != 4 {
+			t.Errorf("a prefetch of 4 blocks admitted %d", handle.AdmittedBlocks)
+		}
+	})
+}
+
+// Windows are small only where a large one would displace last copies.
+func TestWindowsOfBorrowedBlocks(t *testing.T) {
+	for name, test := range map[string]struct {
+		hasDisk, isFull bool
+		want            int
+	}{
+		"free RAM":         {false, false, borrowerBlocks / 8},
+		"full RAM":         {false, true, borrowerBlocks / 64},
+		"full RAM, a disk": {true, true, borrowerBlocks / 8},
+	} {
+		withBorrower(t, tier.Config{}, test.hasDisk, func(t *testing.T, cache *testCache, peer *fakePeer) {
+			if test.isFull {
+				cache.fillWithOwnPrompts(100)
+			}
+			hashes := promptHashes(1, 2*borrowerBlocks)
+			peer.putPrefix(hashes)
+			if windows := cache.readInWindows(hashes); len(windows) != len(hashes)/test.want {
+				t.Errorf("%s: got windows of %v blocks, want %d", name, windows, test.want)
+			}
+		})
+	}
+}
+
+// A shared prefix is adopted even if no borrowed copy lasts until the next read. A conversation that visits the
+// node now and then is not.
+func TestRepeatedlyBorrowedPrefixIsAdopted(t *testing.T) {
+	for name, test := range map[string]struct {
+		growth, borrowedBetween int // blocks per read
+		wantReads               int // until the prefix is adopted; 0 means never
+	}{
+		"shared prefix":                    {0, 0, 2},
+		"shared prefix among many reads":   {0, 100, 3},
+		"conversation":                     {1, 0, 2},
+		"conversation among others' turns": {1, 100, 0},
+	} {
+		withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
+			const prefixBlocks = 64
+			peer.putPrefix(promptHashes(0, 2*prefixBlocks))
+			reads := 0
+			for round := 1; round <= 6 && reads == 0; round++ {
+				cache.readInWindows(promptHashes(0, prefixBlocks+round*test.growth))
+				if cache.countOwned(promptHashes(0, prefixBlocks)) == prefixBlocks {
+					reads = round
+				}
+
+				if other := promptHashes(round, test.borrowedBetween); len(other) > 0 {
+					peer.putPrefix(other)
+					cache.readInWindows(other)
+				}
+				cache.fillWithOwnPrompts(100 * round)
+			}
+			if reads != test.wantReads {
+				t.Errorf("%s: adopted after %d reads, want %d", name, reads, test.wantReads)
+			}
+		})
+	}
+}
+
+// The blocks that continue a borrowed prefix are not cut off when it is evicted to make room for them.
+func TestBorrowedHeadDoesNotOrphanItsTail(t *testing.T) {
+	for _, wasOwned := range []bool{false, true} {
+		withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+			head, tail := promptHashes(1, 8), promptHashesFrom(1, 8, 8)
+			if wasOwned {
+				cache.putPrefix(head)
+			}
+			cache.fillWithOwnPrompts(100)
+			cache.fillWithOwnPrompts(200)
+			peer.putPrefix(head)
+			cache.fetchPrefixLen(head)
+
+			cache.write.Parent = head[len(head)-1]
+			cache.put(tail, len(head), allParts, tier.CommitOptions{})
+			cache.write.Parent = paging.BlockHash{}
+			cache.putPrefix(promptHashes(2, 8))
+			if got := cache.countOwned(tail); got != len(tail) {
+				t.Errorf("once owned: %t: %d of the tail's %d blocks are left", wasOwned, got, len(tail))
+			}
+		})
+	}
+}
+
+// A peer's read saves a victim, even one that was on offer at the time, because the reader keeps no copy.
+func TestPeerReadTakesVictimsBack(t *testing.T) {
+	for _, duringOffer := range []bool{true, false} {
+		withFullDisk(t, func(t *testing.T, cache *testCache) {
+			offers, _ := cache.TakeVictims(mib, anyTenant)
+			victims := offers[0].Hashes()
+			if duringOffer {
+				cache.serveToPeer(victims)
+			}
+			cache.EndOffer(offers[0].Blocks, false /* kept */)
+			if !duringOffer {
+				cache.serveToPeer(victims)
+			}
+
+			if cache.putDurable(promptHashes(8, 8)); !cache.isOnDisk(victims) {
+				t.Errorf("during the offer: %t: the blocks were evicted", duringOffer)
+			}
+		})
+	}
+}
+
+// The borrowed blocks that fill a decode node do not keep it from taking spills.
+func TestBorrowedBlocksMakeRoomForSpills(t *testing.T) {
+	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		peer.putPrefix(promptHashes(1, borrowerBlocks))
+		cache.fetchPrefixLen(promptHashes(1, borrowerBlocks))
+		if admitted, err := cache.AdmitsSpill(cache.offerOf(promptHashes(2, 8), time.Hour)); !admitted {
+			t.Errorf("the spill was refused: %v", err)
+		}
+	})
+}
