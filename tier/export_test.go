@@ -28,6 +28,10 @@ func (h *Hierarchy) CheckInvariants() {
 			_, isHandedOver := t.handovers.entries[id]
 			assertf(b.has(inHandover) && !b.has(dropped) && !isHandedOver, "block %d left in an upload hold", id)
 		}
+		for id := range t.mirrorHolds.entries {
+			b := c.index.at(id)
+			assertf(b.has(mirrorHeld) && b.id == id && !b.has(dropped), "block %d left in a mirror's hold", id)
+		}
 		for id := range t.handovers.entries {
 			b := c.index.at(id)
 			assertf(

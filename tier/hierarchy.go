@@ -165,6 +165,7 @@ func (h *Hierarchy) Tick() {
 	h.reviewGrantsLocked(uint32(now.Unix()))
 	for _, t := range h.namespaces.tenants {
 		h.catalog.expireHandovers(t, now, yield)
+		h.expireMirrorHoldsLocked(t, now)
 	}
 
 	h.expireBlocksLocked()

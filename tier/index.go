@@ -45,6 +45,7 @@ const (
 	lowValue                          // ranks below priority 0; see lowvalue.go
 	inHandover                        // ranks above every priority; see handover.go
 	granted                           // promised a lifetime; see grants.go
+	mirrorHeld                        // belongs to a mirrored session that is in use; see mirror.go
 	returned                          // it had been evicted before this record was created
 	hadChild                          // a block is linked to it, or it is forked
 	forked                            // it has had two children at once, so chains share it

@@ -21,6 +21,7 @@ type tenant struct {
 	prefetches  int64                 // number of prefetches that are still loading
 	handovers   blockList             // see handover.go; oldest first
 	uploadHolds blockList             // likewise
+	mirrorHolds blockList             // see mirror.go; least recently renewed first
 	uploadsLag  bool                  // a hold has expired, and the upload queue has not been empty since
 	watcher     PresenceWatcher       // may be nil
 	borrows     borrowHistory         // see borrow.go

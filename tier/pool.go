@@ -253,7 +253,8 @@ func (h *Hierarchy) coldPieceLocked(b *block, now preciseTime, horizon time.Dura
 	c := h.catalog
 	for {
 		isCold := policy.IsCold(b.idleAt(now), horizon)
-		if isCold && c.lastLevel().evictable(b) && !b.has(outgoing) && c.mayRelyOnPeer(b, 0) {
+		needsOneCopy := !c.index.isMirrored(b, nowSeconds()) && c.mayRelyOnPeer(b, 0)
+		if isCold && needsOneCopy && c.lastLevel().evictable(b) && !b.has(outgoing) {
 			cold = append(cold, b.ref())
 		}
 

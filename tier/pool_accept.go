@@ -100,7 +100,7 @@ func (h *Hierarchy) PromiseToKeep(o *Offer, takeBack PromiseOptions) (kept []boo
 
 		// The two copies of a mirrored block must not become one.
 		settings := &o.Blocks[i].Settings
-		if settings.Mirrored && c.index.mirrored[b.id] > uint32(now.Unix()) {
+		if settings.Mirrored && c.index.isMirrored(b, uint32(now.Unix())) {
 			continue
 		}
 

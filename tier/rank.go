@@ -26,7 +26,7 @@ const (
 type standing struct {
 	rank Rank
 
-	// The retention priority, which is the rank except during a handover or a grant. It decides what is worth
+	// The retention priority, which is the rank except during a handover, a hold or a grant. It decides what is worth
 	// storing for longer than a handover lasts. Both are zero once the priority has expired.
 	priority uint8
 	ttl      priorityTTL
@@ -37,6 +37,8 @@ func (idx *index) rankOf(b *block, now uint32) standing {
 	s := idx.rankWithoutGrant(b, now)
 	if b.has(granted) {
 		s.rank = RankGranted
+	} else if b.has(mirrorHeld) {
+		s.rank = max(s.rank, 1)
 	}
 	return s
 }
@@ -79,12 +81,14 @@ func (l *level) rank(b *block) Rank {
 	return l.standing(b).rank
 }
 
-// standing returns the standing of b in l. A grant counts in only one level.
+// standing returns the standing of b in l. A grant or a mirror's hold counts in only one level.
 func (l *level) standing(b *block) standing {
 	if b.has(granted) {
 		if c := l.copyOf(b); c == nil || !c.has(holdsGrant) {
 			return l.index.rankWithoutGrant(b, nowSeconds())
 		}
+	} else if b.has(mirrorHeld) && !l.isLast && !l.index.namespaceOf(b).tenant.quota.RAMOnly {
+		return l.index.rankWithoutGrant(b, nowSeconds())
 	}
 	return l.index.rank(b)
 }
@@ -92,7 +96,7 @@ func (l *level) standing(b *block) standing {
 // inPolicyTerms returns the priority that the eviction policies give a block, and its deadline in Unix
 // seconds or 0. They know no rank below 0; see lowvalue.go.
 func (s standing) inPolicyTerms() (priority uint8, expires int64) {
-	if s.rank > Rank(s.priority) { // in a handover, or granted
+	if s.rank > Rank(s.priority) { // in a handover, held or granted
 		return uint8(s.rank), 0
 	}
 	return s.priority, int64(s.ttl.until)

@@ -197,6 +197,7 @@ func (r *retention) blockRemoved(b *block) {
 		delete(r.incomplete, b.id)
 	}
 	r.catalog.endHandover(b)
+	r.catalog.endMirrorHold(b)
 	r.catalog.endGrant(b)
 	for _, l := range r.catalog.levels {
 		r.endPrefetch(l, b, &r.catalog.metrics.PrefetchWasted)

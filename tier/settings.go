@@ -19,20 +19,8 @@ type BlockSettings struct {
 	Grant          time.Duration // the granted lifetime, or 0
 	GrantRemaining time.Duration // without another use
 
-	// Mirrored says that the block must not share a node with its other copy. That lasts for MirrorRetention.TTL.
+	// Mirrored says that the block must not share a node with its other copy. See mirror.go.
 	Mirrored bool
-}
-
-// MirrorRetention is the least retention of both copies of a mirrored session's block.
-var MirrorRetention = paging.Retention{Priority: 1, TTL: 30 * time.Minute}
-
-// MirrorSettings returns the settings for both copies of a mirrored session's blocks.
-func MirrorSettings(hashes []paging.BlockHash) []BlockSettings {
-	settings := make([]BlockSettings, len(hashes))
-	for i := range hashes {
-		settings[i] = BlockSettings{Hash: hashes[i], Retention: MirrorRetention, Mirrored: true}
-	}
-	return settings
 }
 
 // remaining returns the retention with the part of its TTL that is left.
@@ -42,11 +30,11 @@ func (s *BlockSettings) remaining() paging.Retention {
 	return r
 }
 
-// settingsOf returns the settings of b, or false if it has none.
+// settingsOf returns the settings of b, and whether they include a priority or a grant.
 func (r *retention) settingsOf(b *block, now uint32) (BlockSettings, bool) {
 	remaining := func(until uint32) time.Duration { return time.Duration(until-min(until, now)) * time.Second }
 
-	s := BlockSettings{Hash: b.hash}
+	s := BlockSettings{Hash: b.hash, Mirrored: r.catalog.index.isMirrored(b, now)}
 	if standing := r.catalog.index.rankOf(b, now); standing.priority > 0 {
 		ttl := standing.ttl
 		s.Retention = paging.Retention{
@@ -56,7 +44,6 @@ func (r *retention) settingsOf(b *block, now uint32) (BlockSettings, bool) {
 			s.Retention.TTL = time.Duration(ttl.seconds) * time.Second
 			s.Elapsed = max(0, s.Retention.TTL-remaining(ttl.until))
 		}
-		s.Mirrored = r.catalog.index.mirrored[b.id] > now
 	}
 	if g := r.catalog.index.grants[b.id]; g.arrived {
 		s.Grant, s.GrantRemaining = time.Duration(g.seconds)*time.Second, remaining(b.lastUsed+g.seconds)
@@ -103,8 +90,12 @@ func (h *Hierarchy) AllSettings() map[paging.NamespaceID][]BlockSettings {
 // Lookup.
 func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSettings) (applied []bool, err error) {
 	hashes := make([]paging.BlockHash, len(settings))
+	var mirrored []paging.BlockHash
 	for i := range settings {
 		hashes[i] = settings[i].Hash
+		if settings[i].Mirrored {
+			mirrored = append(mirrored, hashes[i])
+		}
 	}
 
 	n, err := h.beginAdmission(ns)
@@ -121,6 +112,9 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 			applied[i] = want.Grant == 0 || h.mergeGrantLocked(b, want, now)
 		}
 	})
+	if err == nil && len(mirrored) > 0 {
+		err = h.HoldMirrored(ns, mirrored, true /* displace */)
+	}
 	return applied, err
 }
 
@@ -132,7 +126,7 @@ func (r *retention) merge(b *block, want *BlockSettings, now uint32) {
 		r.retain(b, want.Retention, now-secondsOf(want.Elapsed))
 	}
 	if want.Mirrored {
-		r.catalog.index.mirrored[b.id] = now + secondsOf(MirrorRetention.TTL)
+		r.catalog.markMirrored(b, now)
 	}
 }
 

@@ -40,8 +40,11 @@ func TestUploadsFollowChanges(t *testing.T) {
 			t.Errorf("policy %d: took blocks of %v, want %v", policy, got, want)
 		}
 
-		// Mirrored sessions renew their priority even while they are idle.
+		// Neither a renewed priority nor a mirror is a reason for an upload.
 		cache.retain(promptHashes(retained, 2), keep, tier.RetainReplace)
+		if _, err := cache.MergeSettings(cache.nsID, tier.MirrorSettings(promptHashes(written, 2))); err != nil {
+			t.Fatal(err)
+		}
 		if got := cache.UploadBacklog(); got.Blocks != 0 || len(got.Tenants) != 0 {
 			t.Errorf("policy %d: an idle cache has the backlog %+v", policy, got)
 		}

@@ -223,10 +223,6 @@ func TestSoak(t *testing.T) {
 	}
 
 	if os.Getenv("KVTIER_SOAK") != "" {
-		// Start as empty as the first time. Otherwise the result depends on when the last purge ran, and on
-		// how many mirrored sessions, which outrank the prompts, have piled up since.
-		tenants.purge(survivorNode, "a", "")
-		tenants.purge(survivorNode, "b", "")
 		hitRateAfter := tenants.warmHitRate()
 		t.Logf("hit rate: %.2f before the faults, %.2f after", hitRateBefore, hitRateAfter)
 		if hitRateAfter < 0.85*hitRateBefore {

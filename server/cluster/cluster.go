@@ -164,7 +164,7 @@ type Node struct {
 	links              *linkMonitor
 	pullSources        pullSources
 	laxPeers           sync.Map    // from laxPeer to the time of its last refusal
-	grantTargets       pullSources // the peers to which granted blocks are being copied
+	backupTargets      pullSources // the peers that are copying granted or mirrored blocks, which is no use of them
 	pool               *pool
 	limiter            *RateLimiter
 	migrationBandwidth atomic.Int64 // bytes per second

@@ -147,14 +147,17 @@ func (n *Node) sendBatch(
 		parents, _ := h.Parents(ns.ID(), hashes) // only hints; all are zero after an error
 		req.ParentHashes = paging.PackHashes(parents)
 
-		// The peer's reads must not renew the grants. A mirror does not get them, because grants are not replicated.
-		if grants := h.Grants(ns.ID(), hashes); len(grants) > 0 {
-			_, remove := n.grantTargets.add(ns.ID(), hashes, dirstate.Holder{Node: opts.To})
+		// The peer's reads must not renew the grants, or make a mirrored block look reused.
+		grants, isMirror := h.Grants(ns.ID(), hashes), opts.Purpose == kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR
+		if len(grants) > 0 || isMirror {
+			_, remove := n.backupTargets.add(ns.ID(), hashes, dirstate.Holder{Node: opts.To})
 			defer remove()
-			if opts.Purpose != kvtierv1.CopyPurpose_COPY_PURPOSE_MIRROR {
-				for i := range grants {
-					req.Grants = append(req.Grants, encodeSettings(&grants[i]))
-				}
+		}
+
+		// A mirror does not get the grants, because they are not replicated.
+		if !isMirror {
+			for i := range grants {
+				req.Grants = append(req.Grants, encodeSettings(&grants[i]))
 			}
 		}
 	}

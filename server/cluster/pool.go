@@ -416,7 +416,7 @@ func encodeOffer(o *tier.Offer, spill bool) *kvtierv1.OfferBlocksRequest {
 	for i := range o.Blocks {
 		b := &o.Blocks[i]
 		var settings *kvtierv1.BlockSettings
-		if b.Settings.Retention.Priority > 0 {
+		if b.Settings.Retention.Priority > 0 || b.Settings.Mirrored {
 			settings = encodeSettings(&b.Settings)
 		}
 		req.Blocks = append(req.Blocks, &kvtierv1.OfferedBlock{

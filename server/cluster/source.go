@@ -31,8 +31,8 @@ func (s *pageSource) Open(_ context.Context, from ids.NodeID, r *transport.PageR
 	n.laxPeers.Delete(laxPeer{from, tenant})
 
 	open := h.OpenPeerReader
-	isGrantCopy := len(r.Blocks) > 0 && n.grantTargets.has(ClaimKey(r.Namespace, r.Blocks[0].Hash), from)
-	if r.Terms.IsCopy || isGrantCopy {
+	isBackup := len(r.Blocks) > 0 && n.backupTargets.has(ClaimKey(r.Namespace, r.Blocks[0].Hash), from)
+	if r.Terms.IsCopy || isBackup {
 		open = h.OpenBackupReader
 	}
 	reader, err := open(r.Namespace, r.Blocks)

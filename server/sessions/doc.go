@@ -14,6 +14,7 @@
 //   - Service is the API for engines, operators and peers.
 //   - reconciler reacts to directory changes and runs periodic maintenance.
 //   - mirrorer copies the pages of mirrored sessions to their backup nodes.
+//   - mirrorHolder keeps both copies in the cache while their session is in use.
 //   - hashRepairer restores hashes that a damaged Store has lost.
 //   - migrator runs outgoing migrations; package migrate makes the decisions.
 //   - hashStore caches, persists, backs up and recovers block hashes.

@@ -30,8 +30,7 @@ const (
 	maxMirrorAttempts = 8 // in a row; after that, only a change of the session starts another
 	mirrorRetryDelay  = time.Second
 
-	// mirrorRecheckInterval is how often a session in use is compared in full, which replaces evicted pages and
-	// renews tier.MirrorRetention.
+	// mirrorRecheckInterval is how often a session in use is compared in full, which replaces evicted pages.
 	mirrorRecheckInterval = 10 * time.Minute
 
 	// mirrorProbeInterval is the pause between the rounds that ask the backups what they have evicted.
@@ -42,7 +41,7 @@ const (
 
 // isIdle reports whether a session has been unused for so long that its copy is no longer maintained.
 func isIdle(rec *dirstate.Session) bool {
-	return time.Since(time.UnixMilli(rec.GetUsedUnixMs())) > tier.MirrorRetention.TTL
+	return time.Since(time.UnixMilli(rec.GetUsedUnixMs())) > tier.MirrorLifetime
 }
 
 // mirrorer runs the copies of the mirrored sessions that this node owns.
@@ -332,7 +331,10 @@ func (m *mirrorer) copyRange(ctx context.Context, rec *dirstate.Session, node id
 	}
 
 	// This also renews the blocks that the backup had already.
-	settings := tier.MirrorSettings(hashes)
+	settings, retention := tier.MirrorSettings(hashes), m.tier.MirrorRetention()
+	for i := range settings {
+		settings[i].Retention = retention
+	}
 	for _, ns := range m.familyIDs(rec) {
 		_, _ = m.tier.MergeSettings(ns, settings) // fails only if no block is here
 		m.cluster.CopySettings(ctx, node, ns, settings)

@@ -43,6 +43,7 @@ type reconciler struct {
 	hashes   *hashStore
 	migrator *migrator
 	mirrorer *mirrorer
+	holder   *mirrorHolder
 
 	mu struct {
 		sync.Mutex
@@ -57,8 +58,9 @@ func newReconciler(
 	hashes *hashStore,
 	migrations *migrator,
 	mirrors *mirrorer,
+	holder *mirrorHolder,
 ) *reconciler {
-	r := &reconciler{env: e, records: records, hashes: hashes, migrator: migrations, mirrorer: mirrors}
+	r := &reconciler{env: e, records: records, hashes: hashes, migrator: migrations, mirrorer: mirrors, holder: holder}
 	r.mu.incoming = map[string]time.Time{}
 	r.mu.outgoing = map[string]time.Time{}
 	return r
@@ -85,7 +87,7 @@ func (r *reconciler) reconcile(sessionNames []string, all, startup bool) {
 	if all {
 		sessionNames = sessionNames[:0]
 		r.eachSession(func(rec *dirstate.Session) {
-			involved := ownerOf(rec) == r.cfg.Self || targetOf(rec) == r.cfg.Self
+			involved := ownerOf(rec) == r.cfg.Self || targetOf(rec) == r.cfg.Self || backupOf(rec) == r.cfg.Self
 			if involved && (rec.GetMirror() || rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE) {
 				sessionNames = append(sessionNames, rec.GetSession())
 			}
@@ -106,6 +108,7 @@ func (r *reconciler) trackedSessions() (sessionNames []string) {
 		r.records.provisionalSessions(),
 		r.hashes.cachedSessions(),
 		r.mirrorer.trackedSessions(),
+		r.holder.trackedSessions(),
 	)
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -145,6 +148,7 @@ func (r *reconciler) reconcileSession(fullName string, startup bool) {
 		r.hashes.evict(fullName)
 	}
 
+	r.holder.notify(fullName, rec)
 	if r.isCaughtUp() {
 		r.mirrorer.notify(fullName, rec)
 	}

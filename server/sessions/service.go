@@ -69,6 +69,7 @@ type Service struct {
 	reconciler *reconciler
 	puller     *blockPuller
 	mirrorer   *mirrorer
+	holder     *mirrorHolder
 	repairer   *hashRepairer
 	eraser     *eraser
 
@@ -109,7 +110,8 @@ func New(cfg Config) *Service {
 		sessions: map[string]*mirror{},
 		warnings: loglimit.Limiter{Interval: time.Minute},
 	}
-	s.reconciler = newReconciler(s.env, s.records, s.hashes, s.migrator, s.mirrorer)
+	s.holder = &mirrorHolder{env: s.env, sessions: map[string]*dirstate.Session{}}
+	s.reconciler = newReconciler(s.env, s.records, s.hashes, s.migrator, s.mirrorer, s.holder)
 	s.repairer = &hashRepairer{hashStore: s.hashes}
 	s.eraser = &eraser{hashes: s.hashes}
 	s.puller = newBlockPuller(s.env)
@@ -126,6 +128,7 @@ func (s *Service) Start(c *cluster.Node, h *tier.Hierarchy) {
 	s.loops.Go(s.repairer.repairLoop)
 	s.loops.Go(s.eraser.eraseLoop)
 	s.loops.Go(s.mirrorer.probeLoop)
+	s.loops.Go(s.holder.renewLoop)
 }
 
 // Close stops all background work. Running migrations resume after the next start. Close the

@@ -37,7 +37,7 @@ const (
 	CopyPurpose_COPY_PURPOSE_DRAIN CopyPurpose = 2
 	// The caller is about to evict the blocks. They keep their rank. Only valid within OfferBlocks.
 	CopyPurpose_COPY_PURPOSE_SPILL CopyPurpose = 3
-	// The receiver is the backup of a mirrored session. The blocks get priority 1 for half an hour.
+	// The receiver is the backup of a mirrored session. It protects the blocks while the session is in use.
 	CopyPurpose_COPY_PURPOSE_MIRROR CopyPurpose = 4
 )
 

@@ -1,0 +1,142 @@
+package tier
+
+import (
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/release"
+	"github.com/kvtier/kvtier/paging"
+)
+
+// This file protects the two copies of a mirrored session's blocks.
+//
+// A mark keeps them on different nodes: a marked block is not given up as a duplicate, and a node that has one
+// copy refuses the other. A hold keeps them in the cache, where the policy would evict a backup first because
+// nobody reads it. A held block ranks like the lowest priority, but only in the last level. Holds are limited in
+// space, and end soon unless the session is still in use. Neither counts as reuse.
+const (
+	// MirrorLifetime is how long a mirror is maintained after the last use of its session.
+	MirrorLifetime = 30 * time.Minute
+	// MirrorHoldTimeout is how long a hold lasts unless HoldMirrored renews it.
+	MirrorHoldTimeout = 2 * time.Minute
+
+	// Beyond 1/mirrorDivisor of a tenant's space, its oldest holds end.
+	mirrorDivisor = 2
+)
+
+// MirrorSettings returns the settings for both copies of a mirrored session's blocks.
+func MirrorSettings(hashes []paging.BlockHash) []BlockSettings {
+	settings := make([]BlockSettings, len(hashes))
+	for i := range hashes {
+		settings[i] = BlockSettings{Hash: hashes[i], Mirrored: true}
+	}
+	return settings
+}
+
+// MirrorRetention returns the least retention of a mirrored block. It is zero once the upgrade is finalized. A node
+// of release 0.1 has no holds, and passes the mark on only with a priority.
+func (h *Hierarchy) MirrorRetention() paging.Retention {
+	if h.catalog.gate.Allows(release.Borrowing) {
+		return paging.Retention{}
+	}
+	return paging.Retention{Priority: 1, TTL: MirrorLifetime}
+}
+
+// HoldMirrored marks and holds the stored blocks of a mirrored session, which are in chain order. If the tenant's
+// holds are at their limit, it ends the oldest ones with displace, and otherwise only renews existing ones. It
+// returns the errors of Lookup.
+func (h *Hierarchy) HoldMirrored(ns paging.NamespaceID, hashes []paging.BlockHash, displace bool) error {
+	c, now := h.catalog, nowSeconds()
+	var t *tenant
+	var limit int64
+	err := h.forEachBlock(ns, hashes, func(_ int, b *block) {
+		n := c.index.namespaceOf(b)
+		if t == nil {
+			t, limit = n.tenant, h.mirrorLimitLocked(n.tenant)
+		}
+
+		c.markMirrored(b, now)
+		bytes := n.slotBytesOf(n.pagesAt(int(b.position), n.allParts))
+		if !b.has(mirrorHeld) && (displace || t.mirrorHolds.bytes+bytes <= limit) {
+			t.mirrorHolds.pushBack(b.id, bytes)
+			b.flags |= mirrorHeld
+			c.keep(b)
+			c.restore(b)
+			c.markDirty(b, flushEventually)
+		}
+	})
+	if err != nil || t == nil {
+		return err
+	}
+
+	// Renew from the end, so that the start of the chain, without which the rest is useless, is held longest.
+	reversed := slices.Clone(hashes)
+	slices.Reverse(reversed)
+	err = h.forEachBlock(ns, reversed, func(_ int, b *block) {
+		if b.has(mirrorHeld) {
+			bytes := t.mirrorHolds.entries[b.id].bytes
+			t.mirrorHolds.remove(b.id)
+			t.mirrorHolds.pushBack(b.id, bytes)
+			c.lastLevelOf(t).updatePriority(b)
+		}
+	})
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.expireMirrorHoldsLocked(t, time.Now())
+	return err
+}
+
+// EndMirror removes the marks and holds of a session's blocks. It returns the errors of Lookup.
+func (h *Hierarchy) EndMirror(ns paging.NamespaceID, hashes []paging.BlockHash) error {
+	return h.forEachBlock(ns, hashes, func(_ int, b *block) {
+		delete(h.catalog.index.mirrored, b.id)
+		h.catalog.endMirrorHold(b)
+	})
+}
+
+// markMirrored starts or renews b's mark.
+func (c *catalog) markMirrored(b *block, now uint32) {
+	c.adopt(b)
+	c.index.mirrored[b.id] = now + secondsOf(MirrorLifetime)
+}
+
+func (idx *index) isMirrored(b *block, now uint32) bool { return idx.mirrored[b.id] > now }
+
+// endMirrorHold ends b's hold, if it has one.
+func (c *catalog) endMirrorHold(b *block) {
+	if b.has(mirrorHeld) {
+		b.flags &^= mirrorHeld
+		c.index.namespaceOf(b).tenant.mirrorHolds.remove(b.id)
+		for _, l := range c.levels {
+			l.updatePriority(b)
+		}
+	}
+}
+
+// mirrorLimitLocked returns the bytes that a tenant's holds may take. It goes by the space that the tenant has or can
+// get for free, because a tenant without a quota shares its limit with the others.
+func (h *Hierarchy) mirrorLimitLocked(t *tenant) int64 {
+	c := h.catalog
+	l := c.lastLevelOf(t)
+	s := l.shares[t.num]
+	room := c.roomInRAM(s)
+	if l != c.ram {
+		room, _ = h.flusher.roomLocked(s)
+	}
+	return (s.used() + room) / mirrorDivisor
+}
+
+// expireMirrorHoldsLocked ends a tenant's holds that are due or beyond its limit. It releases the lock periodically.
+func (h *Hierarchy) expireMirrorHoldsLocked(t *tenant, now time.Time) {
+	holds := &t.mirrorHolds
+	if holds.front == 0 {
+		return
+	}
+
+	limit := h.mirrorLimitLocked(t)
+	for holds.front != 0 && (holds.bytes > limit || holds.frontAge(now) >= MirrorHoldTimeout) {
+		h.catalog.endMirrorHold(h.catalog.index.at(holds.front))
+		h.mu.maybeYield(4 * lookupCost)
+	}
+}
