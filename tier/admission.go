@@ -14,6 +14,8 @@ const (
 	windowDivisor = 8
 	// borrowWindowDivisor is the same for a window of borrowed blocks that would displace last copies.
 	borrowWindowDivisor = 64
+	// nextWindowTimeout is how long the blocks after a window are kept for a caller that may never return.
+	nextWindowTimeout = 10 * time.Second
 	// admissionPollInterval bounds the wait for pins that end without a notification.
 	admissionPollInterval = 50 * time.Millisecond
 )
@@ -67,6 +69,30 @@ func (f *fetch) windowBytesLocked(row int) int64 {
 		bytes = min(bytes, max(c.roomInRAM(share)+share.disposableBytes(), share.limit/borrowWindowDivisor))
 	}
 	return bytes
+}
+
+// expectRestLocked protects the node's own blocks from firstRow on, which a windowed fetch has yet to read. They
+// have had no hit, and the end of a prompt is the likeliest victim, so making room for one window could evict them.
+// They are not pinned, because together they may not fit beside the window.
+func (f *fetch) expectRestLocked(firstRow int) {
+	c, until := f.h.catalog, time.Now().Add(nextWindowTimeout)
+	for i := firstRow; i < len(f.rows); i++ {
+		f.maybeYieldLocked()
+		if b := f.blockLocked(i); b != nil && !b.has(borrowed|dropped) {
+			c.index.upcoming[b.id] = until
+			c.keep(b)
+		}
+	}
+}
+
+// abandonRestLocked undoes expectRestLocked after a miss, beyond which the caller will not read.
+func (f *fetch) abandonRestLocked() {
+	for i := range f.rows {
+		f.maybeYieldLocked()
+		if b := f.blockLocked(i); b != nil {
+			delete(f.h.catalog.index.upcoming, b.id)
+		}
+	}
 }
 
 // admitLocked waits until the planned pages fit in RAM beside those that others have pinned, and

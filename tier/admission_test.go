@@ -107,6 +107,65 @@ func TestWindowedFetch(t *testing.T) {
 	})
 }
 
+// The end of a prompt is among the oldest blocks of a full node, and survives the windows that are loaded before it.
+func TestWindowsDoNotEvictTheRestOfTheirPrompt(t *testing.T) {
+	for _, policy := range []string{"default", "lru"} {
+		withBorrower(t, tier.Config{RAMPolicy: policy}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+			hashes := promptHashes(1, 48)
+			peer.putPrefix(hashes[:40])
+			cache.putPrefix(promptHashes(0, 1)) // the first victim of LRU
+			cache.put(hashes[40:], 40, allParts, tier.CommitOptions{})
+			for id := 2; cache.Metrics().EvictedBlocks == 0; id++ {
+				cache.putPrefix(promptHashes(id, 1))
+			}
+
+			stored := cache.lookupPrefixLen(hashes)
+			if stored <= 40 {
+				t.Fatalf("%s: only %d blocks are stored before the load", policy, stored)
+			}
+			cache.readInWindows(hashes[:stored])
+		})
+	}
+}
+
+// Other prompts do not push a prompt off the disk between its windows, unless the load has ended.
+func TestRestOfPromptIsKeptWhileItLoads(t *testing.T) {
+	for name, test := range map[string]struct {
+		residentOnly bool
+		pause        time.Duration
+		misses, want bool
+	}{
+		"after a window":           {want: true},
+		"after the resident pages": {residentOnly: true, want: true},
+		"the caller is gone":       {pause: time.Minute},
+		"after a miss":             {misses: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			disk := tiertest.NewMap(paging.TierNVMe, 8*mib)
+			cache := openCache(t, singlePartNamespace(admissionPageBytes), 4*mib, tier.Config{DiskPolicy: "lru"}, disk)
+			hashes := promptHashes(1, 32)
+			cache.putOnDiskOnly(hashes)
+
+			req := tier.FetchRequest{Hashes: hashes, Windowed: true, ResidentOnly: test.residentOnly}
+			cache.fetch(t.Context(), req).Release()
+			if test.misses {
+				req.Hashes, req.FirstBlock = append(promptHashes(2, 1), hashes[8:]...), 7
+				cache.fetch(t.Context(), req).Release()
+			}
+			time.Sleep(test.pause)
+			for id := range 32 {
+				cache.putDurable(promptHashes(10+id, 8))
+			}
+
+			for i := 8; i < len(hashes); i++ {
+				if _, onDisk := cache.inRAMAndOnDisk(hashes[i]); onDisk != test.want {
+					t.Fatalf("%s: block %d is on disk: %v, want %v", name, i, onDisk, test.want)
+				}
+			}
+		})
+	}
+}
+
 // A long prompt whose head fills RAM does not wait for the room that its own pages take.
 func TestResidentHeadDoesNotWait(t *testing.T) {
 	const resident = 54

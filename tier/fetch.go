@@ -199,12 +199,19 @@ func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
 	default:
 		if f.req.Windowed {
 			f.limitToWindowLocked(firstMissing)
+			f.expectRestLocked(firstMissing)
 		}
 		f.loadLocked(ctx)
 	}
 
-	if !f.continues() {
+	switch {
+	case !f.continues():
+		if f.req.Windowed {
+			f.abandonRestLocked()
+		}
 		f.recordPromptLocked()
+	case !f.mayLoad: // the caller asks for the first window next, but others may evict before that
+		f.expectRestLocked(f.plannedRows)
 	}
 	return f.buildResultLocked(), nil
 }
@@ -656,6 +663,7 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 	}
 
 	f.linkLocked(i, b)
+	delete(h.catalog.index.upcoming, b.id)
 	if f.req.Migration {
 		h.catalog.adopt(b) // its source relies on this copy
 	}

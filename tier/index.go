@@ -114,6 +114,8 @@ type index struct {
 	reserved map[blockID]reservedParts
 	mirrored map[blockID]uint32 // when BlockSettings.Mirrored ends, in Unix seconds
 
+	upcoming map[blockID]time.Time // until when a windowed fetch is expected to read it; see expectRestLocked
+
 	awaitedParents map[uint64]blockRef // by policyKey, the child that arrived first
 	onLink         func(*block)        // the block has got a parent
 }
@@ -133,6 +135,7 @@ func newIndex() *index {
 		reserved: make(map[blockID]reservedParts),
 		mirrored: make(map[blockID]uint32),
 
+		upcoming:       make(map[blockID]time.Time),
 		awaitedParents: make(map[uint64]blockRef),
 	}
 }
@@ -282,6 +285,7 @@ func (idx *index) remove(b *block) {
 	}
 	idx.setPriority(b, 0, priorityTTL{})
 	delete(idx.mirrored, b.id)
+	delete(idx.upcoming, b.id)
 
 	// Otherwise the parent would look forked when its only child is stored again.
 	if parent := idx.resolve(b.parent); parent != nil && !parent.has(forked) {

@@ -90,7 +90,7 @@ type tenantShare struct {
 	reserved int64 // allocated for pages that have not arrived yet
 	capacity int64 // the highest usage at which an allocation has failed; 0 if none has
 
-	evictsPartialUntil time.Time // see policyVictim
+	evictsWaitingUntil time.Time // see policyVictim
 
 	usedLocallyAt    preciseTime // in the last level: the latest write or hit, other than by a peer
 	retainedRefused  bool        // no peer took a victim with a priority since the last signal
@@ -492,20 +492,20 @@ func (l *level) policyVictim(s *tenantShare, exclude func(*block) bool) *block {
 		return c.pins > 0 || (c.dirty != notDirty && disksKeepUp) || (exclude != nil && exclude(b))
 	}
 
-	// Blocks that wait for other ranks go only if no other can. A search that finds only those is slow, so it is
-	// not repeated for a while.
-	now, sawPartial := time.Now(), false
-	sparesPartial := l.kind != paging.TierHBM && now.After(s.evictsPartialUntil)
+	// Blocks that wait for other ranks or for a later window of a load go only if no other can. A search that finds
+	// only those is slow, so it is not repeated for a while.
+	now, sawWaiting := time.Now(), false
+	sparesWaiting := l.kind != paging.TierHBM && now.After(s.evictsWaitingUntil)
 	victim := l.nextVictim(s, func(b *block) bool {
 		if isBlocked(b) {
 			return true
 		}
-		isPartial := sparesPartial && l.awaitsRanks(b, now)
-		sawPartial = sawPartial || isPartial
-		return isPartial
+		isWaiting := sparesWaiting && (l.awaitsRanks(b, now) || l.awaitsWindow(b, now))
+		sawWaiting = sawWaiting || isWaiting
+		return isWaiting
 	})
-	if victim == nil && sawPartial {
-		s.evictsPartialUntil = now.Add(sameRequestSeconds * time.Second)
+	if victim == nil && sawWaiting {
+		s.evictsWaitingUntil = now.Add(sameRequestSeconds * time.Second)
 		return l.nextVictim(s, isBlocked)
 	}
 	return victim
@@ -519,6 +519,11 @@ func (l *level) awaitsRanks(b *block, now time.Time) bool {
 		return false
 	}
 	return !l.parts(b).Contains(n.pagesAt(int(b.position), n.writtenParts.Minus(n.windowedParts)))
+}
+
+// awaitsWindow reports whether a windowed fetch is about to read b, and needs this copy to do so.
+func (l *level) awaitsWindow(b *block, now time.Time) bool {
+	return (l.kind == paging.TierNVMe || b.diskCopy == 0) && now.Before(l.index.upcoming[b.id])
 }
 
 // nextVictim returns the first block in the tenant's eviction order that skip does not reject, or nil.
