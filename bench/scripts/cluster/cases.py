@@ -7,14 +7,12 @@ from dataclasses import dataclass, replace
 SYSTEMS = {
     "kvtier-disk": "kvtier, with disks",
     "kvtier-ram": "kvtier, RAM only",
-    "kvtier-shared": "One kvtier node of the summed size",
     "mooncake-tuned": "Mooncake Store, tuned",
     "mooncake": "Mooncake Store, default",
     "offloading-lru": "vLLM's offloading, LRU",
     "offloading-arc": "vLLM's offloading, ARC",
     "lmcache-tuned": "LMCache, tuned",
 }
-BASELINE = "mooncake-tuned"
 
 
 @dataclass(frozen=True)
@@ -44,12 +42,11 @@ THREE_SERVER_SYSTEMS = ("kvtier-disk", "kvtier-ram", "mooncake-tuned", "mooncake
 
 # Pages are larger here, because Mooncake needs at least 16 MiB.
 _ALONE = Scenario(servers=1, engine_blocks=256, page_bytes=64 << 10, copies=1, requests=1500, in_flight=4)
-ONE_SERVER = {f"size-{n}x": replace(_ALONE, blocks=n * _ALONE.engine_blocks) for n in (1, 2, 3, 4, 8)}
+ONE_SERVER = {f"{n}x": replace(_ALONE, blocks=n * _ALONE.engine_blocks) for n in (1, 2, 3, 4, 8)}
 ONE_SERVER_SYSTEMS = ("kvtier-ram", "mooncake-tuned", "offloading-lru", "offloading-arc", "lmcache-tuned")
 
 # A case is named SCENARIO/SYSTEM.
 CASES = {
     **{f"{name}/{system}": each for name, each in THREE_SERVERS.items() for system in THREE_SERVER_SYSTEMS},
-    "round-robin/kvtier-shared": THREE_SERVERS["round-robin"],
     **{f"{name}/{system}": each for name, each in ONE_SERVER.items() for system in ONE_SERVER_SYSTEMS},
 }

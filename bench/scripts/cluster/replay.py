@@ -77,6 +77,8 @@ class _Servers:
         for engine in self.engines:
             self._retire(engine)
         self.system.report()
+        for engine in self.engines:
+            engine.close()  # vLLM's offloading removes its file in /dev/shm
         return self.system.counts
 
 

@@ -95,24 +95,26 @@ class Offloading(System):
 
 
 class Kvtier(System):
-    """A node on each server, or one node for all of them."""
+    """A node on each server."""
 
     # The directory takes some milliseconds to list a block. Real turns are seconds apart.
     turn_pause = 0.25
 
-    def __init__(self, scenario: Scenario, directory: Path, binary: str, disks: bool, shared: bool) -> None:
+    def __init__(self, scenario: Scenario, directory: Path, binary: str, disks: bool) -> None:
         super().__init__(scenario, directory)
         self._binary = binary
         self._stopped_totals: Counter[str] = Counter()
         saver._RESERVE_TIMEOUT = WAIT_SECONDS / 4  # a busy machine must not look like a slow disk
 
         # Staging is a quarter of a small node's RAM, but 1/128 of a large one's, so it comes on top.
-        last_tier = scenario.blocks * scenario.page_bytes * (scenario.servers if shared else 1)
+        last_tier = scenario.blocks * scenario.page_bytes
         ram = scenario.ram_blocks * scenario.page_bytes if disks else last_tier
         self._sizes = [f"--ram={ram * 4 // 3}B", f"--nvme={last_tier if disks else 0}B"]
+        self.counts["staging_bytes"] = scenario.servers * ram // 3
+        self.counts["extra_ram_bytes"] = scenario.servers * ram if disks else 0
         self._held_metric = 'kvtier_tier_bytes{state="page",tier="%s"}' % ("nvme" if disks else "ram")
 
-        self._nodes = [self._describe(f"node-{i}") for i in range(1 if shared else scenario.servers)]
+        self._nodes = [self._describe(f"node-{i}") for i in range(scenario.servers)]
         if len(self._nodes) == 1:
             self.turn_pause = 0
         for node in self._nodes:
@@ -151,7 +153,7 @@ class Kvtier(System):
         subprocess.run([self._binary, *words, f"--socket={self._nodes[0].socket}"], timeout=WAIT_SECONDS, check=check)
 
     def connector(self, server: int) -> dict[str, Any]:
-        socket = str(self._nodes[server % len(self._nodes)].socket)
+        socket = str(self._nodes[server].socket)
         staging_bytes = 2 * STEP_BLOCKS * self.scenario.page_bytes
         timeouts = {"stall_timeout": WAIT_SECONDS, "fetch_timeout": WAIT_SECONDS}
         return transfer_config(socket, load_mode="copy", audit="enforce", staging_bytes=staging_bytes, **timeouts)
@@ -291,6 +293,7 @@ class Mooncake(System):
 
         config = {"metadata_server": "P2PHANDSHAKE", "master_server_address": rpc, "protocol": "tcp"}
         config |= {"global_segment_size": scenario.blocks * scenario.page_bytes, "local_buffer_size": 16 << 20}
+        self.counts["staging_bytes"] = scenario.servers * config["local_buffer_size"]
         (directory / "mooncake.json").write_text(json.dumps(config))
         os.environ.update(MOONCAKE_CONFIG_PATH=str(directory / "mooncake.json"), VLLM_RPC_BASE_PATH=str(directory))
         os.environ.update(MC_STORE_MEMCPY="1", MC_TCP_ENABLE_CONNECTION_POOL="1", MC_TCP_BIND_ADDRESS=HOST)
@@ -379,7 +382,7 @@ def start(name: str, scenario: Scenario, kvtier: str, directory: Path) -> System
     """Start one of cases.SYSTEMS."""
     product, _, variant = name.partition("-")
     if product == "kvtier":
-        return Kvtier(scenario, directory, kvtier, disks=variant == "disk", shared=variant == "shared")
+        return Kvtier(scenario, directory, kvtier, disks=variant == "disk")
     if product == "mooncake":
         tuning = ("--eviction_high_watermark_ratio=0.98", "--eviction_ratio=0.02") if variant == "tuned" else ()
         return Mooncake(scenario, directory, *tuning)
