@@ -109,7 +109,8 @@ func TestDisklessMemberIsDrainedAndRestarted(t *testing.T) {
 		n = openMember(t, n.Config)
 		n.register(t, "m", 4096)
 		all := slices.Concat(plain, granted, inSession)
-		testutil.Eventually(t, "all blocks hit", func() bool { return fetchPrefix(t, n.c, ns, all, twoParts) == len(all) })
+		testutil.Eventually(t, "all blocks hit",
+			func() bool { return fetchPrefix(t, n.c, ns, all, twoParts) == len(all) })
 		if got := len(peer.Hierarchy().GrantedBlocks()); got != len(granted) || reportsBrokenGrants(t, n.a) {
 			t.Errorf("the peer has %d of %d grants, or some count as broken", got, len(granted))
 		}
@@ -137,7 +138,8 @@ func TestDisklessMemberIsRestarted(t *testing.T) {
 		session := must(n.c.OpenSession(t.Context(), client.SessionOptions{Name: "plain", Namespace: ns}))
 		appendAll(t, session, plain)
 		session.Close()
-		session = must(n.c.OpenSession(t.Context(), client.SessionOptions{Name: "mirrored", Namespace: ns, Mirror: true}))
+		session = must(n.c.OpenSession(t.Context(),
+			client.SessionOptions{Name: "mirrored", Namespace: ns, Mirror: true}))
 		appendAll(t, session, mirrored)
 		session.Close()
 		testutil.Eventually(t, "the mirror", func() bool {
@@ -149,7 +151,8 @@ func TestDisklessMemberIsRestarted(t *testing.T) {
 		n = openMember(t, n.Config)
 		n.register(t, "m", 4096)
 		awaitHealthy(t, peer.a, 2)
-		testutil.Eventually(t, "the mirror hits", func() bool { return fetchPrefix(t, n.c, ns, mirrored, twoParts) == 20 })
+		testutil.Eventually(t, "the mirror hits",
+			func() bool { return fetchPrefix(t, n.c, ns, mirrored, twoParts) == 20 })
 		n.expectHits(t, ns, plain, 0)
 		peer.expectHits(t, ns, plain, 0)
 		testutil.Eventually(t, "a warning", func() bool { return reportsBrokenGrants(t, n.a) })

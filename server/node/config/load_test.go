@@ -281,7 +281,8 @@ func TestOnlyMembersKeepDataDirectoryWithoutDisks(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
 			if test.record != "" {
-				if err := os.WriteFile(filepath.Join(dir, datadir.ClusterFile), []byte(test.record), 0o600); err != nil {
+				path := filepath.Join(dir, datadir.ClusterFile)
+				if err := os.WriteFile(path, []byte(test.record), 0o600); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -259,7 +259,8 @@ func TestDrainPlanCountsOnlyTheLastTier(t *testing.T) {
 		left := target.waitForPlanState(target.startDrain(drained, nil), planFailed).GetRemainingBytes()
 		planned, copied := proposal.GetBytes(), 600*pageBytes-left
 		if planned < copied || planned > copied+diskBytes/groupCapacityDivisor || len(proposal.GetUnplaced()) == 0 {
-			t.Errorf("the plan places %d bytes and leaves %v; the drain placed %d", planned, proposal.GetUnplaced(), copied)
+			t.Errorf("the plan places %d bytes and leaves %v; the drain placed %d",
+				planned, proposal.GetUnplaced(), copied)
 		}
 	})
 }
