@@ -12,8 +12,10 @@ import (
 const (
 	// windowDivisor limits one window of a windowed fetch to this fraction of the tenant's RAM.
 	windowDivisor = 8
-	// borrowWindowDivisor is the same for a window of borrowed blocks that would displace last copies.
-	borrowWindowDivisor = 64
+	// A window of borrowed blocks that would displace last copies shrinks to 1/borrowWindows of the prompt, but not
+	// below 1/minWindowDivisor of the tenant's RAM.
+	borrowWindows    = 4
+	minWindowDivisor = 128
 	// nextWindowTimeout is how long the blocks after a window are kept for a caller that may never return.
 	nextWindowTimeout = 10 * time.Second
 	// admissionPollInterval bounds the wait for pins that end without a notification.
@@ -60,13 +62,17 @@ func (f *fetch) limitToWindowLocked(firstMissing int) {
 // windowBytesLocked returns the size of the window that begins at a row.
 //
 // Each window of borrowed blocks replaces the one before, so a load displaces one window of the node's own blocks.
-// Without disks, those are lost. Every window costs a round trip, so it is small only in that case.
+// Without disks, those are lost. Every window costs a round trip, so it shrinks only in that case, and only so
+// far that the load takes a few more.
 func (f *fetch) windowBytesLocked(row int) int64 {
 	c := f.h.catalog
 	share := c.ram.shares[f.ns.tenant.num]
 	bytes := share.limit / windowDivisor
 	if c.lastLevelOf(f.ns.tenant) == c.ram && f.isOnPeer(row) && c.borrowsFromPeers() {
-		bytes = min(bytes, max(c.roomInRAM(share)+share.disposableBytes(), share.limit/borrowWindowDivisor))
+		promptBlocks := int64(f.req.FirstBlock + f.plannedRows)
+		partOfPrompt := (promptBlocks + borrowWindows - 1) / borrowWindows * f.ns.blockSlotBytes
+		room := c.roomInRAM(share) + share.disposableBytes()
+		bytes = min(bytes, max(room, partOfPrompt, share.limit/minWindowDivisor))
 	}
 	return bytes
 }

@@ -1,6 +1,8 @@
 package tier
 
 import (
+	"time"
+
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/policy"
@@ -22,6 +24,9 @@ const (
 	repeatsToAdopt = 2
 )
 
+// refetchTimeout limits the load that refetchBorrowed starts.
+const refetchTimeout = time.Minute
+
 // borrowsFromPeers reports whether all nodes know that readers only borrow. A node of release 0.1 assumes that the reader
 // keeps its copy.
 func (c *catalog) borrowsFromPeers() bool { return c.gate.Allows(release.Borrowing) }
@@ -38,24 +43,22 @@ func (f *fetch) isOnPeer(i int) bool {
 	return f.peerParts != nil && !f.peerParts[i].IsEmpty() && (f.storeParts == nil || f.storeParts[i].IsEmpty())
 }
 
-// staysBorrowed records a hit on a borrowed block, and reports whether it is part of the read that borrowed it.
+// staysBorrowed records a hit on a borrowed block, and reports whether the block remains so.
 func (c *catalog) staysBorrowed(h hit) bool {
 	b := h.block
 	if h.byPeer {
 		return true
 	}
 
-	c.lastLevel().shareOf(b).usedLocallyAt = h.at
-	b.lastUsed, b.usedAt = h.now, h.at
-	if h.otherRank {
-		return true
-	}
-
 	n := c.index.namespaceOf(b)
-	if b.hits > 0 || n.tenant.borrows.add(policyKey(n, &b.hash), n.blockSlotBytes, h.length, c.ram.shareOf(b).limit) {
-		return false
+	if history := &n.tenant.borrows; history.isNewRequest(n, h) {
+		if isRepeated := history.add(n, h, c.ram.shareOf(b).limit); isRepeated || b.hits > 0 {
+			return false
+		}
+		b.hits = 1
 	}
-	b.hits = 1
+	b.lastUsed, b.usedAt = h.now, h.at
+	c.lastLevel().shareOf(b).usedLocallyAt = h.at
 	return true
 }
 
@@ -77,10 +80,58 @@ func (c *catalog) adopt(b *block) {
 	}
 }
 
-// Adopt makes the borrowed ones among the blocks this node's own, because a session relies on them. It returns
-// the errors of Lookup.
+// Adopt makes the borrowed blocks of a chain this node's own, because a session relies on them. It does not wait for
+// those that have to be read again. It returns the errors of Lookup.
 func (h *Hierarchy) Adopt(ns paging.NamespaceID, hashes []paging.BlockHash) error {
+	h.refetchBorrowed(ns, hashes)
 	return h.forEachBlock(ns, hashes, func(_ int, b *block) { h.catalog.adopt(b) })
+}
+
+// refetchBorrowed starts to read again the blocks of a chain that this node has borrowed and already evicted.
+// Engines name a request's session or priority after its load, and by then the request's own writes have
+// usually replaced the copies. The blocks get their records at once, so the caller can apply its settings.
+//
+// It is limited like a prefetch, and tries each block only once.
+func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.BlockHash) {
+	first, end, position := h.takeEvictedBorrows(ns, hashes)
+	if first < end {
+		// An error leaves the blocks on their peers, where engines can still read them.
+		_, _ = h.Prefetch(PrefetchRequest{
+			Namespace: ns, Hashes: hashes[first:end], FirstBlock: position,
+			Deadline: time.Now().Add(refetchTimeout), isRefetch: true,
+		})
+	}
+}
+
+// takeEvictedBorrows returns the range of hashes that refetchBorrowed reads, and the chain position of its first
+// block. The tenant forgets that it has borrowed them.
+func (h *Hierarchy) takeEvictedBorrows(ns paging.NamespaceID, hashes []paging.BlockHash) (first, end, position int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	n, err := h.namespaceLocked(ns)
+	if err != nil || n.tenant.borrows.clock == 0 {
+		return 0, 0, 0
+	}
+
+	for i := range hashes {
+		h.mu.maybeYield(2 * lookupCost)
+		key := policyKey(n, &hashes[i])
+		read, found := n.tenant.borrows.find(key)
+		if !found || h.catalog.index.find(n, &hashes[i]) != nil {
+			continue
+		}
+
+		if end == 0 {
+			first, position = i, int(read.position)
+		} else if int(read.position) != position+i-first {
+			break // the hashes are not one chain
+		}
+		end = i + 1
+		delete(n.tenant.borrows.newer, key)
+		delete(n.tenant.borrows.older, key)
+	}
+	return first, end, position
 }
 
 // borrowHistory remembers the blocks that a tenant has borrowed lately. Its clock is the bytes borrowed, so
@@ -93,11 +144,14 @@ type borrowHistory struct {
 	newerSince   int64
 }
 
-// borrowRecord describes one read of a block from a peer.
+// borrowRecord describes the latest request that has borrowed a block.
 type borrowRecord struct {
-	at      int64 // borrowHistory.clock
-	length  int32 // of the request, in blocks
-	repeats uint8 // reads so far by a request that was no longer than the one before
+	at        int64  // borrowHistory.clock
+	second    uint32 // Unix time
+	position  uint32 // of the block in its chain
+	length    int32  // of the request, in blocks
+	repeats   uint8  // requests so far that were no longer than the one before
+	otherRank bool   // rank 0 has not read the block; see hit
 }
 
 // find returns the latest read of a block, if that is remembered.
@@ -108,22 +162,46 @@ func (bh *borrowHistory) find(key uint64) (r borrowRecord, found bool) {
 	return r, found
 }
 
-// add records that a request of length blocks has borrowed a block, and reports whether the block is read so
-// often that the node should have its own copy. ramBytes is the tenant's limit.
-func (bh *borrowHistory) add(key uint64, blockBytes int64, length int32, ramBytes int64) (isRepeated bool) {
+// isNewRequest reports whether a hit on a borrowed block of n is the first of its request. Each rank of an engine
+// reads the same blocks, and the copy may be evicted between two of them. Rank 0 stands for all, except on a node
+// that serves only the other ranks.
+func (bh *borrowHistory) isNewRequest(n *namespace, h hit) bool {
+	key := policyKey(n, &h.block.hash)
+	previous, found := bh.find(key)
+	switch {
+	case !found:
+		return true
+	case !previous.otherRank:
+		return !h.otherRank
+	case h.otherRank:
+		return h.now > previous.second+sameRequestSeconds
+	}
+
+	previous.otherRank = false // another rank has been counted in place of rank 0
+	bh.newer[key] = previous
+	return false
+}
+
+// add records that a request has borrowed a block of n, and reports whether the block is read so often that the node
+// should have its own copy. ramBytes is the tenant's limit.
+func (bh *borrowHistory) add(n *namespace, h hit, ramBytes int64) (isRepeated bool) {
+	key := policyKey(n, &h.block.hash)
 	previous, found := bh.find(key)
 	if bh.newer == nil || bh.clock-bh.newerSince >= ramBytes {
 		bh.newer, bh.older, bh.newerSince = map[uint64]borrowRecord{}, bh.newer, bh.clock
 	}
-	bh.clock += blockBytes
-	read := borrowRecord{at: bh.clock, length: length, repeats: previous.repeats}
+	bh.clock += n.blockSlotBytes
+	read := borrowRecord{
+		at: bh.clock, second: h.now, position: h.block.position, length: h.length,
+		repeats: previous.repeats, otherRank: h.otherRank,
+	}
 
 	// A conversation that visits the nodes in turn also returns again and again, and every node would copy it.
 	// Unlike a shared prefix, it is longer each time. So it counts only if the node has borrowed little else.
-	if found && length <= previous.length {
+	if found && h.length <= previous.length {
 		read.repeats++
 	}
-	bytesBetween := bh.clock - previous.at - int64(length)*blockBytes
+	bytesBetween := bh.clock - previous.at - int64(h.length)*n.blockSlotBytes
 	if found && (read.repeats >= repeatsToAdopt || bytesBetween <= ramBytes/recentDivisor) {
 		isRepeated, read.repeats = true, 0
 	}

@@ -1,6 +1,7 @@
 package tier_test
 
 import (
+	"context"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -194,12 +195,13 @@ func TestBorrowedBlocksAreEvictedFirst(t *testing.T) {
 	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		own := cache.fillWithOwnPrompts(100)
 		before := cache.countOwned(own)
-		for id := range 8 {
-			peer.putPrefix(promptHashes(id, 100))
-			cache.readInWindows(promptHashes(id, 100))
+		const window = 4
+		for id := range 32 {
+			peer.putPrefix(promptHashes(200+id, 4*window))
+			cache.readInWindows(promptHashes(200+id, 4*window))
 		}
-		if lost := before - cache.countOwned(own); lost != borrowerBlocks/64 {
-			t.Errorf("%d own blocks were evicted, want %d", lost, borrowerBlocks/64)
+		if lost := before - cache.countOwned(own); lost != window {
+			t.Errorf("%d own blocks were evicted, want %d", lost, window)
 		}
 
 		// Blocks that were used this recently would otherwise make a prefetch fail.
@@ -207,27 +209,36 @@ func TestBorrowedBlocksAreEvictedFirst(t *testing.T) {
 		if handle := cache.prefetchAll(promptHashes(8, 4)); handle.AdmittedBlocks != 4 {
 			t.Errorf("a prefetch of 4 blocks admitted %d", handle.AdmittedBlocks)
 		}
+
+		// However long they have been idle, a prefetch does not replace last copies with borrowed ones.
+		time.Sleep(time.Minute)
+		peer.putPrefix(promptHashes(9, 32))
+		cache.prefetchAll(promptHashes(9, 32))
+		if lost := before - cache.countOwned(own); lost != window {
+			t.Errorf("%d own blocks were evicted after a prefetch, want %d", lost, window)
+		}
 	})
 }
 
-// Windows are small only where a large one would displace last copies.
+// Windows are small only where a large one would displace last copies, and never for a long load.
 func TestWindowsOfBorrowedBlocks(t *testing.T) {
 	for name, test := range map[string]struct {
-		hasDisk, isFull bool
-		want            int
+		hasDisk, isFull     bool
+		blocks, wantWindows int
 	}{
-		"free RAM":         {false, false, borrowerBlocks / 8},
-		"full RAM":         {false, true, borrowerBlocks / 64},
-		"full RAM, a disk": {true, true, borrowerBlocks / 8},
+		"free RAM":              {false, false, borrowerBlocks / 8, 1},
+		"full RAM":              {false, true, borrowerBlocks / 8, 4},
+		"full RAM, a long load": {false, true, 2 * borrowerBlocks, 16},
+		"full RAM, a disk":      {true, true, borrowerBlocks / 8, 1},
 	} {
 		withBorrower(t, tier.Config{}, test.hasDisk, func(t *testing.T, cache *testCache, peer *fakePeer) {
 			if test.isFull {
 				cache.fillWithOwnPrompts(100)
 			}
-			hashes := promptHashes(1, 2*borrowerBlocks)
+			hashes := promptHashes(1, test.blocks)
 			peer.putPrefix(hashes)
-			if windows := cache.readInWindows(hashes); len(windows) != len(hashes)/test.want {
-				t.Errorf("%s: got windows of %v blocks, want %d", name, windows, test.want)
+			if windows := cache.readInWindows(hashes); len(windows) != test.wantWindows {
+				t.Errorf("%s: got windows of %v blocks, want %d windows", name, windows, test.wantWindows)
 			}
 		})
 	}
@@ -320,6 +331,86 @@ func TestBorrowedBlocksMakeRoomForSpills(t *testing.T) {
 		cache.fetchPrefixLen(promptHashes(1, borrowerBlocks))
 		if admitted, err := cache.AdmitsSpill(cache.offerOf(promptHashes(2, 8), time.Hour)); !admitted {
 			t.Errorf("the spill was refused: %v", err)
+		}
+	})
+}
+
+// A request names its priority or session after its load, when its own writes have replaced the borrowed copies.
+func TestEvictedBorrowedBlocksAreReadAgain(t *testing.T) {
+	hashes, retention := promptHashes(1, 32), paging.Retention{Priority: 10}
+	retain := func(c *testCache) { c.retain(hashes, retention, tier.RetainReplace) }
+	adopt := func(c *testCache) { _ = c.Adopt(c.nsID, hashes) }
+	for name, test := range map[string]struct {
+		then                  func(*testCache)
+		wantOwned, wantRanked int
+	}{
+		"priority":            {retain, len(hashes), len(hashes)},
+		"session":             {adopt, len(hashes), 0},
+		"session, a priority": {func(c *testCache) { adopt(c); retain(c) }, len(hashes), len(hashes)},
+		"release":             {func(c *testCache) { c.retain(hashes, retention, tier.RetainRelease) }, 0, 0},
+		"never read":          {func(c *testCache) { _ = c.Adopt(c.nsID, promptHashes(2, 8)) }, 0, 0},
+	} {
+		withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+			peer.putPrefix(hashes)
+			peer.putPrefix(promptHashes(2, 8))
+			cache.readInWindows(hashes)
+			cache.fillWithOwnPrompts(100)
+
+			peer.beforeRead = func(context.Context, tier.RemotePage) error { time.Sleep(time.Millisecond); return nil }
+			test.then(cache)
+			time.Sleep(time.Second)
+			settings, _ := cache.Settings(cache.nsID, hashes)
+			owned, readAgain := cache.countOwned(hashes), int(peer.fetchedPages.Load())-len(hashes)
+			if owned != test.wantOwned || readAgain != owned || len(settings) != test.wantRanked {
+				t.Errorf("%s: %d blocks were read again, %d are owned and %d have a priority", name, readAgain, owned, len(settings))
+			}
+
+			// The blocks are not left pinned.
+			if out, _ := cache.Drop(cache.nsID, hashes); slices.Contains(out, paging.ItemDeferred) {
+				t.Errorf("%s: got %v from Drop", name, out)
+			}
+		})
+	}
+}
+
+// The ranks of an engine make one request, in any order, even if the copy is evicted between them.
+func TestRanksBorrowOnce(t *testing.T) {
+	for name, isOtherRank := range map[string][]bool{
+		"rank 0 first":   {false, true, true},
+		"rank 0 last":    {true, true, false},
+		"without rank 0": {true, true},
+	} {
+		for _, evicts := range []bool{false, true} {
+			withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
+				hashes := promptHashes(1, 8)
+				peer.putPrefix(hashes)
+				for request, want := range []int{0, len(hashes)} {
+					for rank, skip := range isOtherRank {
+						if evicts {
+							cache.fillWithOwnPrompts(100 * (1 + 3*request + rank))
+						}
+						cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, SkipHitStats: skip}).Release()
+					}
+					if got := cache.countOwned(hashes); got != want {
+						t.Errorf("%s, evicted: %t: %d blocks are owned after request %d", name, evicts, got, request+1)
+					}
+					time.Sleep(time.Minute)
+				}
+			})
+		}
+	}
+}
+
+// A block that the disk has evicted is written again after a peer's read, because that peer does not write it.
+func TestPeerReadRenewsWriteback(t *testing.T) {
+	withFullDisk(t, func(t *testing.T, cache *testCache) {
+		hashes := promptHashes(0, 8)
+		if cache.putDurable(promptHashes(8, 8)); cache.isOnDisk(hashes) {
+			t.Fatal("the oldest prompt is still on disk")
+		}
+		cache.serveToPeer(hashes)
+		if time.Sleep(time.Second); !cache.isOnDisk(hashes) {
+			t.Error("the blocks are not on disk")
 		}
 	})
 }

@@ -532,7 +532,12 @@ func (c *catalog) recordHit(h hit) {
 	// urgent if a peer has a copy too, or if the disk only lacks sliding-window pages
 	// that no request is likely to need (see windowTracker). This creates the disk copy, so that
 	// the disks' policy sees the hit.
-	if !h.remote && !c.index.namespaceOf(b).spareParts(b).Contains(c.partsMissingBelow(c.ram, b)) {
+	//
+	// A peer that only borrows the block keeps no copy. Its read may also be a migration's, after which this node
+	// has no use for the block, so it does not hasten a write that is queued anyway.
+	ramCopy := c.ram.copyOf(b)
+	isLent := h.byPeer && c.borrowsFromPeers() && ramCopy != nil && ramCopy.dirty == notDirty
+	if (!h.remote || isLent) && !c.index.namespaceOf(b).spareParts(b).Contains(c.partsMissingBelow(c.ram, b)) {
 		c.markDirty(b, flushSoon)
 	}
 	c.ram.recordHit(h)

@@ -36,9 +36,11 @@ func (h *Hierarchy) forEachBlock(ns paging.NamespaceID, hashes []paging.BlockHas
 }
 
 // forEachStored returns the result of apply for every stored block, and ItemMissing for the others.
+// orPrefetching includes the blocks that a prefetch is still loading into RAM.
 func (h *Hierarchy) forEachStored(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
+	orPrefetching bool,
 	apply func(b *block) paging.ItemOutcome,
 ) ([]paging.ItemOutcome, error) {
 	if len(hashes) == 0 || len(hashes) > paging.MaxCallBlocks {
@@ -51,7 +53,8 @@ func (h *Hierarchy) forEachStored(
 		out[i] = paging.ItemMissing
 	}
 	err := h.forEachBlock(ns, hashes, func(i int, b *block) {
-		if !h.catalog.storedParts(b).IsEmpty() {
+		_, isPrefetched := h.retention.prefetches.get(h.catalog.ram, b)
+		if !h.catalog.storedParts(b).IsEmpty() || (orPrefetching && isPrefetched) {
 			out[i] = apply(b)
 		}
 	})
@@ -91,16 +94,20 @@ const (
 	RetainRelease            // end the given priority if it has a TTL, and keep any other
 )
 
-// Retain sets the priority and TTL of blocks. Priorities above MaxPriority are clipped. Errors are
-// those of Lookup.
+// Retain sets the priority and TTL of blocks. Priorities above MaxPriority are clipped. Blocks that
+// were borrowed and have been evicted are read again in the background. Errors are those of Lookup.
 func (h *Hierarchy) Retain(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	r paging.Retention,
 	mode RetainMode,
 ) ([]paging.ItemOutcome, error) {
+	if r.Priority > 0 && mode != RetainRelease {
+		h.refetchBorrowed(ns, hashes)
+	}
+
 	now := nowSeconds()
-	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
+	return h.forEachStored(ns, hashes, true /* orPrefetching */, func(b *block) paging.ItemOutcome {
 		have, _ := h.retention.settingsOf(b, now)
 		switch {
 		case mode == RetainReplace, mode == RetainRaise && outranks(r, have.Retention):
@@ -132,7 +139,7 @@ func (h *Hierarchy) Demote(
 	}
 
 	loads := backgroundLoads{evictor: h.evictor}
-	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
+	return h.forEachStored(ns, hashes, false /* orPrefetching */, func(b *block) paging.ItemOutcome {
 		// Start copying the block to the next tier down.
 		switch {
 		case from == paging.TierHBM:
@@ -166,7 +173,7 @@ func (h *Hierarchy) Demote(
 // a lease still holds its memory. It returns the errors of Lookup.
 func (h *Hierarchy) Drop(ns paging.NamespaceID, hashes []paging.BlockHash) ([]paging.ItemOutcome, error) {
 	h.recovery.rememberDrops(ns, hashes)
-	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
+	return h.forEachStored(ns, hashes, false /* orPrefetching */, func(b *block) paging.ItemOutcome {
 		if h.catalog.drop(b) {
 			return paging.ItemAccepted
 		}

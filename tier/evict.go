@@ -36,6 +36,7 @@ type allocOptions struct {
 	// A prefetch only evicts staged copies, and idle blocks of at most its own priority.
 	prefetch bool
 	priority uint8
+	refetch  bool // the prefetch is not speculative, and evicts like a fetch; see refetchBorrowed
 }
 
 // allocFailure explains a failed allocation. The zero value means success.
@@ -144,9 +145,9 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 		// The arena has no free slot, so choose victims. A prefetch is speculative, and fails rather
 		// than evict a block that is more valuable.
 		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)
+		isSpeculative := opt.prefetch && !opt.refetch
 		isProtected := func(victim *block) bool {
-			isDisposable := l.isStaged(victim) || victim.has(borrowed)
-			return opt.prefetch && !isDisposable && e.protectedFromPrefetchLocked(victim, opt.priority)
+			return isSpeculative && !l.isStaged(victim) && e.protectedFromPrefetchLocked(l, victim, b, opt.priority)
 		}
 		if slices.ContainsFunc(victims, isProtected) {
 			return 0, failure
@@ -250,11 +251,21 @@ func (e *evictor) chooseVictimsLocked(
 	return victims, paging.AllParts(paging.MaxParts)
 }
 
-// protectedFromPrefetchLocked reports whether a prefetch of the given priority must not evict b,
-// because b has a higher rank or was used recently.
-func (e *evictor) protectedFromPrefetchLocked(b *block, priority uint8) bool {
-	now := nowSeconds()
-	return e.catalog.index.rankWithoutGrant(b, now).rank > Rank(priority) || b.lastUsed+recentUseSeconds > now
+// protectedFromPrefetchLocked reports whether a prefetch of the given priority must not evict victim from l to
+// make space for incoming.
+func (e *evictor) protectedFromPrefetchLocked(l *level, victim, incoming *block, priority uint8) bool {
+	c, now := e.catalog, nowSeconds()
+	switch {
+	case victim.has(borrowed):
+		return false
+
+	// Prefetches may hold a quarter of RAM. Without disks, that many last copies would be lost for duplicates.
+	case incoming.has(borrowed) && l == c.lastLevelOf(c.index.namespaceOf(victim).tenant):
+		if !victim.has(keptByPeer) && c.index.rank(victim).rank != RankLow {
+			return true
+		}
+	}
+	return c.index.rankWithoutGrant(victim, now).rank > Rank(priority) || victim.lastUsed+recentUseSeconds > now
 }
 
 // offloadVictimLocked starts moving an HBM victim to RAM. It returns false if the victim should be

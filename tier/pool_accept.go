@@ -41,7 +41,10 @@ func (h *Hierarchy) AdmitsSpill(o *Offer) (bool, error) {
 
 	s := c.lastLevel().shares[n.tenant.num]
 	room, evicts := h.roomLocked(s)
-	if room+s.disposableBytes()-c.ram.shares[n.tenant.num].dirty >= bytes+reserveOf(s.stored()) {
+	if len(c.disks) == 0 {
+		room += s.disposableBytes()
+	}
+	if room-c.ram.shares[n.tenant.num].dirty >= bytes+reserveOf(s.stored()) {
 		return true, nil
 	}
 

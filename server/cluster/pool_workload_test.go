@@ -54,13 +54,17 @@ func quarterOf(requests []sim.Request) (prompts []prompt) {
 			continue
 		}
 
-		p := prompt{conversation: conversation / 4, hashes: make([]paging.BlockHash, len(r.Blocks))}
-		for i, block := range r.Blocks {
-			binary.LittleEndian.PutUint64(p.hashes[i][:], block+1)
-		}
-		prompts = append(prompts, p)
+		prompts = append(prompts, prompt{conversation: conversation / 4, hashes: hashesOf(r)})
 	}
 	return prompts
+}
+
+func hashesOf(r sim.Request) []paging.BlockHash {
+	hashes := make([]paging.BlockHash, len(r.Blocks))
+	for i, block := range r.Blocks {
+		binary.LittleEndian.PutUint64(hashes[i][:], block+1)
+	}
+	return hashes
 }
 
 // routing says which node prefills a prompt, and which one then decodes it.
@@ -160,5 +164,48 @@ func TestClusterHitsLikeOneCache(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// Agents' conversations that visit the nodes in turn are written to disk about once, and hit about as often as in
+// one cache.
+func TestRoundRobinAgentsLeaveFewDuplicates(t *testing.T) {
+	testutil.SkipIfShort(t)
+	t.Parallel()
+
+	const nodes = 3
+	workload := sim.Agent()
+	workload.ArrivalMS /= 4
+	var prompts [][]paging.BlockHash
+	for _, r := range workload.Generate(1, 2048).Requests[:1500] {
+		if len(r.Blocks) > 0 {
+			prompts = append(prompts, hashesOf(r))
+		}
+	}
+
+	// replay returns the blocks that the engines have computed, and those that the disks have written.
+	replay := func(nodes int, ramMiB, diskMiB int64) (computed, written int64) {
+		sized := func(tc *testCluster) { tc.RAMMiB, tc.DiskMiB, tc.SpillBandwidth = ramMiB, diskMiB, 1<<30 }
+		withCluster(t, nodes, sized, func(_ *testing.T, tc *testCluster) {
+			for i, hashes := range prompts {
+				node := tc.Nodes[i%nodes]
+				got := node.Read(hashes)
+				node.Write(hashes[got:], got, clustertest.Page)
+				computed += int64(len(hashes) - got)
+				time.Sleep(100 * time.Millisecond)
+			}
+			for _, node := range tc.Nodes {
+				written += node.Tiers.Metrics().FlushedBlocks
+			}
+		})
+		return computed, written
+	}
+
+	inOneCache, _ := replay(1, nodes, 3*nodes)
+	computed, written := replay(nodes, 1, 3)
+	prefill, writes := float64(computed)/float64(inOneCache), float64(written)/float64(computed)
+	t.Logf("%.2f times one cache's prefill, %.2f disk writes per saved block", prefill, writes)
+	if prefill > 1.25 || writes > 1.5 {
+		t.Errorf("want at most 1.25 times the prefill, and 1.5 disk writes")
 	}
 }

@@ -24,7 +24,9 @@ func TestSessionsAdoptBorrowedBlocks(t *testing.T) {
 		}
 	}
 
-	for name, test := range map[string]struct{ before, after func(holder, reader *testNode) }{
+	for name, test := range map[string]struct {
+		before, after func(holder, reader *testNode)
+	}{
 		"append": {
 			func(_, reader *testNode) { reader.mustOpen("s", nil) },
 			func(_, reader *testNode) { appendAll(reader) },
