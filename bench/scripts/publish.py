@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import matplotlib.pyplot as plt
+from cluster import cases
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
@@ -25,6 +26,8 @@ MARKDOWN_PAGES = (ROOT / "docs" / "benchmarks.md", ROOT / "README.md")
 KVTIER_COLOR, OTHER_COLOR = "#2563eb", "#9ca3af"
 PLOTTED_PAGE_BYTES = 256 << 10
 GB = 1e9
+MIB = 1 << 20
+TIE = 0.03  # prefill that differs by less is within the spread of repeated runs
 
 Result = dict[str, Any]
 
@@ -70,8 +73,8 @@ class Results:
     """The committed result files."""
 
     def __init__(self) -> None:
-        self.kvtier, self.peers, self.vllm = (
-            json.loads((RESULTS / f"{name}.json").read_text()) for name in ("kvtier", "peers", "vllm")
+        self.kvtier, self.peers, self.vllm, self.cluster = (
+            json.loads((RESULTS / f"{name}.json").read_text()) for name in ("kvtier", "peers", "vllm", "cluster")
         )
         if self.vllm["problems"]:
             raise SystemExit(f"vllm.json is not a valid comparison: {self.vllm['problems']}")
@@ -105,6 +108,14 @@ class Results:
         runs = (runs[0] for command, runs in self.kvtier["runs"].items() if f"--policy {policy} " in command)
         return {run["capacity"]: run[key] for run in runs}
 
+    def cluster_runs(self, scenario: str, system: str) -> list[Result]:
+        """Return the runs of a case of `make bench-cluster`, or an empty list if it was not measured."""
+        return self.cluster["cases"].get(f"{scenario}/{system}", {"runs": []})["runs"]
+
+    def prefill(self, scenario: str, system: str) -> list[float]:
+        """Return each run's prefill, divided by that with an unlimited cache."""
+        return [run["prefill_tokens"] / run["minimum_tokens"] for run in self.cluster_runs(scenario, system)]
+
 
 # Tables.
 
@@ -130,6 +141,82 @@ def conditions_text(r: Results) -> str:
         f"The load average at the start was {machine['load_average']:.1f}.\n"
         f"Ranges of `kvtier-bench` cover at least {len(r.kvtier['runs']['directory'])} runs."
     )
+
+
+def format_median(values: Sequence[float], digits: int = 2) -> str:
+    return f"{statistics.median(values):,.{digits}f}" if values else "not run"
+
+
+def cluster_conditions_text(r: Results) -> str:
+    runs = [(name, run["conditions"]) for name, case in r.cluster["cases"].items() for run in case["runs"]]
+    machines = [machine for _, machine in runs]
+    dates = " and ".join(sorted({machine["date"] for machine in machines}))
+    builds = " and ".join(sorted({f"`{machine['kvtier']}`" for name, machine in runs if "/kvtier" in name}))
+    versions = ", ".join(sorted({machine["peer"] for machine in machines if "peer" in machine}))
+    loads = format_range((machine["load_average"] for machine in machines), 1)
+    is_shared = any(machine["load_average"] > 2 * machine["cpus"] for machine in machines)
+    return (
+        f"Measured on {dates} with {r.cluster['workload']} and build {builds}, against\n{versions}.\n"
+        f"The machine had {machines[0]['cpus']} CPUs, and a load average of {loads} before the runs."
+        + ("\nOther jobs shared it during some of them." if is_shared else "")
+    )
+
+
+def prefill_table(r: Results, scenarios: Iterable[str], systems: Iterable[str]) -> str:
+    rows = [
+        (cases.SYSTEMS[system], *(format_median(r.prefill(scenario, system)) for scenario in scenarios))
+        for system in systems
+    ]
+    return format_table(("Prefill over the minimum", *(name.capitalize() for name in scenarios)), rows)
+
+
+def verdicts_table(r: Results) -> str:
+    def compare(scenario: str, system: str, peer: str) -> str:
+        ours, theirs = r.prefill(scenario, system), r.prefill(scenario, peer)
+        if not ours or not theirs:
+            return "not run"
+        ratio = statistics.median(ours) / statistics.median(theirs)
+        return f"{ratio:.2f}, {'tie' if abs(ratio - 1) < TIE else 'win' if ratio < 1 else '**loss**'}"
+
+    def row(scenario: str, system: str) -> tuple[str, ...]:
+        ours = r.prefill(scenario, system)
+        return (
+            f"{scenario.capitalize()}, {cases.SYSTEMS[system].removeprefix('kvtier, ')}",
+            f"{format_range(ours, 2)} ({len(ours)})" if ours else "not run",
+            *(compare(scenario, system, peer) for peer in ("mooncake-tight", "mooncake-tuned", "offloading-lru")),
+        )
+
+    rows = [row(scenario, system) for scenario in cases.THREE_SERVERS for system in ("kvtier-disk", "kvtier-ram")]
+    header = ("kvtier", "Prefill (runs)", "Over Mooncake at 99.5%", "Over Mooncake at 98%", "Over offloading")
+    return format_table(header, rows)
+
+
+def traffic_table(r: Results) -> str:
+    def row(scenario: str, system: str) -> tuple[str, ...]:
+        runs = r.cluster_runs(scenario, system)
+        return (
+            f"{scenario.capitalize()}: {cases.SYSTEMS[system]}",
+            *(format_median([run[key] / MIB for run in runs], 0) for key in ("saved_bytes", "peer_read_bytes")),
+            format_median([run.get("disk_written_bytes", 0) / run["saved_bytes"] for run in runs]),
+            format_median([run["failed_loads"] for run in runs], 0),
+        )
+
+    systems = ("kvtier-disk", "kvtier-ram", "mooncake-tuned")
+    rows = [row(scenario, system) for scenario in cases.THREE_SERVERS for system in systems]
+    return format_table(("", "Saved, MiB", "Read from peers, MiB", "Disk writes per saved block", "Failed loads"), rows)
+
+
+def memory_table(r: Results) -> str:
+    def row(system: str) -> tuple[str, ...]:
+        runs = r.cluster_runs("round-robin", system)
+        return (
+            cases.SYSTEMS[system],
+            *(format_median([run.get(key, 0) / MIB for run in runs], 1) for key in keys),
+        )
+
+    keys = ("held_bytes", "extra_ram_bytes", "staging_bytes")
+    header = ("Round-robin, MiB on all servers", "Pages in the last tier at the end", "RAM before the disks", "Staging")
+    return format_table(header, map(row, ("kvtier-disk", "kvtier-ram", "mooncake-tight", "mooncake-tuned", "mooncake")))
 
 
 def vllm_table(r: Results) -> str:
@@ -252,6 +339,12 @@ def summary_table(r: Results) -> str:
 
 TABLES: dict[str, Callable[[Results], str]] = {
     "conditions": conditions_text,
+    "cluster_conditions": cluster_conditions_text,
+    "three_servers": lambda r: prefill_table(r, cases.THREE_SERVERS, cases.THREE_SERVER_SYSTEMS),
+    "one_server": lambda r: prefill_table(r, cases.ONE_SERVER, cases.ONE_SERVER_SYSTEMS),
+    "verdicts": verdicts_table,
+    "traffic": traffic_table,
+    "memory": memory_table,
     "vllm": vllm_table,
     "peers": peers_table,
     "baselines": baselines_table,
@@ -316,7 +409,39 @@ def plot_hit_rate(r: Results) -> Figure:
     return figure
 
 
-PLOTS = {"peers": plot_peers, "baselines": plot_baselines, "hit-rate": plot_hit_rate}
+def plot_three_servers(r: Results) -> Figure:
+    figure, panels = plt.subplots(1, len(cases.THREE_SERVERS), figsize=(11, 2.8), sharex=True, sharey=True)
+    for scenario, axes in zip(cases.THREE_SERVERS, panels, strict=True):
+        samples = {cases.SYSTEMS[system]: r.prefill(scenario, system) for system in cases.THREE_SERVER_SYSTEMS}
+        draw_bars(axes, scenario.capitalize(), samples, 2)
+        axes.axvline(1, color="black", linestyle=":", linewidth=1)
+        axes.margins(x=0.3)
+    figure.supxlabel("Prefill over the minimum (lower is better)", fontsize=10)
+    return figure
+
+
+def plot_one_server(r: Results) -> Figure:
+    figure, axes = plt.subplots(figsize=(8, 3.8))
+    sizes = {name: each.blocks // each.engine_blocks for name, each in cases.ONE_SERVER.items()}
+    colors = (KVTIER_COLOR, "#d97706", "black", OTHER_COLOR, "#059669")
+    for system, color, marker in zip(cases.ONE_SERVER_SYSTEMS, colors, "os^vD", strict=True):
+        points = {size: statistics.median(runs) for name, size in sizes.items() if (runs := r.prefill(name, system))}
+        axes.plot(list(points), list(points.values()), color=color, marker=marker, label=cases.SYSTEMS[system])
+    axes.set(xlabel="Size of the tier, in multiples of the engine's cache", xticks=list(sizes.values()), yscale="log")
+    axes.set_ylabel("Prefill over the minimum\n(lower is better)")
+    axes.set_yticks((1, 2, 4, 8, 16), ("1", "2", "4", "8", "16"))
+    axes.minorticks_off()
+    axes.legend(frameon=False)
+    return figure
+
+
+PLOTS = {
+    "three-servers": plot_three_servers,
+    "one-server": plot_one_server,
+    "peers": plot_peers,
+    "baselines": plot_baselines,
+    "hit-rate": plot_hit_rate,
+}
 
 
 def main() -> None:

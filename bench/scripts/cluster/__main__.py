@@ -28,7 +28,7 @@ import results
 from stores import die_with_parent
 
 from cluster import replay, workload
-from cluster.cases import CASES, Scenario
+from cluster.cases import CASES, Scenario, default_runs
 
 TRACE = "agent_trace.jsonl.gz"  # in KVTIER_TRACES
 GENERATED_SIZE_FACTOR = 1.4  # three servers need that much more space for the generated workload
@@ -84,8 +84,8 @@ def check(kvtier: str) -> None:
         sys.exit("the check failed")
 
 
-def record(cases: list[str], runs: int, again: bool, kvtier: str, path: Path) -> None:
-    """Measure each case until the result file has that many runs of it."""
+def record(cases: list[str], runs: int | None, again: bool, kvtier: str, path: Path) -> None:
+    """Measure each case until the result file has that many runs of it, or the case's default."""
     public = Path(os.environ.get("KVTIER_TRACES", ""), TRACE)
     source = str(public) if "KVTIER_TRACES" in os.environ and public.is_file() else "agent"
     name = "the generated agent workload" if source == "agent" else "the public agent trace"
@@ -103,7 +103,7 @@ def record(cases: list[str], runs: int, again: bool, kvtier: str, path: Path) ->
         old = result["cases"].get(case)
         is_outdated = old and "/kvtier" in case and old["runs"][0]["conditions"]["kvtier"] != build
         kept = [] if again or not old or is_outdated or old["scenario"] != settings else old["runs"]
-        while len(kept) < runs:
+        while len(kept) < (runs or default_runs(case)):
             kept.append(measure(case, scenario, trace, kvtier))
             result["cases"][case] = {"scenario": settings, "runs": kept}
             results.write(path, result)
@@ -116,7 +116,7 @@ def main() -> None:
     parser.add_argument("patterns", nargs="*", default=["*"], help="cases to run, with wildcards (default: all)")
     parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary, beside kvtier-bench")
     parser.add_argument("--json", type=Path, default=Path("bin/results/cluster.json"), help="file for the results")
-    parser.add_argument("--runs", type=int, default=1, help="runs of each case")
+    parser.add_argument("--runs", type=int, help="runs of each case (default: 3 for the closest comparisons, else 1)")
     parser.add_argument("--again", action="store_true", help="replace the earlier runs of the selected cases")
     parser.add_argument("--check", action="store_true", help="only check one short run's prefill and disk writes")
     args = parser.parse_args()

@@ -7,12 +7,16 @@ from dataclasses import dataclass, replace
 SYSTEMS = {
     "kvtier-disk": "kvtier, with disks",
     "kvtier-ram": "kvtier, RAM only",
-    "mooncake-tuned": "Mooncake Store, tuned",
+    "mooncake-tight": "Mooncake Store, tuned to 99.5%",
+    "mooncake-tuned": "Mooncake Store, tuned to 98%",
     "mooncake": "Mooncake Store, default",
     "offloading-lru": "vLLM's offloading, LRU",
     "offloading-arc": "vLLM's offloading, ARC",
     "lmcache-tuned": "LMCache, tuned",
 }
+
+# The share of its space at which Mooncake starts to evict. The default is 0.9.
+MOONCAKE_WATERMARKS = {"tuned": 0.98, "tight": 0.995}
 
 
 @dataclass(frozen=True)
@@ -38,7 +42,7 @@ THREE_SERVERS = {
     "scale-in": Scenario(sticky=True, event="scale-in"),
     "roomy": Scenario(blocks=2730, ram_blocks=768),
 }
-THREE_SERVER_SYSTEMS = ("kvtier-disk", "kvtier-ram", "mooncake-tuned", "mooncake", "offloading-lru")
+THREE_SERVER_SYSTEMS = ("kvtier-disk", "kvtier-ram", "mooncake-tight", "mooncake-tuned", "mooncake", "offloading-lru")
 
 # Pages are larger here, because Mooncake needs at least 16 MiB.
 _ALONE = Scenario(servers=1, engine_blocks=256, page_bytes=64 << 10, copies=1, requests=1500, in_flight=4)
@@ -50,3 +54,9 @@ CASES = {
     **{f"{name}/{system}": each for name, each in THREE_SERVERS.items() for system in THREE_SERVER_SYSTEMS},
     **{f"{name}/{system}": each for name, each in ONE_SERVER.items() for system in ONE_SERVER_SYSTEMS},
 }
+
+
+def default_runs(case: str) -> int:
+    """Return how often to run a case. The closest comparisons take the median of three runs."""
+    scenario, _, system = case.partition("/")
+    return 3 if scenario in ("round-robin", "sticky") and system.startswith(("kvtier", "mooncake-tuned")) else 1

@@ -21,7 +21,7 @@ from engine_vllm_child import BLOCK, transfer_config
 from proxy import accepts_connections, reserve_address
 from stores import HOST, die_with_parent
 
-from cluster.cases import Scenario
+from cluster.cases import MOONCAKE_WATERMARKS, Scenario
 from cluster.engine import STEP_BLOCKS, Engine
 from kvtier._integration import saver
 
@@ -384,7 +384,9 @@ def start(name: str, scenario: Scenario, kvtier: str, directory: Path) -> System
     if product == "kvtier":
         return Kvtier(scenario, directory, kvtier, disks=variant == "disk")
     if product == "mooncake":
-        tuning = ("--eviction_high_watermark_ratio=0.98", "--eviction_ratio=0.02") if variant == "tuned" else ()
+        tuning = []
+        if watermark := MOONCAKE_WATERMARKS.get(variant):
+            tuning = [f"--eviction_high_watermark_ratio={watermark}", f"--eviction_ratio={1 - watermark:g}"]
         return Mooncake(scenario, directory, *tuning)
     if product == "offloading":
         return Offloading(scenario, directory, policy=variant)
