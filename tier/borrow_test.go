@@ -288,9 +288,17 @@ func TestBorrowedHeadDoesNotOrphanItsTail(t *testing.T) {
 				cache.putPrefix(head)
 			}
 			cache.fillWithOwnPrompts(100)
-			cache.fillWithOwnPrompts(200)
+			own := cache.fillWithOwnPrompts(200)
 			peer.putPrefix(head)
 			cache.fetchPrefixLen(head)
+
+			// With a free slot, the tail is linked to its parent before that is evicted.
+			if !wasOwned {
+				own = slices.DeleteFunc(own, func(hash paging.BlockHash) bool {
+					return cache.countOwned([]paging.BlockHash{hash}) == 0
+				})
+				_, _ = cache.Drop(cache.nsID, own[len(own)-1:])
+			}
 
 			cache.write.Parent = head[len(head)-1]
 			cache.put(tail, len(head), allParts, tier.CommitOptions{})
