@@ -1,8 +1,6 @@
 package tier
 
 import (
-	"time"
-
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/policy"
@@ -24,11 +22,11 @@ const (
 	repeatsToAdopt = 2
 )
 
-// refetchTimeout limits the load that refetchBorrowed starts.
-const refetchTimeout = time.Minute
+// maxBorrowRecords bounds each half of a borrowHistory, to about 30 MB. It covers 1 TiB of blocks of 2 MiB.
+const maxBorrowRecords = 1 << 19
 
-// borrowsFromPeers reports whether all nodes know that readers only borrow. A node of release 0.1 assumes that the reader
-// keeps its copy.
+// borrowsFromPeers reports whether all nodes know that readers only borrow. A node of release 0.1 assumes that the
+// reader keeps its copy.
 func (c *catalog) borrowsFromPeers() bool { return c.gate.Allows(release.Borrowing) }
 
 // mayBorrowLocked reports whether row i, which has no record yet, is only borrowed.
@@ -87,59 +85,16 @@ func (h *Hierarchy) Adopt(ns paging.NamespaceID, hashes []paging.BlockHash) erro
 	return h.forEachBlock(ns, hashes, func(_ int, b *block) { h.catalog.adopt(b) })
 }
 
-// refetchBorrowed starts to read again the blocks of a chain that this node has borrowed and already evicted.
-// Engines name a request's session or priority after its load, and by then the request's own writes have
-// usually replaced the copies. The blocks get their records at once, so the caller can apply its settings.
-//
-// It is limited like a prefetch, and tries each block only once.
-func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.BlockHash) {
-	first, end, position := h.takeEvictedBorrows(ns, hashes)
-	if first < end {
-		// An error leaves the blocks on their peers, where engines can still read them.
-		_, _ = h.Prefetch(PrefetchRequest{
-			Namespace: ns, Hashes: hashes[first:end], FirstBlock: position,
-			Deadline: time.Now().Add(refetchTimeout), isRefetch: true,
-		})
-	}
-}
-
-// takeEvictedBorrows returns the range of hashes that refetchBorrowed reads, and the chain position of its first
-// block. The tenant forgets that it has borrowed them.
-func (h *Hierarchy) takeEvictedBorrows(ns paging.NamespaceID, hashes []paging.BlockHash) (first, end, position int) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	n, err := h.namespaceLocked(ns)
-	if err != nil || n.tenant.borrows.clock == 0 {
-		return 0, 0, 0
-	}
-
-	for i := range hashes {
-		h.mu.maybeYield(2 * lookupCost)
-		key := policyKey(n, &hashes[i])
-		read, found := n.tenant.borrows.find(key)
-		if !found || h.catalog.index.find(n, &hashes[i]) != nil {
-			continue
-		}
-
-		if end == 0 {
-			first, position = i, int(read.position)
-		} else if int(read.position) != position+i-first {
-			break // the hashes are not one chain
-		}
-		end = i + 1
-		delete(n.tenant.borrows.newer, key)
-		delete(n.tenant.borrows.older, key)
-	}
-	return first, end, position
-}
+// BorrowedBlocks returns how many blocks the node has borrowed since it started. While that number stays the same,
+// repeating an Adopt has no effect.
+func (h *Hierarchy) BorrowedBlocks() int64 { return h.borrowedBlocks.Load() }
 
 // borrowHistory remembers the blocks that a tenant has borrowed lately. Its clock is the bytes borrowed, so
 // writes do not shorten its memory. Guarded by the indexLock.
 type borrowHistory struct {
 	clock int64
 
-	// Both map a policyKey to its latest read. newer replaces older whenever it covers the tenant's RAM.
+	// Both map a policyKey to its latest read. newer replaces older whenever it covers the tenant's RAM or is full.
 	newer, older map[uint64]borrowRecord
 	newerSince   int64
 }
@@ -160,6 +115,12 @@ func (bh *borrowHistory) find(key uint64) (r borrowRecord, found bool) {
 		r, found = bh.older[key]
 	}
 	return r, found
+}
+
+// forget removes a block.
+func (bh *borrowHistory) forget(key uint64) {
+	delete(bh.newer, key)
+	delete(bh.older, key)
 }
 
 // isNewRequest reports whether a hit on a borrowed block of n is the first of its request. Each rank of an engine
@@ -187,7 +148,7 @@ func (bh *borrowHistory) isNewRequest(n *namespace, h hit) bool {
 func (bh *borrowHistory) add(n *namespace, h hit, ramBytes int64) (isRepeated bool) {
 	key := policyKey(n, &h.block.hash)
 	previous, found := bh.find(key)
-	if bh.newer == nil || bh.clock-bh.newerSince >= ramBytes {
+	if bh.newer == nil || bh.clock-bh.newerSince >= ramBytes || len(bh.newer) >= maxBorrowRecords {
 		bh.newer, bh.older, bh.newerSince = map[uint64]borrowRecord{}, bh.newer, bh.clock
 	}
 	bh.clock += n.blockSlotBytes

@@ -381,6 +381,25 @@ func TestEvictedBorrowedBlocksAreReadAgain(t *testing.T) {
 	}
 }
 
+// One call is enough for a prompt of several windows, even while queued requests hold the budget for prefetches.
+func TestRefetchNeedsNoPrefetchBudget(t *testing.T) {
+	withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes, queued := promptHashes(1, borrowerBlocks/2), promptHashes(2, borrowerBlocks/4)
+		peer.putPrefix(hashes)
+		cache.readInWindows(hashes)
+		cache.fillWithOwnPrompts(100)
+		cache.putPrefix(queued)
+		defer cache.prefetchAll(queued).Cancel()
+
+		cache.retain(hashes, paging.Retention{Priority: 10}, tier.RetainReplace)
+		time.Sleep(time.Second)
+		settings, _ := cache.Settings(cache.nsID, hashes)
+		if owned := cache.countOwned(hashes); owned != len(hashes) || len(settings) != len(hashes) {
+			t.Errorf("of %d blocks, %d are owned and %d have the priority", len(hashes), owned, len(settings))
+		}
+	})
+}
+
 // The ranks of an engine make one request, in any order, even if the copy is evicted between them.
 func TestRanksBorrowOnce(t *testing.T) {
 	for name, isOtherRank := range map[string][]bool{

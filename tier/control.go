@@ -36,11 +36,9 @@ func (h *Hierarchy) forEachBlock(ns paging.NamespaceID, hashes []paging.BlockHas
 }
 
 // forEachStored returns the result of apply for every stored block, and ItemMissing for the others.
-// orPrefetching includes the blocks that a prefetch is still loading into RAM.
 func (h *Hierarchy) forEachStored(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
-	orPrefetching bool,
 	apply func(b *block) paging.ItemOutcome,
 ) ([]paging.ItemOutcome, error) {
 	if len(hashes) == 0 || len(hashes) > paging.MaxCallBlocks {
@@ -53,8 +51,7 @@ func (h *Hierarchy) forEachStored(
 		out[i] = paging.ItemMissing
 	}
 	err := h.forEachBlock(ns, hashes, func(i int, b *block) {
-		_, isPrefetched := h.retention.prefetches.get(h.catalog.ram, b)
-		if !h.catalog.storedParts(b).IsEmpty() || (orPrefetching && isPrefetched) {
+		if !h.catalog.storedParts(b).IsEmpty() {
 			out[i] = apply(b)
 		}
 	})
@@ -94,6 +91,14 @@ const (
 	RetainRelease            // end the given priority if it has a TTL, and keep any other
 )
 
+// apply returns the retention of a block that has have and is given r, and whether it must be set.
+func (mode RetainMode) apply(r, have paging.Retention) (next paging.Retention, changes bool) {
+	if mode == RetainRelease {
+		return paging.Retention{}, have.Priority == r.Priority && have.TTL > 0
+	}
+	return r, mode == RetainReplace || outranks(r, have)
+}
+
 // Retain sets the priority and TTL of blocks. Priorities above MaxPriority are clipped. Blocks that
 // were borrowed and have been evicted are read again in the background. Errors are those of Lookup.
 func (h *Hierarchy) Retain(
@@ -102,24 +107,31 @@ func (h *Hierarchy) Retain(
 	r paging.Retention,
 	mode RetainMode,
 ) ([]paging.ItemOutcome, error) {
-	if r.Priority > 0 && mode != RetainRelease {
+	if r.Priority > 0 && mode != RetainRelease && len(hashes) <= paging.MaxCallBlocks {
 		h.refetchBorrowed(ns, hashes)
 	}
+	accepted := paging.ItemAccepted
+	if r.Priority > MaxPriority {
+		accepted = paging.ItemClipped
+	}
 
+	// A block may arrive at any moment, so update the waiting ones before the stored ones.
+	waiting := h.retainRefetched(ns, hashes, r, mode)
 	now := nowSeconds()
-	return h.forEachStored(ns, hashes, true /* orPrefetching */, func(b *block) paging.ItemOutcome {
+	outcomes, err := h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
 		have, _ := h.retention.settingsOf(b, now)
-		switch {
-		case mode == RetainReplace, mode == RetainRaise && outranks(r, have.Retention):
-			h.retention.retain(b, r, now)
-		case mode == RetainRelease && have.Retention.Priority == r.Priority && have.Retention.TTL > 0:
-			h.retention.retain(b, paging.Retention{}, now)
+		if next, changes := mode.apply(r, have.Retention); changes {
+			h.retention.retain(b, next, now)
 		}
-		if r.Priority > MaxPriority {
-			return paging.ItemClipped
-		}
-		return paging.ItemAccepted
+		return accepted
 	})
+	if err != nil {
+		return outcomes, err
+	}
+	for _, i := range waiting {
+		outcomes[i] = accepted
+	}
+	return outcomes, nil
 }
 
 // Demote moves blocks from HBM or RAM (the default) to a lower tier. ItemDeferred means that the
@@ -139,7 +151,7 @@ func (h *Hierarchy) Demote(
 	}
 
 	loads := backgroundLoads{evictor: h.evictor}
-	return h.forEachStored(ns, hashes, false /* orPrefetching */, func(b *block) paging.ItemOutcome {
+	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
 		// Start copying the block to the next tier down.
 		switch {
 		case from == paging.TierHBM:
@@ -173,7 +185,7 @@ func (h *Hierarchy) Demote(
 // a lease still holds its memory. It returns the errors of Lookup.
 func (h *Hierarchy) Drop(ns paging.NamespaceID, hashes []paging.BlockHash) ([]paging.ItemOutcome, error) {
 	h.recovery.rememberDrops(ns, hashes)
-	return h.forEachStored(ns, hashes, false /* orPrefetching */, func(b *block) paging.ItemOutcome {
+	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
 		if h.catalog.drop(b) {
 			return paging.ItemAccepted
 		}

@@ -36,7 +36,6 @@ type allocOptions struct {
 	// A prefetch only evicts staged copies, and idle blocks of at most its own priority.
 	prefetch bool
 	priority uint8
-	refetch  bool // the prefetch is not speculative, and evicts like a fetch; see refetchBorrowed
 }
 
 // allocFailure explains a failed allocation. The zero value means success.
@@ -145,9 +144,8 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 		// The arena has no free slot, so choose victims. A prefetch is speculative, and fails rather
 		// than evict a block that is more valuable.
 		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)
-		isSpeculative := opt.prefetch && !opt.refetch
 		isProtected := func(victim *block) bool {
-			return isSpeculative && !l.isStaged(victim) && e.protectedFromPrefetchLocked(l, victim, b, opt.priority)
+			return opt.prefetch && !l.isStaged(victim) && e.protectedFromPrefetchLocked(l, victim, b, opt.priority)
 		}
 		if slices.ContainsFunc(victims, isProtected) {
 			return 0, failure

@@ -48,7 +48,9 @@ type Hierarchy struct {
 	firstPages   firstPageTable
 	reservations reservationSet
 	prefetches   int64 // number of prefetches that are still loading
-	metrics      Metrics
+
+	borrowedBlocks atomic.Int64 // see BorrowedBlocks
+	metrics        Metrics
 }
 
 // Open creates a Hierarchy. It can serve requests immediately; call AttachDisk or DetachDisk for

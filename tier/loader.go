@@ -321,6 +321,7 @@ func (l *loader) ensureBlockLocked(i int) *block {
 		}
 		if l.mayBorrowLocked(i) {
 			b.flags |= borrowed | lowValue
+			l.h.borrowedBlocks.Add(1)
 		}
 	}
 	l.setPinsLocked(i, l.rows[i].pins|pinTarget)

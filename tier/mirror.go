@@ -110,6 +110,7 @@ func (c *catalog) endMirrorHold(b *block) {
 		c.index.namespaceOf(b).tenant.mirrorHolds.remove(b.id)
 		for _, l := range c.levels {
 			l.updatePriority(b)
+			l.updateLowValue(b) // it may have been lowered while it was held
 		}
 	}
 }

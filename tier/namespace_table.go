@@ -25,6 +25,7 @@ type tenant struct {
 	uploadsLag  bool                  // a hold has expired, and the upload queue has not been empty since
 	watcher     PresenceWatcher       // may be nil
 	borrows     borrowHistory         // see borrow.go
+	refetches   refetchQueue          // see refetch.go
 }
 
 // namespaceTable holds the registered namespaces and their tenants. A namespace is a layout, a

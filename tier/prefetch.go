@@ -36,8 +36,6 @@ type PrefetchRequest struct {
 
 	// MaxLoadingBytes, if positive, lowers the limit on the bytes that are loading at one time.
 	MaxLoadingBytes int64
-
-	isRefetch bool // see refetchBorrowed
 }
 
 // PrefetchHandle tracks a running prefetch. Each block stays pinned until its first use, the
@@ -77,7 +75,6 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 		Target:     req.Target,
 		Device:     req.Device,
 		NUMANodes:  req.NUMANodes,
-		Migration:  req.isRefetch,
 	})
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -100,7 +97,7 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 		// Subtract one, because the loader stops only above its limit.
 		load.maxInFlightBytes = min(load.maxInFlightBytes, req.MaxLoadingBytes-1)
 	}
-	load.alloc.prefetch, load.alloc.refetch = true, req.isRefetch
+	load.alloc.prefetch = true
 	load.alloc.priority = min(req.Priority, MaxPriority)
 	load.flow.priority = int(load.alloc.priority)
 	handle.admitLocked(load, uint32(req.Deadline.Unix())+1)
@@ -161,7 +158,7 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 
 		resident := l.rows[i].ready
 		if b := l.ensureBlockLocked(i); b != nil && !b.has(dropped) {
-			pin := timedPin{until: until, bytes: l.ns.slotBytesOf(wanted), owner: p, counted: !resident && !l.alloc.refetch}
+			pin := timedPin{until: until, bytes: l.ns.slotBytesOf(wanted), owner: p, counted: !resident}
 			h.retention.startPrefetch(p.target, b, pin)
 			p.pinned[i] = b.ref()
 		}
@@ -196,10 +193,10 @@ func (p *PrefetchHandle) loadLocked(l *loader) {
 	l.runLocked()
 
 	// Report the blocks that arrived and release the timed pins of the others. The first failure
-	// becomes the reason that Next returns. No engine is waiting for the blocks of a refetch.
+	// becomes the reason that Next returns.
 	for i := range p.pinned {
 		h.mu.maybeYield(lookupCost)
-		if l.rows[i].ready && !l.alloc.refetch {
+		if l.rows[i].ready {
 			p.reportLocked(i)
 			continue
 		}

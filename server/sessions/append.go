@@ -117,9 +117,13 @@ func (s *Service) Append(
 		}
 	}
 
-	// The engine may have read the earlier blocks from a peer for this request.
-	if earlier, err := state.chain.Hashes(0, oldLen); err == nil {
-		s.adoptBlocks(rec, earlier)
+	// The engine may have read the earlier blocks from a peer for this request. Most appends follow no such
+	// read, and must not pay for a walk over the whole chain.
+	if borrowed := s.tier.BorrowedBlocks(); borrowed != state.adoptedAt {
+		if earlier, err := state.chain.Hashes(0, oldLen); err == nil {
+			s.adoptBlocks(rec, earlier)
+			state.adoptedAt = borrowed
+		}
 	}
 
 	end := state.chain.End()
