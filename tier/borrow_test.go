@@ -137,7 +137,13 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 				}
 				owned, announced, onDisk := cache.countOwned(hashes), cache.countAnnounced(), cache.countOnDisk(hashes)
 				if owned != want || announced != want || onDisk != want {
-					t.Errorf("%d blocks are owned, %d announced and %d on disk, want %d", owned, announced, onDisk, want)
+					t.Errorf(
+						"%d blocks are owned, %d announced and %d on disk, want %d",
+						owned,
+						announced,
+						onDisk,
+						want,
+					)
 				}
 			})
 		})
@@ -174,7 +180,12 @@ func TestReadsThatAreNotBorrowed(t *testing.T) {
 			cache.prefetchAll(hashes)
 			cache.fetchPrefixLen(hashes)
 			time.Sleep(2 * tier.DefaultFlushDelay)
-			if owned, onDisk := cache.countOwned(hashes), cache.countOnDisk(hashes); owned != test.want || onDisk != owned {
+			if owned, onDisk := cache.countOwned(
+				hashes,
+			), cache.countOnDisk(
+				hashes,
+			); owned != test.want ||
+				onDisk != owned {
 				t.Errorf("%s: %d blocks are owned and %d on disk, want %d", name, owned, onDisk, test.want)
 			}
 		})
@@ -370,7 +381,13 @@ func TestEvictedBorrowedBlocksAreReadAgain(t *testing.T) {
 			settings, _ := cache.Settings(cache.nsID, hashes)
 			owned, readAgain := cache.countOwned(hashes), int(peer.fetchedPages.Load())-len(hashes)
 			if owned != test.wantOwned || readAgain != owned || len(settings) != test.wantRanked {
-				t.Errorf("%s: %d blocks were read again, %d are owned and %d have a priority", name, readAgain, owned, len(settings))
+				t.Errorf(
+					"%s: %d blocks were read again, %d are owned and %d have a priority",
+					name,
+					readAgain,
+					owned,
+					len(settings),
+				)
 			}
 
 			// The blocks are not left pinned.

@@ -106,7 +106,10 @@ func (h *Hierarchy) checkBlock(b *block) {
 		"block %d: the incomplete flag disagrees with retention.incomplete", id)
 
 	if b.has(borrowed) {
-		isInPolicy := slices.ContainsFunc(c.levels, func(l *level) bool { return l.copyID(b) != 0 && l.copyOf(b).has(inPolicy) })
+		isInPolicy := slices.ContainsFunc(
+			c.levels,
+			func(l *level) bool { return l.copyID(b) != 0 && l.copyOf(b).has(inPolicy) },
+		)
 		assertf(c.index.rank(b).rank == RankLow && !isInPolicy && !b.has(offered|outgoing),
 			"block %d is borrowed, but is treated as the node's own", id)
 	}

@@ -143,6 +143,8 @@ func (h *Hierarchy) refetchLocked(n *namespace, chain FetchRequest) {
 
 // refetchWindowLocked fetches blocks without the lock, and gives them their retention before it unpins them. It
 // returns how many have arrived.
+//
+//nolint:contextcheck,nolintlint // a refetch outlives the call that has queued it
 func (h *Hierarchy) refetchWindowLocked(n *namespace, req FetchRequest) int {
 	h.mu.Unlock()
 	defer h.mu.Lock()

@@ -50,12 +50,23 @@ func TestCopiesAdoptBorrowedBlocks(t *testing.T) {
 			hashes := target.borrow(id)
 			blocks := make([]cluster.Block, len(hashes))
 			for i, hash := range hashes {
-				blocks[i] = cluster.Block{Namespace: tc.Namespace, Hash: hash, Parts: paging.PartsOf(0), Position: uint32(i)}
+				blocks[i] = cluster.Block{
+					Namespace: tc.Namespace,
+					Hash:      hash,
+					Parts:     paging.PartsOf(0),
+					Position:  uint32(i),
+				}
 			}
 
 			var err error
 			if purpose == kvtierv1.CopyPurpose_COPY_PURPOSE_UNSPECIFIED {
-				err = source.Cluster.MissingParts(t.Context(), target.ID, tc.Namespace, blocks, make([]paging.PartSet, len(blocks)))
+				err = source.Cluster.MissingParts(
+					t.Context(),
+					target.ID,
+					tc.Namespace,
+					blocks,
+					make([]paging.PartSet, len(blocks)),
+				)
 			} else {
 				_, _, err = source.copyTo(target, blocks, purpose)
 			}
