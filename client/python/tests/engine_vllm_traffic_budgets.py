@@ -212,13 +212,15 @@ def test_worker_uses_only_its_own_gpu(weights: str, nodes: Nodes) -> None:
         assert recording_cuda.take_counts()["bytes to host"] > 0, "the round trip loads the kernels before serving"
         (worker,) = engine.workers
         _caches, worker.caches = worker.caches, {}
-        assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 80]
+        assert engine.run(prompt(100), prompt(100, 1)) + engine.run(prompt(100)) == [0, 0, 80]
         assert engine.metric("audits") == 1
 
+        # No bytes move here, so an audit compares whatever its buffer held, and that decides whether the same
+        # page is audited again. A page that has had no audit always gets one.
         node.stop()
         node.start()
         engine.wait_attached()
-        assert engine.run(prompt(100)) == [80]
+        assert engine.run(prompt(100, 1)) == [80]
     recording_cuda.take_counts()
 
 
