@@ -16,7 +16,7 @@ VOCABULARY = 256
 ROUNDS = 5
 LONG_PROMPT_TOKENS = 128 << 10
 IDLE_STEPS = 32  # that are timed before the long load
-DECODED_TOKENS = 4096  # at most, by the request whose steps are timed
+DECODED_TOKENS = 4096  # at most, by each request whose steps are timed
 WAIT_TIMEOUT = 120  # seconds, for saves to end and for a load to take its path
 
 
@@ -112,7 +112,7 @@ class Engine:
         return tuple(output.token_ids), output.cumulative_logprob
 
     def time_steps_during_load(self, prompt, max_tokens):
-        """Load a prompt while another request decodes, for at most max_tokens. Times that request's steps."""
+        """Load a prompt while other requests decode in turn, max_tokens each. Times their steps."""
         engine = self._llm.llm_engine
 
         def add(name, tokens, count):
@@ -126,6 +126,8 @@ class Engine:
             for output in engine.step():
                 if output.request_id == "decoding":
                     token_times.append(time.perf_counter())
+                    if output.finished:
+                        add("decoding", [0], max_tokens)
                 else:
                     loaded = output
             if load_start is None and len(token_times) >= IDLE_STEPS:
@@ -133,8 +135,8 @@ class Engine:
                 add("loading", prompt, 1)
         engine.abort_request(["decoding"])
 
-        # The steps say nothing if the prompt was computed, or if decoding ended before the load.
-        is_valid = loaded.num_cached_tokens >= 0.9 * len(prompt) and len(token_times) < max_tokens
+        # The steps say nothing if the prompt was computed.
+        is_valid = loaded.num_cached_tokens >= 0.9 * len(prompt)
         steps = [1e3 * (end - start) for start, end in itertools.pairwise(token_times)]
         return {
             "prompt_tokens": len(prompt),
