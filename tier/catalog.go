@@ -52,6 +52,7 @@ func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 	c.changes = changeLog{enabled: cfg.TrackChanges, signal: make(chan struct{}, 1)}
 	c.uploads = uploadQueues{policy: cfg.Uploads, due: make(chan struct{}, 1)}
 	c.grants = grantSchedule{due: map[uint32][]blockRef{}, reviewedAt: nowSeconds(), beforeRestart: cfg.GrantEnds}
+	c.grants.accruedAt = time.Now()
 	c.index.onLink = c.blockLinked
 	c.pool.signal = make(chan struct{}, 1)
 

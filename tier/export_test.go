@@ -3,6 +3,7 @@ package tier
 import (
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -290,4 +291,23 @@ func (h *Hierarchy) FollowClock(seconds uint32) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.followClockLocked(seconds)
+}
+
+// StepClock makes it appear that the wall clock has just been stepped by d, which fake time cannot do. It moves the
+// times that the grants have recorded the other way.
+func (h *Hierarchy) StepClock(d time.Duration) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	c, step := h.catalog, uint32(int64(d/time.Second))
+	c.grants.reviewedAt -= step
+	clear(c.grants.due)
+	for id, g := range c.index.grants {
+		b := c.index.at(id)
+		c.accountGrant(b, &g, -1)
+		b.lastUsed, g.until, g.reviewAt = b.lastUsed-step, g.until-step, g.reviewAt-step
+		c.accountGrant(b, &g, 1)
+		c.index.grants[id] = g
+		c.grants.due[g.reviewAt] = append(c.grants.due[g.reviewAt], b.ref())
+	}
 }

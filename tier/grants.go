@@ -80,6 +80,7 @@ type tenantGrants struct {
 type grantSchedule struct {
 	due           map[uint32][]blockRef // by grant.reviewAt; entries may be outdated
 	reviewedAt    uint32
+	accruedAt     time.Time            // how far the token-seconds are counted, on the monotonic clock
 	beforeRestart map[string]GrantEnds // until the disks are loaded
 }
 
@@ -301,9 +302,7 @@ func (h *Hierarchy) reviewGrantsLocked(now uint32) {
 	if now == schedule.reviewedAt {
 		return
 	}
-	for _, t := range h.namespaces.tenants {
-		t.grants.TokenSeconds += t.grants.Tokens * int64(now-min(now, schedule.reviewedAt))
-	}
+	h.accrueGrantsLocked(now)
 	schedule.reviewedAt = now
 
 	for at, refs := range schedule.due {

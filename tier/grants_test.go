@@ -164,6 +164,33 @@ func TestGrantsCountSharedPrefixesOnce(t *testing.T) {
 	})
 }
 
+func TestGrantsOutlastAStepOfTheClock(t *testing.T) {
+	t.Parallel()
+	for _, step := range []time.Duration{2 * time.Hour, 5 * time.Minute, -5 * time.Minute, -2 * time.Hour} {
+		t.Run(step.String(), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cache := openForGrants(t, 0, tier.Config{})
+				cache.putGranted(promptHashes(1, 10))
+				cache.putGranted(promptHashes(2, 5))
+				cache.expectGrants(20*time.Minute, 15, 0)
+
+				// One prompt is used before the node has noticed the step.
+				cache.StepClock(step)
+				cache.fetchPrefixLen(promptHashes(2, 5))
+				cache.expectGrants(time.Second, 15, 0)
+
+				got := cache.expectGrants(40*time.Minute-time.Second, 15, 0).TokenSeconds
+				if want := 15 * int64(cache.ns.Layout.BlockTokens) * 3600; got != want {
+					t.Errorf("got %d token-seconds after an hour, want %d", got, want)
+				}
+				cache.expectGrants(time.Second, 5, 0)
+				cache.expectGrants(19*time.Minute, 5, 0)
+				cache.expectGrants(time.Minute, 0, 0)
+			})
+		})
+	}
+}
+
 func TestGrantsReserveTheWriteBudget(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -37,3 +37,20 @@ func TestLeaderWithAWrongClock(t *testing.T) {
 		}
 	})
 }
+
+// The directory's clock keeps its distance from the wall clock for hours after a step.
+func TestMirrorsIgnoreTheWallClock(t *testing.T) {
+	t.Parallel()
+	behind := func(tc *testCluster) { tc.ClockSkew = map[int]time.Duration{0: -time.Hour, 1: -time.Hour} }
+	withCluster(t, 2, behind, func(t *testing.T, tc *testCluster) {
+		owner := tc.Nodes[0]
+		owner.mustOpen("s", withMirror)
+		owner.writeAndAppend("s", chainA, 0, 16)
+		backup := owner.awaitMirror(16)
+
+		time.Sleep(2 * holdRenewalInterval)
+		if got := backup.protectedBlocks(); got != 16 {
+			t.Errorf("the backup holds %d blocks, want 16", got)
+		}
+	})
+}

@@ -55,7 +55,7 @@ func (s *Service) Metrics() Metrics {
 		out.KnownSessions++
 		if ownerOf(rec) == s.cfg.Self {
 			out.OwnedSessions++
-			if rec.GetMirror() && !isIdle(rec) {
+			if rec.GetMirror() && !s.isIdle(rec) {
 				mirrored = append(mirrored, rec)
 			}
 		}

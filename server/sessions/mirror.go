@@ -39,10 +39,14 @@ const (
 	engineListLifetime = 5 * time.Second
 )
 
-// isIdle reports whether a session has been unused for so long that its copy is no longer maintained.
-func isIdle(rec *dirstate.Session) bool {
-	return time.Since(time.UnixMilli(rec.GetUsedUnixMs())) > tier.MirrorLifetime
+// unusedFor returns the time since a session's last use. It goes by the directory's clock, which recorded that use
+// and does not follow a step of the wall clock.
+func (e *env) unusedFor(rec *dirstate.Session) time.Duration {
+	return time.Duration(e.directory().NowMillis()-rec.GetUsedUnixMs()) * time.Millisecond
 }
+
+// isIdle reports whether a session has been unused for so long that its copy is no longer maintained.
+func (e *env) isIdle(rec *dirstate.Session) bool { return e.unusedFor(rec) > tier.MirrorLifetime }
 
 // mirrorer runs the copies of the mirrored sessions that this node owns.
 type mirrorer struct {
@@ -175,7 +179,7 @@ func (m *mirrorer) probeLoop() {
 
 		for _, fullName := range m.trackedSessions() {
 			rec := m.records.get(fullName)
-			if ownerOf(rec) != m.cfg.Self || isIdle(rec) {
+			if ownerOf(rec) != m.cfg.Self || m.isIdle(rec) {
 				continue
 			}
 
@@ -258,7 +262,7 @@ func (m *mirrorer) step(fullName string, p *mirrorProgress) (more bool, err erro
 	// A migration copies the pages itself, and its end changes the record again.
 	rec := m.records.get(fullName)
 	isActive := rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE
-	if ownerOf(rec) != m.cfg.Self || !isActive || isIdle(rec) || rec.GetChain().GetBlocks() == 0 {
+	if ownerOf(rec) != m.cfg.Self || !isActive || m.isIdle(rec) || rec.GetChain().GetBlocks() == 0 {
 		return false, nil
 	}
 

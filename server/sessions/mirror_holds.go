@@ -65,7 +65,7 @@ func (m *mirrorHolder) renewLoop() {
 		m.mu.Unlock()
 
 		// The oldest holds end first if space is short, so renew the latest session last.
-		records = slices.DeleteFunc(records, isIdle)
+		records = slices.DeleteFunc(records, m.isIdle)
 		slices.SortFunc(records, func(a, b *dirstate.Session) int {
 			return cmp.Compare(a.GetUsedUnixMs(), b.GetUsedUnixMs())
 		})
@@ -80,7 +80,7 @@ func (m *mirrorHolder) renewLoop() {
 // renew holds a session's local blocks. Only a session that has just been used takes holds from others.
 func (m *mirrorHolder) renew(rec *dirstate.Session) {
 	hashes, _ := m.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch()) // a failing store reports itself
-	wasJustUsed := time.Since(time.UnixMilli(rec.GetUsedUnixMs())) < 2*holdRenewalInterval
+	wasJustUsed := m.unusedFor(rec) < 2*holdRenewalInterval
 	for _, ns := range m.familyIDs(rec) {
 		_ = m.tier.HoldMirrored(ns, hashes, wasJustUsed) // fails only if no block is here
 	}

@@ -63,6 +63,10 @@ func (c *clock) next(now time.Time) int64 {
 	return c.last.UnixMilli()
 }
 
+// NowMillis returns the directory's time according to this replica, in Unix milliseconds. It takes no lock, so it may
+// be called inside Read.
+func (d *Directory) NowMillis() int64 { return d.current.Load().fsm.clockMillis.Load() }
+
 // syncClock feeds the state machine's time to the clock.
 func (d *Directory) syncClock(r *replica) {
 	d.clock.observe(d.cfg.Clock(), r.fsm.clockMillis.Load(), r.fsm.index.Load() > r.lastIndexAtOpen)
