@@ -13,6 +13,7 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -961,12 +962,18 @@ func testStoreRefusesAnImpossiblePurge(t *testing.T, s *testStore) {
 	ns, hashes := n.register(t, "m", 4096), blockHashes(0, 4)
 	n.store(t, ns, hashes)
 
-	for _, generation := range []string{"0", "9000000000000", "18446744073709551615", "99999999999999999999"} {
+	const impossible = " has an impossible generation"
+	inAnHour := strconv.FormatInt(time.Now().Add(time.Hour).UnixMilli(), 10)
+	for generation, problem := range map[string]string{
+		"0": impossible, "9000000000000": impossible, "18446744073709551615": impossible,
+		"99999999999999999999": impossible, inAnHour: "delete that object, which is dated in the future",
+	} {
 		content := []byte(`{"generation":` + generation + `}`)
 		sum := blake3.Sum256(content)
 		name := "purges/" + generation + "-1-" + hex.EncodeToString(sum[:16])
 		putObject(t, s.raw, name, content)
-		awaitProblem(t, n.testNode, name+" has an impossible generation")
+		awaitProblem(t, n.testNode, name)
+		awaitProblem(t, n.testNode, problem)
 		testutil.Eventually(t, "the store is not used", func() bool { return n.storedBlocks(ns, hashes) == 0 })
 		n.expectHits(t, ns, hashes, len(hashes))
 

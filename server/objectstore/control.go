@@ -343,7 +343,7 @@ func (l *purgeLog) sync(
 		if generation == 0 || generation > highest {
 			readErr = fmt.Errorf("%s has an impossible generation; if this node's clock is right, delete that "+
 				"object and repeat any purge that it may stand for: %w", name, paging.ErrCorrupt)
-		} else if p, err := l.read(ctx, keys, name); err == nil {
+		} else if p, err := l.read(ctx, keys, name, generation); err == nil {
 			all = append(all, p)
 		} else if errors.Is(err, errNewerFormat) {
 			return nil, err
@@ -370,7 +370,7 @@ func (l *purgeLog) sync(
 }
 
 // read returns the purge in a record. It moves the record to the active key, so that others can be retired.
-func (l *purgeLog) read(ctx context.Context, keys keyring, name string) (p paging.Purge, _ error) {
+func (l *purgeLog) read(ctx context.Context, keys keyring, name string, generation uint64) (p paging.Purge, _ error) {
 	if p, ok := l.records[name]; ok {
 		return p, nil
 	}
@@ -379,12 +379,18 @@ func (l *purgeLog) read(ctx context.Context, keys keyring, name string) (p pagin
 		return p, fmt.Errorf("the store has a purge in %s that is unreadable, so %w: %w", name, errNotWriter, err)
 	}
 
+	// A new purge replaces only older records, so it would empty the cache in vain.
+	remedy := "replace it with kvtier purge --all"
+	if generation > uint64(time.Now().UnixMilli()) {
+		remedy = "delete that object, which is dated in the future, and repeat any purge that it may stand for"
+	}
+
 	content, key, err := keys.openRecord(name, stored)
 	if errors.Is(err, errNewerFormat) {
 		return p, fmt.Errorf("cannot open %s in the prefix, so %w: %w", name, errNotWriter, err)
 	} else if err != nil {
-		return p, fmt.Errorf("cannot open %s: %w; restore it or its key, or replace it with kvtier purge --all: %w",
-			name, err, paging.ErrCorrupt)
+		return p, fmt.Errorf("cannot open %s: %w; restore it or its key, or %s: %w",
+			name, err, remedy, paging.ErrCorrupt)
 	}
 
 	var r purgeRecord
@@ -394,7 +400,7 @@ func (l *purgeLog) read(ctx context.Context, keys keyring, name string) (p pagin
 	selector, err := dirstate.DecodeSelector(
 		&kvtierv1.NamespaceSelector{Tenant: r.Tenant, Model: r.Model, NamespaceId: r.Namespace})
 	if jsonErr != nil || err != nil || purgeName(r.Generation, epoch, content) != name {
-		return p, fmt.Errorf("%s is damaged; replace it with kvtier purge --all: %w", name, paging.ErrCorrupt)
+		return p, fmt.Errorf("%s is damaged; %s: %w", name, remedy, paging.ErrCorrupt)
 	}
 
 	if key != keys.active {

@@ -134,6 +134,8 @@ func (d *directory) openDir(name string, create bool) (*os.File, error) {
 		dir, err = openAt(parent, element, unix.O_RDONLY|unix.O_DIRECTORY)
 		if create && errors.Is(err, paging.ErrNotFound) {
 			dir, err = createDirAt(parent, element)
+		} else if create && err == nil {
+			shareWithGroup(parent, dir, 0o070) // in case its creator crashed before it could
 		}
 		_ = parent.Close()
 		if err != nil {
@@ -146,13 +148,31 @@ func (d *directory) openDir(name string, create bool) (*os.File, error) {
 // createDirAt creates and opens a subdirectory. Other calls may be creating it, or removing its parent.
 func createDirAt(parent *os.File, name string) (*os.File, error) {
 	err := unix.Mkdirat(int(parent.Fd()), name, 0o770)
-	if err == nil {
-		err = parent.Sync()
-	}
 	if err != nil && !errors.Is(err, unix.EEXIST) && !errors.Is(err, unix.ENOENT) {
 		return nil, &fs.PathError{Op: "mkdir", Path: path.Join(parent.Name(), name), Err: err}
 	}
-	return openAt(parent, name, unix.O_RDONLY|unix.O_DIRECTORY)
+
+	dir, openErr := openAt(parent, name, unix.O_RDONLY|unix.O_DIRECTORY)
+	if err != nil || openErr != nil {
+		return dir, openErr
+	}
+	shareWithGroup(parent, dir, 0o070)
+	if err := parent.Sync(); err != nil {
+		return nil, errors.Join(err, dir.Close())
+	}
+	return dir, nil
+}
+
+// shareWithGroup adds group permissions that the umask has removed from an entry, if its parent is setgid and
+// group-writable. Nodes with different users can then share the store.
+func shareWithGroup(parent, entry *os.File, permissions fs.FileMode) {
+	const shared = fs.ModeSetgid | 0o020
+	if info, err := parent.Stat(); err != nil || info.Mode()&shared != shared {
+		return
+	}
+	if info, err := entry.Stat(); err == nil && info.Mode()&permissions != permissions {
+		_ = entry.Chmod(info.Mode() | permissions) // a node that is denied access reports that
+	}
 }
 
 // inParent calls f with the directory that holds an object.
@@ -210,6 +230,7 @@ func (d *directory) Put(ctx context.Context, name string, data []byte) error {
 			return err
 		}
 
+		shareWithGroup(dir, file, 0o060)
 		_, err = file.Write(data)
 		if err = errors.Join(err, file.Sync(), file.Close(), ctx.Err()); err == nil {
 			err = unix.Renameat(int(dir.Fd()), upload, int(dir.Fd()), base)

@@ -2,9 +2,11 @@ package bucket
 
 import (
 	"errors"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -109,5 +111,33 @@ func TestListSkipsAnUnreadableDirectory(t *testing.T) {
 	err := b.List(t.Context(), "", func(Object) bool { listed++; return true })
 	if listed != 1 || !errors.Is(err, ErrPartialListing) {
 		t.Errorf("listed %d objects: %v", listed, err)
+	}
+}
+
+// The umask belongs to the process, so this test must not be parallel.
+func TestSetgidRootIsSharedWithItsGroup(t *testing.T) {
+	defer syscall.Umask(syscall.Umask(0o077))
+	for rootMode, want := range map[fs.FileMode]struct{ dir, file fs.FileMode }{
+		fs.ModeSetgid | 0o770: {fs.ModeSetgid | 0o770, 0o660},
+		fs.ModeSetgid | 0o750: {fs.ModeSetgid | 0o700, 0o600},
+		0o770:                 {0o700, 0o600},
+	} {
+		// A crash has left the directory "a" as the umask made it.
+		root := t.TempDir()
+		b, err := Open("file://" + root)
+		err = errors.Join(err, os.Chmod(root, rootMode), os.Mkdir(filepath.Join(root, "a"), 0o770))
+		if err = errors.Join(err, b.Put(t.Context(), "a/b/pack", nil)); err != nil {
+			t.Fatal(err)
+		}
+
+		for name, mode := range map[string]fs.FileMode{"a": want.dir, "a/b": want.dir, "a/b/pack": want.file} {
+			info, err := os.Stat(filepath.Join(root, name))
+			if err != nil {
+				t.Fatal(err)
+			}
+			if got := info.Mode() &^ fs.ModeDir; got != mode {
+				t.Errorf("under a root with mode %v, %s has %v, want %v", rootMode, name, got, mode)
+			}
+		}
 	}
 }
