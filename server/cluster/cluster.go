@@ -66,7 +66,7 @@ type Config struct {
 	// MinVersion is the cluster version that the node's settings need. It does not join before that is reached.
 	MinVersion release.Version
 
-	// OpenStores and Clock are passed on to directory.Config.
+	// OpenStores and Clock are passed on to directory.Config. Clock is also compared with the peers'.
 	OpenStores func(dir string) (*directory.Stores, error)
 	Clock      func() time.Time
 
@@ -214,7 +214,7 @@ func New(cfg Config) (_ *Node, err error) {
 		return nil, err
 	}
 
-	n.links = newLinkMonitor(n.mux, cfg.PeerTimeout, n.log)
+	n.links = newLinkMonitor(n.mux, cfg.PeerTimeout, cfg.Clock, n.log)
 	if n.members, err = cfg.Gossip(n.PeerAddress()); err != nil {
 		return nil, err
 	}

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -36,11 +37,13 @@ const (
 //
 // A probe opens a new connection to the peer port, and sends linkProbeBytes each way. The first byte
 // of the reply says how often the peer's own probes of this node have failed, so both ends learn of
-// a fault that affects only one direction. If that works, the gossip port is tested too. A fault there
-// is only reported, because pages and Raft do not use that port. It is safe for concurrent use.
+// a fault that affects only one direction. The peer's wall clock follows. If that works, the gossip port
+// is tested too. A fault there is only reported, because pages and Raft do not use that port. It is safe
+// for concurrent use.
 type linkMonitor struct {
 	mux     *peer.Mux
 	timeout time.Duration // for one probe
+	clock   func() time.Time
 	log     *slog.Logger
 
 	mu    sync.Mutex
@@ -55,6 +58,7 @@ type link struct {
 	probedAt     time.Time // when the latest probe ended
 	failingSince time.Time
 	lastErr      error
+	clockOffset  *time.Duration // how far the peer's clock is ahead; nil unless the latest probe measured it
 
 	gossipFailures int // in a row
 	gossipErr      error
@@ -68,8 +72,11 @@ type probeTarget struct {
 }
 
 // newLinkMonitor starts answering the probes of other nodes.
-func newLinkMonitor(mux *peer.Mux, peerTimeout time.Duration, log *slog.Logger) *linkMonitor {
+func newLinkMonitor(mux *peer.Mux, peerTimeout time.Duration, clock func() time.Time, log *slog.Logger) *linkMonitor {
 	m := &linkMonitor{mux: mux, timeout: max(minLinkTimeout, peerTimeout), log: log, links: map[ids.NodeID]*link{}}
+	if m.clock = clock; clock == nil {
+		m.clock = time.Now
+	}
 	mux.Handle(peer.Probe, m.answerProbe)
 	return m
 }
@@ -91,12 +98,12 @@ func (m *linkMonitor) run(ctx context.Context, targets func() []probeTarget, mem
 
 		for node, l := range m.startDueProbes(targets(), time.Now()) {
 			probes.Go(func() {
-				peerFailures, err := m.probe(ctx, node.ID)
+				reply, err := m.probe(ctx, node.ID)
 				if ctx.Err() != nil {
 					return
 				}
 
-				m.recordProbe(l, peerFailures, err)
+				m.recordProbe(l, reply, err)
 				if err == nil {
 					m.recordGossipProbe(l, members.Probe(node))
 				}
@@ -141,17 +148,23 @@ func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[t
 	return started
 }
 
-// probe tests the link to a peer, and returns the peer's count of its own failed probes.
-func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (peerFailures int, err error) {
+// probeReply is what a successful probe learns about the peer.
+type probeReply struct {
+	failures    int            // of its own probes of this node
+	clockOffset *time.Duration // nil for a node of release 0.1, which sends no time
+}
+
+// probe tests the link to a peer.
+func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (reply probeReply, err error) {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
 	defer cancel()
 
 	conn, err := m.mux.DialKind(ctx, id, peer.Probe)
 	if refused, ok := errors.AsType[*peer.RefusedError](err); ok && refused.Reason == peer.WrongVersion {
-		return 0, refused
+		return reply, refused
 	}
 	if err != nil {
-		return 0, errNoConnection
+		return reply, errNoConnection
 	}
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
 
@@ -160,9 +173,14 @@ func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (peerFailures in
 		_, err = io.ReadFull(conn, payload)
 	}
 	if err != nil {
-		return 0, errNoTransfer
+		return reply, errNoTransfer
 	}
-	return int(payload[0]), nil
+
+	reply.failures = int(payload[0])
+	if millis := int64(binary.LittleEndian.Uint64(payload[1:])); millis != 0 {
+		reply.clockOffset = new(time.UnixMilli(millis).Sub(m.clock()))
+	}
+	return reply, nil
 }
 
 // The two ways in which a probe can fail. With TLS, the handshake itself has large packets.
@@ -186,15 +204,16 @@ func (m *linkMonitor) answerProbe(conn *peer.Conn) {
 		payload[0] = byte(min(l.Failures, math.MaxUint8))
 	}
 	m.mu.Unlock()
+	binary.LittleEndian.PutUint64(payload[1:], uint64(m.clock().UnixMilli()))
 	_, _ = conn.Write(payload) // the prober notices a failure
 }
 
 // recordProbe updates a link with the result of a probe.
-func (m *linkMonitor) recordProbe(l *link, peerFailures int, err error) {
+func (m *linkMonitor) recordProbe(l *link, reply probeReply, err error) {
 	m.mu.Lock()
 	before, now := l.Link, time.Now()
 	l.Tested, l.probing, l.probedAt, l.lastErr = true, false, now, err
-	l.PeerFailures = peerFailures
+	l.PeerFailures, l.clockOffset = reply.failures, reply.clockOffset
 	l.Failures++
 	if err == nil {
 		l.Failures = 0

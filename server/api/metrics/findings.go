@@ -63,6 +63,12 @@ func (m *Monitor) Warnings() (warnings []string) {
 		warnings = append(warnings, fmt.Sprintf("the upgrade from %v to %v is not finalized; once all nodes run it "+
 			"and you will not roll back, run kvtier cluster finalize", v, release.Current))
 	}
+	if node := m.Cluster.Node(); node != nil {
+		// A wrong clock is a health problem only on its own node.
+		if report, isOutlier := node.ClockReport(); report != "" && !isOutlier {
+			warnings = append(warnings, report)
+		}
+	}
 	warnings = append(warnings, m.brokenGrants()...)
 	for _, failed := range m.Attachments.FailedAudits() {
 		warnings = append(warnings, failed.String())

@@ -231,6 +231,9 @@ func (m *Monitor) clusterProblems() (out []string) {
 	}
 	out = append(out, m.Cluster.Node().SlowPeers()...)
 	out = append(out, m.Cluster.Node().LaxPeers()...)
+	if report, isOutlier := m.Cluster.Node().ClockReport(); isOutlier {
+		out = append(out, report)
+	}
 	if m.Cluster.Node().Members().GossipBlocked() {
 		out = append(out, "gossip: peers are reachable but do not gossip; "+
 			"check that gossip-key matches and that the gossip-listen port is open for UDP and TCP")
