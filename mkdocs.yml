@@ -64,6 +64,7 @@ nav:
       - reference/configuration.md
       - reference/metrics.md
       - reference/compatibility.md
+      - reference/engines.md
       - reference/formats.md
       - reference/object-store.md
       - reference/limits.md

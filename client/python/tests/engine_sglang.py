@@ -639,6 +639,7 @@ def test_settings_that_change_pages_are_in_the_namespace(
         *("SGLANG_DSV4_KV_LAYOUT", "SGLANG_MAMBA_SSM_DTYPE", "SGLANG_HUMMING_ONLINE_QUANT_CONFIG"),
         *("SGLANG_FP8_IGNORED_LAYERS", "SGLANG_FP4_IGNORED_LAYERS", "SGLANG_CPU_QUANTIZATION"),
         *("SGLANG_IMAGE_MAX_PIXELS", "SGLANG_RESIZE_RESAMPLE", "VIDEO_MAX_PIXELS"),
+        *("SGLANG_IMAGE_TAG_TOKENS", "SGLANG_FP8_SUPPORT"),  # unknown ones
     ],
 )
 def test_variables_that_change_pages_are_in_the_namespace(engine: Any, monkeypatch: Any, name: str) -> None:
@@ -646,6 +647,58 @@ def test_variables_that_change_pages_are_in_the_namespace(engine: Any, monkeypat
     before = sglang_keys.identify("")
     monkeypatch.setenv(name, "1")
     assert sglang_keys.identify("") != before
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("SGLANG_IMAGE_TAG", "SGLANG_FP8_SERVICE_HOST", "SGLANG_FP8_SERVICE_PORT", "SGLANG_FP8_SERVICE_PORT_HTTP"),
+        *("SGLANG_INT4_PORT", "SGLANG_FP8_PORT_8000_TCP", "SGLANG_FP8_PORT_53_UDP_ADDR"),
+        *("SGLANG_FP8_PORT_8000_TCP_PORT", "SGLANG_FP8_PORT_8000_TCP_PROTO"),
+    ],
+)
+def test_injected_variables_are_not_in_the_namespace(engine: Any, monkeypatch: Any, name: str) -> None:
+    engine()
+    before = sglang_keys.identify("")
+    monkeypatch.setenv(name, "1")
+    assert sglang_keys.identify("") == before
+
+
+@pytest.fixture
+def identity_of(engine: Any, started_later: None, tmp_path: Path, monkeypatch: Any) -> Callable[..., tuple[str, str]]:
+    """A function that returns the model and revision of an engine. "model" and "org/model" exist."""
+    monkeypatch.chdir(tmp_path)
+    for directory in ("model", *(f"models--org--model/snapshots/{digit * 40}" for digit in "01")):
+        Path(directory).mkdir(parents=True)
+        Path(directory, "model.safetensors").write_bytes(b"1" * 10_000)
+    Path("models--org--model/refs").mkdir()
+    Path("models--org--model/refs/main").write_text("0" * 40)
+
+    def identify(path: str, served: str = "", adapter: str = "") -> tuple[str, str]:
+        adapters = [LoRARef(LoRARef.deterministic_id("a", adapter), "a", adapter)]
+        settings = {"enable_lora": True, "lora_paths": adapters} if adapter else {}
+        engine(model_path=path, served_model_name=served or path, download_dir=str(tmp_path), **settings)
+        found = sglang_keys.identify("", f"{served or path}-dtype_float16")
+        assert path in (found.model, *found.aliases)
+        return found.model, found.revision
+
+    return identify
+
+
+def test_plain_engines_keep_their_identity(identity_of: Any) -> None:
+    """These values are those of release 0.1. See docs/reference/compatibility.md before changing one."""
+    found = [identity_of("model"), identity_of("org/model"), identity_of("model", "chat", adapter="model")]
+    assert found == [
+        ("model", "f6986e319b4a65abe12696f8f3f237e7"),
+        ("org/model", "6181fbcc99f091e7a70d9cc6b1f5b999"),
+        ("model", "2e2949cc40459b6c32f574875e2f6c24"),
+    ]
+
+
+def test_spelling_of_a_path_is_not_in_the_namespace(identity_of: Any) -> None:
+    assert identity_of("model/.//", adapter="model/") == identity_of("model", adapter="model")
+    main, other = (identity_of(os.path.abspath(f"models--org--model/snapshots/{digit * 40}")) for digit in "01")
+    assert identity_of("org/model") == main != other
 
 
 def test_hub_weights_are_read_from_hub_cache(engine_hits: Any, tmp_path: Path, monkeypatch: Any) -> None:

@@ -49,7 +49,7 @@ def test_offline_model_has_all_its_names(
     )
     options = {"model": "acme/tiny", "served_model_name": ["prod", "canary"], **CBOR}
     engine = start(node, engine=options, engine_url="http://engine:8000")
-    assert layout_of(engine).model.endswith(commit)
+    assert (layout_of(engine).model, layout_of(engine).revision[:40]) == ("acme/tiny", commit)
     assert engine.run(prompt(100)) == [96]
 
     assert query(node, name, prompt(100)) == 96
@@ -58,6 +58,19 @@ def test_offline_model_has_all_its_names(
         assert response.headers["X-Kvtier-Engine"] == "http://engine:8000"
     run_kvtier(node, "purge", "--model", name, "--yes")
     assert engine.run(prompt(100)) == [0]
+
+
+def test_path_is_shared_and_known_in_any_spelling(start: Start, node: Node, weights: str) -> None:
+    start(node, engine=CBOR).run(prompt(100))
+    assert start(node, engine={"model": f"{weights}//", "served_model_name": "prod", **CBOR}).run(prompt(100)) == [96]
+    assert query(node, f"{weights}//", prompt(100)) == 96
+
+
+def test_seed_of_the_dummy_loader_does_not_count(start: Start, node: Node) -> None:
+    assert [start(node, engine={"load_format": "dummy", "seed": seed}).run(prompt(100)) for seed in (1, 2)] == [
+        [0],
+        [96],
+    ]
 
 
 def test_equal_served_names_cause_no_sharing(start: Start, node: Node, tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """Prints, as JSON, the layouts that the adapters build from fixed inputs. The working directory has a "model".
 
+Each argument names a function of this module, optionally followed by a space and the model's path.
 The engines are placeholders, so this shows only kvtier's part in a namespace. The engine tests cover theirs.
 """
 
@@ -18,6 +19,7 @@ from unittest import mock
 from kvtier import Layout, Part
 
 VERSIONS = {"vllm": "0.36.0", "transformers": "5.0.0", "sglang": "0", "lmcache": "0", "torch": "0"}
+COMMIT = "ab" * 20
 
 
 class Placeholder(type):
@@ -42,10 +44,10 @@ class PlaceholderImporter:
         module.__getattr__ = lambda name: getattr(Placeholder("module", (), {}), name)
 
 
-def vllm_connector() -> Layout:
+def vllm_connector(path: str = "model", revision: Any = "main", has_draft: bool = False) -> Layout:
     from kvtier.vllm import identity, layout
 
-    model = Fields(model="model", served_model_name="m", revision="main", dtype="torch.bfloat16", max_model_len=64)
+    model = Fields(model=path, served_model_name="m", revision=revision, dtype="torch.bfloat16", max_model_len=64)
     model.quantization = model.quantization_config = model.model_class_overrides = model.multimodal_config = None
     model.architectures = ["LlamaForCausalLM"]
     model.hf_config = Fields(to_dict=lambda: {"rope_type": "dynamic", "image_token_id": 7, "_name_or_path": "x"})
@@ -57,6 +59,9 @@ def vllm_connector() -> Layout:
         load_config=Fields(load_format="auto", model_loader_extra_config={}),
         speculative_config=None,
     )
+    if has_draft:  # EAGLE nests the draft's own config
+        draft = Fields(**vars(model) | {"hf_config": Fields(to_dict=lambda: {"model": {"_name_or_path": path}})})
+        config.speculative_config = Fields(method="eagle", draft_model_config=draft)
     group = layout.Group(0, "full_attention", 1, 0, None, {"layer": Fields(num_kv_heads=4, head_size=8)}, "NHC")
     backends = frozenset({"FLASH_ATTN"})
     shards = [layout.WorkerShard(0, (rank,), 4096, 2, "digest", kv_heads=8, backends=backends) for rank in (0, 1)]
@@ -64,6 +69,17 @@ def vllm_connector() -> Layout:
     cache = Fields(hash_block_size=16, kv_cache_groups=[group])
     with mock.patch.multiple(layout, current_platform=Fields(device_name="cuda"), Settings=mock.DEFAULT):
         return layout.layout_builder(config, cache, [group], identity.content_revision(config))(shards)
+
+
+def vllm_draft(path: str = "model", revision: Any = None) -> Layout:
+    from kvtier.vllm import compat
+
+    with mock.patch.object(compat, "hash_lookahead", return_value=1):
+        return vllm_connector(path, revision, has_draft=True)
+
+
+def vllm_hub(path: str = "org/model") -> Layout:
+    return vllm_draft(path, Fields(resolved=COMMIT) if path == "org/model" else None)
 
 
 def vllm_tier() -> Layout:
@@ -99,21 +115,25 @@ def sglang_linker() -> Layout:
         return linker._layout(pools, Fields(is_eagle=True, page_size=16), keys.Engine("m", (), "r", True))
 
 
-def lmcache() -> Layout:
+def lmcache(path: str = "model", reported: str = "m") -> Layout:
     from kvtier.lmcache import MODEL_NAMES, KvtierL2
 
     adapter = Fields(_lock=contextlib.nullcontext(), _shapes={}, _namespaces={}, _revision="r", _chunk_tokens=256)
     adapter._client, adapter._salt = Fields(register=lambda layout, _: layout), b""
-    key = Fields(model_name="model", kv_rank=17, object_group_id=2, extra_attributes={MODEL_NAMES: ["m"]})
+    key = Fields(model_name=path, kv_rank=17, object_group_id=2, extra_attributes={MODEL_NAMES: [reported]})
     return KvtierL2._namespace(adapter, key, "float16 2x4x256", 4096)
 
 
-def transformers() -> Layout:
+def lmcache_hub(path: str = "org/model") -> Layout:
+    return lmcache(path, "org/model")
+
+
+def transformers(path: str = "m") -> Layout:
     import numpy as np
 
     from kvtier.transformers import cache
 
-    config = Fields(name_or_path="m", _attn_implementation="sdpa", get_text_config=lambda decoder: None)
+    config = Fields(name_or_path=path, _attn_implementation="sdpa", get_text_config=lambda decoder: None)
     layer = Fields(window=40, key=(4, 8), value=(4, 8))
     shape = Fields(layers=[layer], dtype=np.dtype("float16"), parts=[("kv", 40, 2048)])
     with mock.patch.object(cache, "fingerprint", return_value="weights"):
@@ -122,5 +142,5 @@ def transformers() -> Layout:
 
 if __name__ == "__main__":
     sys.meta_path.insert(0, PlaceholderImporter())
-    builders = vllm_connector, vllm_tier, sglang_backend, sglang_linker, lmcache, transformers
-    json.dump({build.__name__: dataclasses.asdict(build()) for build in builders}, sys.stdout)
+    calls = {call: call.split() for call in sys.argv[1:]}
+    json.dump({call: dataclasses.asdict(globals()[name](*args)) for call, (name, *args) in calls.items()}, sys.stdout)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from conftest import eventually
 
-from kvtier._integration.checkpoint import changed_since, checkpoint_digest, source_stamp
+from kvtier._integration.checkpoint import canonical_name, changed_since, checkpoint_digest, source_stamp
 
 
 def clock_tick(directory: Path) -> float:
@@ -122,3 +122,23 @@ def test_other_activity_is_ignored(root: Path) -> None:
 
 def test_name_that_is_not_a_local_path_has_no_stamp() -> None:
     assert source_stamp("org/model") == source_stamp("s3://bucket/model") == ""
+
+
+SNAPSHOT = "/hub/models--org--m/snapshots/" + "ab" * 20
+
+
+@pytest.mark.parametrize(
+    ("path", "name"),
+    [
+        ("//a///b/././c/./", "/a/b/c"),
+        (".//a/", "./a"),
+        ("/.", "/"),
+        (f"{SNAPSHOT}/.//", "org/m"),
+        (f"{SNAPSHOT}/q4.gguf", "org/m/q4.gguf"),
+        (SNAPSHOT.replace("org--", ""), "m"),
+        *((path, path) for path in ("", "org/m", "/a/.b/c./..", "s3://a//b/", f"s3:/{SNAPSHOT}", f"{SNAPSHOT}/../x")),
+        *((path, path) for path in (f"{SNAPSHOT}-tuned", "/hub/models--org--m/snapshots/latest")),
+    ],
+)
+def test_canonical_name(path: str, name: str) -> None:
+    assert canonical_name(path) == name

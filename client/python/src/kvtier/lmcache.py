@@ -26,7 +26,7 @@ import blake3
 import numpy as np
 
 from kvtier._integration import releases
-from kvtier._integration.checkpoint import checkpoint_digest, model_aliases
+from kvtier._integration.checkpoint import canonical_name, checkpoint_digest, model_aliases, snapshot_commit
 from kvtier._integration.compat import LMCACHE, check_engine
 from kvtier._integration.logs import log_failure
 from kvtier._integration.purges import KeyFences
@@ -183,10 +183,15 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 model,
             )
         checkpoint = model.partition(_CONTEXT_PARALLEL_SUFFIX)[0]
+        name, commit = canonical_name(checkpoint), snapshot_commit(checkpoint)
+        model = name + model.removeprefix(checkpoint)
+
+        # A connector that reports a snapshot under its hub name has put the commit into each key's salt.
+        contents = () if commit and names[:1] == (name,) else (commit, checkpoint_digest(checkpoint))
         layout = Layout(
             model=model,
-            aliases=model_aliases(model, checkpoint, *model_aliases(checkpoint), *names),
-            revision="+".join(filter(None, (self._revision, checkpoint_digest(checkpoint)))),
+            aliases=model_aliases(model, name, checkpoint, *model_aliases(checkpoint), *names),
+            revision="+".join(filter(None, (self._revision, *contents))),
             kv_dtype=shape.split(" ", 1)[0],
             attention="hybrid",  # LMCache does not report the attention type
             layers=1,  # the shape covers the layer count

@@ -50,7 +50,7 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
 
         use_vllm_logger()
         self._weights = WeightTracker(vllm_config, is_only_cache=False)
-        model, aliases = identity.checkpoint_name(vllm_config.model_config), identity.aliases(vllm_config.model_config)
+        model, aliases = identity.model_name(vllm_config.model_config), identity.aliases(vllm_config.model_config)
         instance = None
         if url:
             dp_rank = vllm_config.parallel_config.data_parallel_index

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import repeat
 from pathlib import Path
+from typing import Any
 
 import blake3
 
@@ -36,6 +37,10 @@ _MAX_SAMPLES_PER_TENSOR = 8
 _MAX_HEADER_BYTES = 100 << 20  # the safetensors limit
 _MAX_NAMES_BYTES = 1024  # of all aliases, so that they fit in an engine's registration for routing
 _READERS = 8  # parallel readers hide the latency of network filesystems
+# A snapshot in the hub's cache, or a file or directory inside one.
+_SNAPSHOT = re.compile(
+    r"(?P<repository>(.*/)?models--(?P<name>[^/]+))/snapshots/(?P<commit>[0-9a-f]{40})(?P<rest>/.*)?"
+)
 
 
 @dataclass(frozen=True)
@@ -44,6 +49,60 @@ class _TensorIndex:
 
     header: bytes
     tensors: list[tuple[int, int]]
+
+
+def canonical_name(path: str) -> str:
+    """Return the name of a checkpoint in namespaces, which does not depend on how its path is spelled.
+
+    A hub snapshot gets its hub name, so the caller must also record its `snapshot_commit`. Symlinks,
+    ".." and relative paths are not resolved, because they may lead elsewhere on another machine.
+    """
+    snapshot = _match_snapshot(path)
+    return snapshot["name"].replace("--", "/") + (snapshot["rest"] or "") if snapshot else _tidy(path)
+
+
+def snapshot_commit(path: str, unless_main: bool = False) -> str:
+    """Return the commit of a hub snapshot, or "" for any other path.
+
+    Args:
+        unless_main: Also return "" for the snapshot that the bare hub name loads. This is for adapters
+            that record no commit for a hub name.
+    """
+    if (snapshot := _match_snapshot(path)) is None:
+        return ""
+    with contextlib.suppress(OSError):
+        if unless_main and Path(snapshot["repository"], "refs/main").read_text().strip() == snapshot["commit"]:
+            return ""
+    return snapshot["commit"]
+
+
+def is_hub_content(path: str) -> bool:
+    """Return whether a path is a hub snapshot, and no weights have been saved over its links to the hub's files."""
+    if (snapshot := _match_snapshot(path)) is None:
+        return False
+    uses_links = any(Path(snapshot["repository"]).glob("blobs/*"))
+    return not uses_links or all(file.is_symlink() for file in _weight_files(Path(path)))
+
+
+def _match_snapshot(path: str) -> re.Match[str] | None:
+    is_direct = "://" not in path and ".." not in path.rpartition("/snapshots/")[2].split("/")
+    return _SNAPSHOT.fullmatch(_tidy(path)) if is_direct else None
+
+
+def _tidy(path: str) -> str:
+    """Remove trailing and doubled slashes and "/./" from a local path. They are significant in a URL."""
+    if "://" in path or not path:
+        return path
+    return re.sub(r"/\.?(?=/|$)", "", path) or "/"
+
+
+def canonicalize_config(config: dict[str, Any], path: str) -> None:
+    """Replace a checkpoint's path with its `canonical_name` wherever the nested sections of its config repeat it."""
+    if config.get("_name_or_path") == path:
+        config["_name_or_path"] = canonical_name(path)
+    for section in config.values():
+        if isinstance(section, dict):
+            canonicalize_config(section, path)
 
 
 def model_aliases(model: str, *names: str | None) -> tuple[str, ...]:

@@ -44,6 +44,7 @@ SGLANG: Requirements = {
         *("uno_lora_path", "kt_weight_path", "modelopt_checkpoint_restore_path"),
         *("decrypted_config_file", "decrypted_draft_config_file", "disaggregation_decode_enable_offload_kvcache"),
     ),
+    "sglang.srt.lora.lora_registry:LoRARef": ("deterministic_id", "lora_name", "lora_path"),
     "sglang.srt.model_loader.loader:loaded_checkpoint_files": (),
     "sglang.srt.plugins.hook_registry:HookRegistry": ("register", "apply_hooks"),
     "sglang.srt.plugins.hook_registry:HookType": ("BEFORE", "AFTER"),

@@ -18,7 +18,15 @@ import numpy as np
 import psutil
 import torch
 
-from kvtier._integration.checkpoint import changed_since, checkpoint_digest, file_stamps, media_suffix, model_aliases
+from kvtier._integration.checkpoint import (
+    canonical_name,
+    changed_since,
+    checkpoint_digest,
+    file_stamps,
+    media_suffix,
+    model_aliases,
+    snapshot_commit,
+)
 from kvtier.errors import InvalidError
 from kvtier.hashing import SGLANG
 from kvtier.sglang import weights
@@ -32,6 +40,11 @@ _SETTING_PATTERN = re.compile(
     "dtype|quant(?!ization_param_path)|layout|image|mm_process_config|override_args|interpolation"
 )
 _ENV_PATTERN = re.compile("SGLANG_.*(DTYPE|QUANT|LAYOUT|LAYER|KVCACHE|FP|INT4|IMAGE|RESIZE)|VIDEO_MAX_PIXELS$")
+# Matches that SGLang never reads: the container image's own name, and the variables that Kubernetes
+# sets for each service, such as one named sglang-fp8.
+_INJECTED_ENV_PATTERN = re.compile(
+    r"SGLANG_IMAGE(_TAG|_DIGEST)?|.*_(SERVICE_HOST|SERVICE_PORT_.+|PORT|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_ADDR)?)"
+)
 # The setting that names each checkpoint, and the one that names its revision.
 _CHECKPOINTS = {
     "model_path": "revision",
@@ -160,11 +173,14 @@ def identify(revision: str, storage_name: str = "") -> Engine:
         )
 
     # SGLang replaces the name on its command line with a path for ModelScope and GGUF models.
-    model = args["model_path"]
+    path = args["model_path"]
+    model = canonical_name(path)
     return Engine(
         model=model,
-        aliases=model_aliases(model, _context().server_args.model_path, args["served_model_name"]),
-        revision="+".join(filter(None, (revision, _fingerprint(args, storage_name)))),
+        aliases=model_aliases(model, path, _context().server_args.model_path, args["served_model_name"]),
+        revision="+".join(
+            filter(None, (revision, snapshot_commit(path, unless_main=True), _fingerprint(args, storage_name)))
+        ),
         hashes_bigrams=SpeculativeAlgorithm.from_string(args["speculative_algorithm"]).is_eagle(),
         hash_algorithm=algorithm + media_suffix(_config_text(args).decode(errors="replace")),
     )
@@ -172,18 +188,30 @@ def identify(revision: str, storage_name: str = "") -> Engine:
 
 def _fingerprint(args: dict[str, Any], storage_name: str) -> str:
     """Hash the engine's checkpoints, adapters and settings."""
+    from sglang.srt.lora.lora_registry import LoRARef
+
     inputs: dict[str, Any] = {name: value for name, value in args.items() if _SETTING_PATTERN.search(name)}
     for path_setting, revision_setting in _CHECKPOINTS.items():
         inputs[path_setting] = _weights_digest(args[path_setting], args[revision_setting], args["download_dir"])
     inputs |= {setting: _weights_digest(args[setting]) for setting in _FILE_SETTINGS}
     inputs["source"] = _source(args)
     inputs["names"] = [args["served_model_name"], storage_name]
-    inputs["environment"] = {name: value for name, value in os.environ.items() if _ENV_PATTERN.match(name)}
+    if (path := args["model_path"]) == args["served_model_name"]:  # the default
+        inputs["names"] = [name.replace(path, canonical_name(path), 1) for name in inputs["names"]]
+    inputs["environment"] = {
+        name: value
+        for name, value in os.environ.items()
+        if _ENV_PATTERN.match(name) and not _INJECTED_ENV_PATTERN.fullmatch(name)
+    }
+
     # SGLang's keys cover a startup adapter's name and path, but not its weights. Every later load,
     # even of the same adapter after its eviction, gets random keys.
     adapters = args["lora_paths"] if args["enable_lora"] else None
     inputs["adapters"] = sorted(
-        (adapter["lora_id"], _weights_digest(adapter["lora_path"], None, args["download_dir"]))
+        (
+            LoRARef.deterministic_id(adapter["lora_name"], canonical_name(adapter["lora_path"])),
+            _weights_digest(adapter["lora_path"], None, args["download_dir"]),
+        )
         for adapter in adapters or ()
     )
 
@@ -218,7 +246,7 @@ def _weights_digest(path: str | None, revision: str | None = None, cache_dir: st
     if not path:
         return ""
     local_path = _resolve_path(path, revision, cache_dir)
-    digest = checkpoint_digest(local_path) or f"{path}@{revision}"
+    digest = checkpoint_digest(local_path) or f"{canonical_name(path)}@{snapshot_commit(path) or revision}"
 
     # SGLang creates an adapter only after it has loaded the weights, so it may have loaded an older
     # version. Snapshots in the hub's cache are immutable, and this engine may have downloaded them.

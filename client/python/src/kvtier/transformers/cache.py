@@ -27,7 +27,7 @@ import transformers
 from transformers import cache_utils
 
 from kvtier._integration import releases
-from kvtier._integration.checkpoint import model_aliases
+from kvtier._integration.checkpoint import canonical_name, model_aliases, snapshot_commit
 from kvtier._integration.logs import log_failure
 from kvtier._memory.extents import ByteArray
 from kvtier.client import Client
@@ -628,11 +628,13 @@ def _build_layout(model: Any, shape: _Shape, block_tokens: int, model_id: str, r
         attention = "gqa"
 
     element_bytes = shape.dtype.itemsize
-    name = model_id or config.name_or_path or type(model).__name__
+    path = model_id or config.name_or_path or type(model).__name__
+    name = canonical_name(path)
+    revisions = revision or getattr(config, "_commit_hash", None), snapshot_commit(path, unless_main=True)
     return Layout(
         model=name,
-        aliases=model_aliases(name, config.name_or_path, *model_aliases(config.name_or_path)),
-        revision="+".join(filter(None, (revision or getattr(config, "_commit_hash", None), fingerprint(model)))),
+        aliases=model_aliases(name, path, config.name_or_path, *model_aliases(config.name_or_path)),
+        revision="+".join(filter(None, (*dict.fromkeys(revisions), fingerprint(model)))),
         dtype=str(model.dtype).removeprefix("torch."),
         kv_dtype=str(shape.dtype).removeprefix("torch."),
         attention=attention,

@@ -10,6 +10,8 @@ from typing import Any
 import blake3
 import torch
 
+from kvtier._integration.checkpoint import canonicalize_config
+
 _SAMPLES = 512  # elements sampled per weight
 # Config keys that do not affect the computed keys and values.
 _IGNORED_CONFIG_KEYS = (
@@ -29,6 +31,7 @@ def fingerprint(model: Any) -> str:
     """Hash the model's config, runtime settings and a sample of every weight."""
     digest = blake3.blake3()
     config = {k: v for k, v in model.config.to_dict().items() if k not in _IGNORED_CONFIG_KEYS}
+    canonicalize_config(config, model.config.name_or_path)
     digest.update(json.dumps(config, sort_keys=True, default=str).encode())
     for name, weight in sorted(_weights(model), key=lambda named: named[0]):
         flat = weight.detach().reshape(-1)

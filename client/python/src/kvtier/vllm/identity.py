@@ -18,7 +18,7 @@ import torch
 import yaml
 from vllm.platforms import current_platform
 
-from kvtier._integration.checkpoint import checkpoint_digest, model_aliases
+from kvtier._integration import checkpoint
 from kvtier.errors import IncompatibleError
 from kvtier.hashing import VLLM_DEFAULT_SEED
 from kvtier.vllm.compat import cache_groups, has_non_causal_layers
@@ -62,7 +62,7 @@ def engine_identity(vllm_config: Any, kv_cache_config: Any, revision: str) -> di
     specs = cache_groups(kv_cache_config)
     block_format = "\n".join(map(repr, (device, vllm_config.attention_config, lora, *specs)))
     return {
-        "model": checkpoint_name(vllm_config.model_config),
+        "model": model_name(vllm_config.model_config),
         "aliases": aliases(vllm_config.model_config),
         "dp_rank": vllm_config.parallel_config.data_parallel_index,
         "revision": revision,
@@ -79,7 +79,7 @@ def content_revision(vllm_config: Any) -> str:
         kv_dtype = getattr(speculative, "kv_cache_dtype", None)
         inputs = (
             speculative.method,
-            checkpoint_name(draft),
+            model_name(draft),
             _revision(draft),
             kv_dtype,
             _fingerprint(vllm_config, draft),
@@ -123,11 +123,11 @@ def _loader_settings(vllm_config: Any) -> list[tuple[str, Any]]:
 
 
 def aliases(model: Any) -> tuple[str, ...]:
-    """Return the names that users know a model by, other than `checkpoint_name`."""
+    """Return the names that users know a model by, other than `model_name`."""
     # vLLM's configuration keeps only the first served name. Its processes inherit the command line.
     served = _served_names(sys.argv[1:])
     others = served[1:] if served[:1] == [model.served_model_name] else []
-    return model_aliases(checkpoint_name(model), model.served_model_name, *others)
+    return checkpoint.model_aliases(model_name(model), checkpoint_name(model), model.served_model_name, *others)
 
 
 def _served_names(arguments: list[str]) -> list[str]:
@@ -152,10 +152,15 @@ def checkpoint_name(model: Any) -> str:
     return str(getattr(model, "model_weights", "") or model.model)
 
 
+def model_name(model: Any) -> str:
+    """Return the model's name in namespaces and for routers. Use `checkpoint_name` to read its files."""
+    return checkpoint.canonical_name(checkpoint_name(model))
+
+
 def _revision(model: Any) -> str | None:
     """Return the resolved hub commit if known, otherwise the revision name, such as "main"."""
     commit = getattr(model.revision, "resolved", None) or getattr(model.hf_config, "_commit_hash", None)
-    return str(commit) if commit else model.revision
+    return checkpoint.snapshot_commit(checkpoint_name(model)) or (str(commit) if commit else model.revision)
 
 
 def hash_settings(algorithm: str) -> tuple[str, str]:
@@ -183,20 +188,24 @@ def _fingerprint(vllm_config: Any, model: Any) -> str:
     config = model.hf_config.to_dict()
     for ignored_key in ("_name_or_path", "transformers_version", "architectures", "_commit_hash"):
         config.pop(ignored_key, None)
+    checkpoint.canonicalize_config(config, model.model)
 
     length_settings = _length_dependent_settings(model, config)
     digest = blake3.blake3(json.dumps([config, *length_settings], sort_keys=True, default=str).encode())
-    dummy_seed = getattr(model, "seed", 0) if vllm_config.load_config.load_format == "dummy" else ""
-    digest.update(f"{model.quantization} {dummy_seed}".encode())
+    digest.update(f"{model.quantization} ".encode())  # the space is part of existing namespace IDs
     overrides = [model.quantization_config, model.model_class_overrides, _media_settings(model)]
     overrides += _loader_settings(vllm_config)
+
+    # The commit identifies a snapshot's files, as it does for an engine that was given the hub name.
     name = checkpoint_name(model)
-    if vllm_config.load_config.load_format == "auto" and any(Path(name).glob("consolidated*.safetensors")):
+    is_local = not checkpoint.is_hub_content(name)
+    if is_local and vllm_config.load_config.load_format == "auto" and any(Path(name).glob("consolidated*.safetensors")):
         overrides.append("mistral")  # the other default loaders read other files
     digest.update(json.dumps(overrides, sort_keys=True, default=repr).encode())
     if "://" in name and _revision(model):
         log.warning("weights at %s are identified by name and revision only: change --revision when they change", name)
-    digest.update(checkpoint_digest(name).encode())
+    if is_local:
+        digest.update(checkpoint.checkpoint_digest(name).encode())
     return digest.hexdigest(16)
 
 

@@ -166,7 +166,7 @@ def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Grou
     if parallel.decode_context_parallel_size > 1:
         arrangement += f"/interleave{parallel.cp_kv_cache_interleave_size}"
     base_layout = Layout(
-        model=identity.checkpoint_name(model),
+        model=identity.model_name(model),
         revision=revision,
         dtype=str(model.dtype).removeprefix("torch."),
         kv_dtype=str(getattr(spec, "dtype", model.dtype)).removeprefix("torch.") + f"/{cache.cache_dtype}",

@@ -119,7 +119,7 @@ class Scheduler:
         if settings.engine_url:
             instance = EngineInstance(
                 id=settings.engine_url.partition("://")[2],
-                model=identity.checkpoint_name(vllm_config.model_config),
+                model=identity.model_name(vllm_config.model_config),
                 url=settings.engine_url,
                 block_size=self._block_tokens,
                 dp_rank=parallel.data_parallel_index,
