@@ -156,6 +156,8 @@ tests:
     input_series:
       - series: 'kvtier_cache_failed_audits{job="kvtier", instance="a", tenant="t", action="stopped"}'
         values: _x30 1x60
+      - series: 'kvtier_cache_failed_audits{job="kvtier", instance="b", tenant="t", action="reported"}'
+        values: 1x90
     alert_rule_test:
       - {alertname: KvtierAuditFailed, eval_time: 29m}
       - alertname: KvtierAuditFailed
@@ -165,6 +167,13 @@ tests:
             exp_annotations:
               summary: "An engine of tenant t on a found wrong pages and stopped: check the model's weights, purge it and restart its engines."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditfailed
+      - alertname: KvtierAuditMismatches
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: b, tenant: t, action: reported}
+            exp_annotations:
+              summary: "An engine of tenant t on b found mismatches and still uses the cache: see its log for the size of the errors."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditmismatches
 
   - interval: 1m
     input_series:

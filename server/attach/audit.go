@@ -18,16 +18,18 @@ type FailedAudit struct {
 }
 
 func (f FailedAudit) String() string {
-	subject, action := "its hits", "still uses the cache"
+	subject := "its hits"
 	if f.Model != "" {
 		subject = fmt.Sprintf("model %q", f.Model)
 	}
-	if f.Stopped {
-		action = "has stopped loading and saving"
+	engine := fmt.Sprintf("engine %q (process %d, tenant %q)", f.Engine, f.PID, f.Tenant)
+	if !f.Stopped {
+		return fmt.Sprintf("%s found mismatches in its audits of %s, and still uses the cache: "+
+			"the cause may be numerical noise; see its log for the size of the errors", engine, subject)
 	}
-	return fmt.Sprintf("engine %q (process %d, tenant %q) found wrong pages in its audits of %s, and %s: "+
+	return fmt.Sprintf("%s found wrong pages in its audits of %s, and has stopped loading and saving: "+
 		"see its log, check that all engines of the model have the same weights, "+
-		"then run kvtier purge --model and restart them", f.Engine, f.PID, f.Tenant, subject, action)
+		"then run kvtier purge --model and restart them", engine, subject)
 }
 
 // SetAuditFailure records that the engine's audits have found wrong pages. It keeps f.

@@ -34,7 +34,9 @@ from engine_vllm_scheduling import (  # noqa: F401
 from engine_vllm_sim import Layer, SimulatedEngine, SimulatedWorker
 from engine_vllm_weights import call_extension, hit
 from servers import metric_total
+from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.v1.kv_cache_interface import KVQuantMode
+from vllm.v1.request import Request
 
 from kvtier._integration import blocks, reshard
 from kvtier._integration.loader import Loader
@@ -306,6 +308,53 @@ def test_report_only(auditing: Start, node: Node, vllm_log: pytest.LogCaptureFix
     assert (engine.metric("audit_failed"), engine.metric("audit_stopped")) == (1, 0)
     assert vllm_log.text.count("still uses the cache, because kvtier.audit is report") == 1
     eventually("the warning", lambda: "still uses the cache" in status(node))
+    assert "purge" not in status(node) + vllm_log.text
+    assert "ERROR" not in {record.levelname for record in vllm_log.records}
+
+
+def with_image() -> dict[str, Any]:
+    image = MultiModalFeatureSpec(None, "image", "reused UUID", PlaceholderRange(offset=0, length=4))
+    return {"mm_features": [image]}
+
+
+def with_embeddings() -> dict[str, Any]:
+    return {"prompt_embeds": torch.ones(TOKENS, 4)}
+
+
+@pytest.mark.usefixtures("unchecked")
+@pytest.mark.parametrize("fields", [with_image, with_embeddings])
+def test_media_and_embeddings_cannot_stop_the_cache(
+    auditing: Start, node: Node, monkeypatch: pytest.MonkeyPatch, fields: Any
+) -> None:
+    engine = auditing()
+    monkeypatch.setattr(Request, "has_encoder_inputs", False)  # the simulated model has no encoder
+
+    def run_all() -> None:
+        for tokens in prompts(audit.FIRST_PAGES):
+            engine.clear_vllm_cache()
+            engine.add(tokens, 1, **fields())
+            engine.drain()
+
+    with saving_wrong_pages(FAULTS["swapped heads"]):
+        run_all()
+    run_all()
+    assert (outcomes(engine), engine.metric("audit_media_mismatches")) == ((audit.FIRST_PAGES, 0, 0), audit.FIRST_PAGES)
+    assert (engine.metric("audit_failed"), metric_total(node, "kvtier_cache_failed_audits")) == (0, 0)
+    assert one_by_one(engine, prompts(1, first=20) * 2) == [0, AUDITED], "text still has its own first audits"
+
+
+@pytest.mark.parametrize(
+    ("computed", "stored", "error"),
+    [
+        ([math.nan, math.inf, 2], [math.nan, math.nan, 2], 0),
+        ([math.nan, math.nan], [math.nan, math.nan], 0),
+        ([math.nan, 2], [math.nan, 4], 1),
+        ([math.nan, 2], [2, math.nan], math.inf),
+        ([math.inf, 2], [2, 2], math.inf),
+    ],
+)
+def test_values_that_are_not_finite(computed: list[float], stored: list[float], error: float) -> None:
+    assert compare._relative_error(np.array(computed), np.array(stored)) == error
 
 
 @pytest.mark.usefixtures("unchecked")

@@ -82,12 +82,20 @@ groups:
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierenginemisconfigured
 
       - alert: KvtierAuditFailed
-        expr: kvtier_cache_failed_audits > 0
+        expr: kvtier_cache_failed_audits{action="stopped"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "An engine of tenant {{ $labels.tenant }} on {{ $labels.instance }} found wrong pages and {{ $labels.action }}: check the model's weights, purge it and restart its engines."
+          summary: "An engine of tenant {{ $labels.tenant }} on {{ $labels.instance }} found wrong pages and stopped: check the model's weights, purge it and restart its engines."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditfailed
+
+      - alert: KvtierAuditMismatches
+        expr: kvtier_cache_failed_audits{action="reported"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "An engine of tenant {{ $labels.tenant }} on {{ $labels.instance }} found mismatches and still uses the cache: see its log for the size of the errors."
+          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierauditmismatches
 
       # A counter may also appear with the tokens that a restart has lost.
       - alert: KvtierGrantsBroken

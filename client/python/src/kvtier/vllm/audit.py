@@ -6,6 +6,9 @@ one block fewer, vLLM computes that block, and each worker compares it with the 
 
 If the groups' block sizes differ, the audited "block" is the shortest run of hash blocks that is whole
 in every group.
+
+No request may be able to stop the cache. A client can give different media the same UUID, and choose
+embeddings that amplify rounding, so only audits of token IDs count towards a stop or an alert.
 """
 
 from __future__ import annotations
@@ -42,11 +45,12 @@ _REMEDY = (
     "check that all engines of this model have the same weights, then run `kvtier purge --model` and restart "
     "them; see KvtierAuditFailed in docs/runbooks/alerts.md"
 )
+_REPORT_ADVICE = "the cause may be numerical noise; see KvtierAuditMismatches in docs/runbooks/alerts.md"
 
 
 @dataclass
 class _Sampler:
-    """Counts the hits of one namespace and hash salt."""
+    """Counts the hits of one namespace and hash salt. Requests with media or embeddings have their own."""
 
     first_pages: set[bytes] = field(default_factory=set)  # audited so far, up to FIRST_PAGES
     unaudited_hits: int = 0  # since the last audit
@@ -61,6 +65,7 @@ class Audit:
     sources: tuple[int, ...]  # as in LoadJob
     salt: bytes | None  # of the request when it was matched
     next_token: int  # where the request's next step must begin
+    is_text: bool  # the request has only token IDs
     errors: list[float | None] = field(default_factory=list)  # by worker; None if it compared nothing
 
     @property
@@ -109,7 +114,7 @@ class Auditor:
         self._metrics = metrics
         self._num_workers = 0  # until audits start
 
-        self._samplers: dict[tuple[bytes | None, int], _Sampler] = defaultdict(_Sampler)
+        self._samplers: dict[tuple[bytes | None, int, bool], _Sampler] = defaultdict(_Sampler)
         self._computing: dict[str, Audit] = {}  # by request
         self._comparing: dict[str, Audit] = {}
         self._mismatched: set[bytes] = set()  # up to MISMATCH_LIMIT pages
@@ -160,12 +165,13 @@ class Auditor:
         if first > cached and any(group.last_blocks for group in self._groups) and not is_stored(match, first):
             return None
         source = _last_source(match)
-        return Audit(first, hashes, (source,) if source else (), state.salt, first * self._block_tokens)
+        sources = (source,) if source else ()
+        return Audit(first, hashes, sources, state.salt, first * self._block_tokens, _is_text(state.request))
 
     def _sampler(self, state: RequestSaveState, match: Match) -> _Sampler:
         if len(self._samplers) > _MAX_SAMPLERS:
             del self._samplers[next(iter(self._samplers))]
-        return self._samplers[state.salt, _last_source(match)]
+        return self._samplers[state.salt, _last_source(match), _is_text(state.request)]
 
     def on_hit(self, state: RequestSaveState, match: Match, audit: Audit | None) -> None:
         """Count a hit that vLLM has accepted, and begin its audit if it has one."""
@@ -229,8 +235,14 @@ class Auditor:
             return False
 
         self._metrics.add("audits")
-        self._metrics.values["audit_max_error"] = max(self._metrics.values["audit_max_error"], worst)
         log.debug("the audit of request %s found a relative error of %.4f", request_id, worst)
+        if not audit.is_text:
+            if worst > MAX_ERROR:
+                self._metrics.add("audit_media_mismatches")
+                log_failure("an audit of media or embeddings", f"relative error {worst:.3g}; was a media UUID reused?")
+            return False
+
+        self._metrics.values["audit_max_error"] = max(self._metrics.values["audit_max_error"], worst)
         return worst > MAX_ERROR and self._on_mismatch(audit, worst)
 
     def _on_mismatch(self, audit: Audit, error: float) -> bool:
@@ -260,12 +272,20 @@ class Auditor:
             return False
 
         stops = len(self._wrong) == MISMATCH_LIMIT
-        reason = self._report_only_reason or f"only errors above {self._stopping_error:g} stop it"
-        action = "has stopped loading and saving" if stops else f"still uses the cache, because {reason}"
-        log.error("audits found %d wrong pages, and this engine %s: %s", MISMATCH_LIMIT, action, _REMEDY)
+        summary = f"audits found {MISMATCH_LIMIT} pages that differ"
+        if stops:
+            log.error("%s, and this engine has stopped loading and saving: %s", summary, _REMEDY)
+        else:
+            reason = self._report_only_reason or f"only errors above {self._stopping_error:g} stop it"
+            log.warning("%s, and this engine still uses the cache, because %s: %s", summary, reason, _REPORT_ADVICE)
         self._metrics.values.update(audit_failed=1, audit_stopped=int(stops))
         self._client.declare_audit_failure(stops)
         return stops
+
+
+def _is_text(request: Any) -> bool:
+    """Return whether a request consists of token IDs only."""
+    return not request.mm_features and request.prompt_embeds is None
 
 
 def _last_source(match: Match) -> int:

@@ -47,9 +47,15 @@ class _Layer:
 
 
 def _relative_error(a: npt.NDArray[np.float64], b: npt.NDArray[np.float64]) -> float:
-    """Return the distance of two arrays relative to the smaller norm. It is infinite if a number is not finite."""
-    if not (np.isfinite(a).all() and np.isfinite(b).all()):
+    """Return the distance of two arrays relative to the smaller norm.
+
+    Places where neither array is finite are left out, because a request can cause those. The result is
+    infinite if there is a place where only one is.
+    """
+    finite = np.isfinite(a)
+    if not np.array_equal(finite, np.isfinite(b)):
         return math.inf
+    a, b = a[finite], b[finite]
     distance, norm = np.square(a - b).sum(), min(np.square(a).sum(), np.square(b).sum())
     return math.sqrt(distance / norm) if norm else math.inf if distance else 0.0
 

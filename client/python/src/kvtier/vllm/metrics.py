@@ -35,7 +35,8 @@ COUNTERS = {
     "failed_handovers": "Prefill handovers that did not arrive completely.",
     "refused_tokens": "Prompt tokens whose lifetime the node or the engine refused, or the engine gave up.",
     "audits": "Stored pages that were compared with a block that vLLM computed.",
-    "audit_mismatches": "Audits that found a relative error above 0.1, or NaN.",
+    "audit_mismatches": "Audits of text that found a relative error above 0.1, or NaN in only one page.",
+    "audit_media_mismatches": "The same for requests with media or embeddings, whose clients can cause them.",
     "audit_tokens": "Stored tokens that vLLM computed for audits instead of loading them.",
     "skipped_audits": "Audits that ended without a comparison, for example after an abort or an eviction.",
 }
@@ -47,8 +48,8 @@ GAUGES = {
     "prefill_tokens_per_second": "Prefill rate of one request, from which load timeouts are derived.",
     "pending_saves": "Saves that the workers have not finished.",
     "auditing": "1 if hits are audited; 0 if audits are off or the KV cache layout cannot be compared.",
-    "audit_max_error": "The largest relative error that an audit has found.",
-    "audit_failed": "1 after mismatches on three pages: check the weights, purge the model and restart its engines.",
+    "audit_max_error": "The largest relative error that an audit of text has found.",
+    "audit_failed": "1 after mismatches on three pages; kvtier status says what to do.",
     "audit_stopped": "1 if the engine no longer loads or saves for that reason; see audit_failed.",
 } | dict.fromkeys(_CAUSES, METRIC_HELP)
 

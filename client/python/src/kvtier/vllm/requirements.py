@@ -33,7 +33,9 @@ _CONFIG: Requirements = {
     "vllm.config:KVTransferConfig": ("kv_connector", "kv_connector_extra_config"),
     "vllm.platforms:current_platform": ("device_name", "get_device_capability"),
     f"{_BASE}:KVConnectorRole": ("SCHEDULER",),
-    "vllm.v1.request:Request": ("request_id", "cache_salt", "lora_request", "mm_features", "kv_transfer_params"),
+    "vllm.v1.request:Request": (
+        *("request_id", "cache_salt", "lora_request", "mm_features", "prompt_embeds", "kv_transfer_params"),
+    ),
     # The KV cache's groups, which 0.35 has reorganized.
     f"{_SPECS}:KVCacheConfig": ("kv_cache_groups",),
     f"{_SPECS}:KVCacheSpec": ("block_size", "dcp_sharded"),
