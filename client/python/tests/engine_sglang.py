@@ -532,7 +532,7 @@ def model(monkeypatch: pytest.MonkeyPatch) -> Any:
     module = torch.nn.Linear(4, 4).requires_grad_(False)
     worker = types.SimpleNamespace(weight_update_runners=lambda: [("draft", types.SimpleNamespace(model=module))])
     manager = types.SimpleNamespace(offload_tags=set())
-    scheduler = types.SimpleNamespace(tp_worker=None, draft_worker=worker, weight_updater=manager)
+    scheduler = types.SimpleNamespace(tp_worker=None, draft_worker=worker, weight_updater=manager, forward_ct=0)
     monkeypatch.setattr(callers, "scheduler", lambda: scheduler)
     return module
 
@@ -596,6 +596,60 @@ def test_update_that_flushes_before_it_ends_keeps_caching(backend: Any, engine: 
     WeightUpdater.end_weight_update(fake_updater(), run_post_load=False)
     PauseState().resume()
     assert storage.batch_set_v1(hashes, indices([0])) == [True]
+
+
+@pytest.mark.parametrize("request_between", ["none", "step", "lookup"])
+@pytest.mark.parametrize("update", ["version", "disk", "ipc", "tensor", "distributed", "session", "release", "write"])
+def test_flush_before_an_update_counts_unless_a_request_follows_it(
+    backend: Any, engine: Any, model: Any, update: str, request_between: str
+) -> None:
+    """This is slime's order: pause, flush, update without a flush, and continue."""
+    engine(enable_memory_saver=True)
+    host, hashes = pool("page_first"), keys(1, seed=58)
+    storage = backend(host, model_name=f"slime/{update}/{request_between}")
+    assert storage.batch_set_v1(hashes, indices([0])) == [True]
+
+    for _ in range(2):
+        host.clear()
+        callers.scheduler().forward_ct += request_between == "step"  # a short prompt never reaches the backend
+        if request_between == "lookup":  # a paused engine still loads the pages of new requests
+            storage.batch_exists(hashes)
+        model.bias[0] += 1
+        if update != "write":
+            update_weights(update)
+        PauseState().resume()
+
+        callers.scheduler().forward_ct += 1
+        assert storage.batch_exists(hashes) == 0
+        assert storage.batch_set_v1(hashes, indices([0])) == [request_between == "none"]
+        assert storage.batch_exists(hashes) == (request_between == "none")
+
+
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_flush_before_a_write_counts_only_if_all_ranks_know_of_it(
+    backend: Any, engine: Any, model: Any, tmp_path: Path, is_announced: bool
+) -> None:
+    engine()
+    host = pool("page_first")
+    storage = backend(host, model_name="several ranks")
+    weight_updates._state.store = torch.distributed.FileStore(str(tmp_path / "store"), 1)
+    host.clear()
+    model.bias[0] += 1
+    if is_announced:
+        update_weights("disk")
+    PauseState().resume()
+    assert storage.batch_set_v1(keys(1, seed=60), indices([0])) == [is_announced]
+
+
+def test_step_during_an_open_update_needs_a_flush(backend: Any, engine: Any, model: Any) -> None:
+    engine()
+    host = pool("page_first")
+    storage = backend(host, model_name="step in update")
+    host.clear()
+    WeightUpdater.begin_weight_update(fake_updater())
+    callers.scheduler().forward_ct += 1
+    WeightUpdater.end_weight_update(fake_updater(), run_post_load=False)
+    assert storage.batch_set_v1(keys(1, seed=59), indices([0])) == [False]
 
 
 @pytest.mark.usefixtures("started_later")

@@ -199,15 +199,35 @@ class UpdateChecks(WriteChecks):
         new_output, cached = engine.generate(prompt, lora_path="a")
         assert (cached, new_output != output) == (0, True)
 
-    def test_update_without_a_version_or_a_flush(self, engine: SGLang, node: Node) -> None:
-        prompt, output = AdapterChecks().store(engine, node)
+    @staticmethod
+    def update_without_a_flush(engine: SGLang, shift: int) -> None:
         (checkpoint,) = Path(os.environ["HF_HUB_CACHE"]).glob("*/snapshots/*/*.safetensors")
         name = "model.embed_tokens.weight"
-        tensors = pickle.dumps([(name, safetensors.torch.load_file(checkpoint)[name].float().roll(1, 0))])
+        tensors = pickle.dumps([(name, safetensors.torch.load_file(checkpoint)[name].float().roll(shift, 0))])
         update = {"serialized_named_tensors": [base64.b64encode(tensors).decode()], "flush_cache": False}
         engine.request("/begin_weight_update", {})
         engine.request("/update_weights_from_tensor", update)
         engine.request("/end_weight_update", {})
+
+    def test_update_after_a_flush(self, engine: SGLang, node: Node) -> None:
+        """This is slime's order."""
+        prompt, output = AdapterChecks().store(engine, node)
+        engine.request("/pause_generation", {})
+        engine.forget()
+        self.update_without_a_flush(engine, shift=2)
+        engine.request("/continue_generation", {})
+
+        before = stored_blocks(node)
+        new_output, cached = engine.generate(prompt)
+        assert (cached, new_output != output) == (0, True)
+        eventually("the pages to be stored", lambda: stored_blocks(node) >= before + CACHED_TOKENS // BLOCK_TOKENS)
+        engine.forget()
+        assert engine.generate(prompt) == (new_output, CACHED_TOKENS)
+
+    def test_update_without_a_version_or_a_flush(self, engine: SGLang, node: Node) -> None:
+        prompt, output = AdapterChecks().store(engine, node)
+        engine.generate(new_prompt()[:8])  # the last flush no longer counts
+        self.update_without_a_flush(engine, shift=1)
 
         new_output, cached = engine.generate(prompt)
         assert (cached, new_output != output) == (0, True)

@@ -7,6 +7,9 @@ A plugin may also write the weights directly. So each rank digests them at start
 SGLang flushes its cache, resumes its memory or continues after a pause. One rank's weights affect the
 pages of all, so it counts such a change in the store that the ranks share. A collective would not do:
 pipeline stages and data-parallel groups flush at different times.
+
+After an update, SGLang's own cache may hold pages of the old weights, so nothing is cached until it is
+known to have been empty: at a flush, or because nothing has run or been loaded since the last one.
 """
 
 from __future__ import annotations
@@ -38,10 +41,12 @@ _RANK_TIMEOUT = timedelta(seconds=120)  # for the other ranks to digest their we
 class _State:
     observed: int = 0  # updates that the hooks have seen
     flushed_at: int | None = 0  # SGLang's own cache has only pages of the weights after this many updates
+    empty_at_step: int | None = None  # SGLang's step at its last flush; None once pages may have been loaded
     is_open: bool = False  # between begin_weight_update and end_weight_update, when a peer may write by RDMA
 
     scheduler: Any = None
     digest: bytes | None = None  # of the weights that computed SGLang's own cache, if known
+    digested_at: int = 0  # updates before that digest
     store: Any = field(default_factory=torch.distributed.HashStore)  # replaced if there are other ranks
     changes: int | None = None  # the count in the store, once read
     is_polling: bool = False  # the count may have changed since startup
@@ -127,6 +132,8 @@ def update_count() -> int:
     Raises:
         UnavailableError: SGLang's cache may hold pages of other weights.
     """
+    _renew_flush()
+    _state.empty_at_step = None  # set before the count is read, because an update may begin on another thread
     if _state.is_open:
         _state.flushed_at = None  # a request is running on unfinished weights
     changes = _state.changes
@@ -143,13 +150,35 @@ def record_flush() -> None:
     """Note that SGLang's own cache is empty."""
     _compare_weights()
     _state.flushed_at = _count()
+    _state.empty_at_step = _step()
     _report(_state.flushed_at)
 
 
+def _step() -> int:
+    """Return the number of batches that SGLang has launched. It does not tell an adapter of each request."""
+    return int(getattr(_state.scheduler, "forward_ct", 0))
+
+
+def _is_empty() -> bool:
+    """Return whether SGLang has neither computed nor looked up anything since its last flush."""
+    return _state.empty_at_step == _step()
+
+
+def _renew_flush() -> None:
+    """Let the last flush cover the updates so far, if SGLang's cache is still empty."""
+    if _is_empty():
+        count = _count()
+        if _is_empty():  # on a storage thread, a step and an update may have come before the count
+            _state.flushed_at = count
+
+
 def _on_continue(*_: Any, **__: Any) -> None:
-    if _compare_weights():
+    # A rank that has not been flushed waits for a flush only if it knows of the change.
+    all_ranks_know = _count() != _state.digested_at or isinstance(_state.store, torch.distributed.HashStore)
+    if _compare_weights() and not (all_ranks_know and _is_empty()):
         # Other ranks go on saving what they computed earlier, so the next flush must count again.
-        _state.flushed_at = _state.digest = None
+        _state.flushed_at = _state.digest = _state.empty_at_step = None
+    _renew_flush()
 
 
 def _compare_weights() -> bool:
@@ -157,7 +186,7 @@ def _compare_weights() -> bool:
     if not _are_readable():
         return False
     _state.is_polling = True
-    previous, _state.digest = _state.digest, _digest()
+    previous, _state.digest, _state.digested_at = _state.digest, _digest(), _count()
     if previous == _state.digest:
         return False
     stop_sharing("the weights have changed")
@@ -195,9 +224,12 @@ def _count() -> int:
 
 
 def _on_update(*_: Any, **__: Any) -> None:
-    if _count() == _state.flushed_at:
+    if _count() == _state.flushed_at and not _is_empty():
         log.warning("kvtier: the weights are changing; caching resumes after a flush, without the older pages")
+    elif not _state.observed:
+        log.warning("kvtier: the weights are changing, so this engine shares no pages until it restarts")
     _state.observed += 1
+    _renew_flush()
     _report(_state.observed)
 
 
@@ -208,8 +240,9 @@ def _on_begin(*_: Any, **__: Any) -> None:
 
 def _on_end(*_: Any, **__: Any) -> None:
     _state.is_open = False
+    _state.flushed_at = _count() if _is_empty() else None  # any request so far ran on old or unfinished weights
     if _are_readable():  # the update may have flushed already, and no other flush need follow
-        _state.digest = _digest()
+        _state.digest, _state.digested_at = _digest(), _count()
 
 
 def _on_resume(*_: Any, **__: Any) -> None:
