@@ -19,6 +19,7 @@ from conftest import Node
 from engine_vllm_parallel import CBOR, explain, layout_of, query, run_kvtier, tp
 from engine_vllm_scheduling import MODELS, Start, node, prompt, start, vllm_log, weights  # noqa: F401
 from engine_vllm_sim import SimulatedEngine, _Backend
+from vllm.config import LoadConfig, ModelConfig
 
 import kvtier
 from kvtier._integration import blocks
@@ -58,6 +59,25 @@ def test_offline_model_has_all_its_names(
         assert response.headers["X-Kvtier-Engine"] == "http://engine:8000"
     run_kvtier(node, "purge", "--model", name, "--yes")
     assert engine.run(prompt(100)) == [0]
+
+
+def test_snapshot_has_the_identity_of_its_hub_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    snapshot = tmp_path / "models--acme--tiny/snapshots" / ("ab" * 20)
+    hf.LlamaConfig(architectures=["LlamaForCausalLM"]).save_pretrained(snapshot)
+    (snapshot / "model.bin").write_text("weights")
+    (snapshot.parents[1] / "refs").mkdir()
+    (snapshot.parents[1] / "refs/main").write_text(snapshot.name)
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path))
+
+    # Unlike EngineArgs, ModelConfig keeps a hub name when it is offline.
+    found = []
+    for name in ("acme/tiny", f"{snapshot}/"):
+        model = ModelConfig(name, skip_tokenizer_init=True)
+        assert model.model == name
+        config = SimpleNamespace(model_config=model, load_config=LoadConfig(), speculative_config=None)
+        found.append((identity.model_name(model), identity.content_revision(config)))
+    assert found[0] == found[1]
 
 
 def test_path_is_shared_and_known_in_any_spelling(start: Start, node: Node, weights: str) -> None:
@@ -103,18 +123,19 @@ def exported_gauges(engine: SimulatedEngine) -> dict[str, float]:
     return {name: registry.get_sample_value(f"vllm:kvtier_{name}", {"engine": "0"}) for name in names}
 
 
-@pytest.mark.parametrize(("version", "message"), [("0.31.0", "too old"), ("0.99.0", "untested"), ("dev", "untested")])
+@pytest.mark.parametrize("version", ["0.31.0", "0.99.0", "dev", "0.1.dev20073+g8e685d198"])
 def test_untested_release_runs_without_the_cache(
-    start: Start, node: Node, pretend: Any, vllm_log: Any, version: str, message: str
+    start: Start, node: Node, pretend: Any, vllm_log: Any, version: str
 ) -> None:
     start(node, MODELS["full+mamba"]).run(prompt(100))
     pretend(version)
     engine = start(node, MODELS["full+mamba"])
     assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 0]
-    assert f"WITHOUT the cache: vLLM {version} is {message}" in vllm_log.text
+    assert f"WITHOUT the cache: vLLM {version} is untested" in vllm_log.text
+    assert "kvtier.allow_untested_version" in vllm_log.text
     assert exported_gauges(engine) == {"attached": 0, "untested_version": 1}
 
-    with pytest.raises(kvtier.IncompatibleError, match=message):
+    with pytest.raises(kvtier.IncompatibleError, match="untested"):
         start(node, fail_on_untested_version=True)
 
 

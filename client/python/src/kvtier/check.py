@@ -133,8 +133,15 @@ def _check_engines() -> list[str]:
             print(f"ok    {found}")
         elif engine is releases.TRANSFORMERS and has_server:  # the server chooses its version
             print(f"WARN  {found}: kvtier.transformers works with {engine}; the other adapters are not affected")
+        elif releases.is_unknown(version) and not engine.override:
+            print(f"WARN  {found} is untested; kvtier works with {engine}, and runs if the interface is the same")
+        elif releases.is_unknown(version):  # pip would replace the user's own build
+            print(f"FAIL  {found} is untested; kvtier works with {engine}: set {engine.override} to use this build")
+            unsupported.append(engine.engine)
         else:
             remedy = f"run pip install '{distribution}{engine.specifier}', or upgrade kvtier"
+            if engine.override:
+                remedy += f", or set {engine.override} to try this untested release"
             print(f"FAIL  {found} is not supported; kvtier works with {engine}: {remedy}")
             unsupported.append(engine.engine)
     return unsupported

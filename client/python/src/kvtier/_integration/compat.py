@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from kvtier._integration.releases import Version, parse_version
+from kvtier._integration.releases import Version, is_unknown, parse_version
 from kvtier.errors import IncompatibleError
 
 log = logging.getLogger("kvtier")
@@ -49,7 +49,7 @@ SGLANG: Requirements = {
     "sglang.srt.plugins.hook_registry:HookRegistry": ("register", "apply_hooks"),
     "sglang.srt.plugins.hook_registry:HookType": ("BEFORE", "AFTER"),
     "sglang.srt.managers.scheduler:Scheduler": (
-        *("tp_worker", "draft_worker", "weight_updater", "attach_hicache_storage_wrapped"),
+        *("tp_worker", "draft_worker", "weight_updater", "attach_hicache_storage_wrapped", "forward_ct"),
     ),
     "sglang.srt.managers.tp_worker:TpModelWorker": ("weight_update_runners",),
     "sglang.srt.model_executor.model_runner:ModelRunner": ("model",),
@@ -214,9 +214,8 @@ def _find_missing(required: Requirements) -> list[str]:
     """Describe each required class or attribute that the installed engine lacks."""
     missing = []
     for entry, attributes in required.items():
-        version = parse_version(_engine_version(entry))
-        if version < (0, 2):  # a build from source without tags, which is taken to be recent
-            version = (sys.maxsize,)
+        installed = _engine_version(entry)
+        version = (sys.maxsize,) if is_unknown(installed) else parse_version(installed)  # taken to be recent
         if not (path := _name_in_release(entry, version)):
             continue
         try:

@@ -67,8 +67,6 @@ def format_name(backends: Collection[str], architectures: Collection[str]) -> st
 
 def untested_reason(setting: str) -> str:
     """Explain why the adapter does not run on this untested release. setting would allow it."""
-    if (0, 0) < current() < OLDEST:
-        return f"vLLM {vllm.__version__} is too old; kvtier works with {SUPPORTED_VERSIONS}: upgrade vLLM"
     return (
         f"vLLM {vllm.__version__} is untested; kvtier works with {SUPPORTED_VERSIONS}: install one of them, "
         f'upgrade kvtier, or set "{setting}": true'
