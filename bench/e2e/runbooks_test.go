@@ -156,6 +156,55 @@ func (s *runbookSite) checkAccess() {
 		test -z "$readable"`)
 }
 
+// dockerMount matches the volume in the engine guide's Docker recipe, capturing its two paths and its options.
+var dockerMount = regexp.MustCompile(`docker run -v ([^:]+):([^: ]+):?(\S*)`)
+
+// checkRootContainer attacks a node as root in the container of a chat engine, which has Docker's capabilities.
+func (s *runbookSite) checkRootContainer() {
+	guide, err := os.ReadFile("../../docs/guides/engines.md")
+	mount := dockerMount.FindSubmatch(guide)
+	if mount == nil {
+		s.t.Fatalf("the engine guide has no Docker recipe: %v", err)
+	}
+
+	ctx, hashes := s.t.Context(), []paging.BlockHash{{7}, {8}}
+	victim, ns := s.attach("gpu-1", "batch")
+	_, err = victim.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
+		func(int, int, []byte) error { return nil })
+	if err != nil {
+		s.t.Fatal(err)
+	}
+
+	s.run("attack from a container", fmt.Sprintf(`ssh gpu-1 unshare --mount --net --ipc sh -eux <<END
+		mount --bind -o rw,%[3]s %[1]s %[2]s
+		mount -t tmpfs none /var/lib && mount -t tmpfs none /etc/kvtier
+		caps=-all,+chown,+dac_override,+fowner,+fsetid,+kill,+setgid,+setuid,+setpcap,+net_raw,+sys_chroot,+mknod
+		refused() {
+			want=\$1 && shift
+			if out=\$(setpriv --bounding-set \$caps "\$@" 2>&1); then exit 1; fi
+			echo "\$out" | grep -iE "\$want"
+		}
+
+		purge="kvtier purge --tenant batch --yes --socket %[2]s/kvtier.sock"
+		refused denied \$purge
+		refused denied \$purge --token=$(cat certs/chat.token)
+		refused denied setpriv --reuid kvtier --regid kvtier --clear-groups \$purge
+		for socket in %[2]s/kvtier.sock %[2]s/kvtier-fd.sock; do
+			refused read-only mv \$socket \$socket.real
+			refused read-only chmod 0 \$socket
+		done
+		refused 'denied|superuser' mount -o remount,bind,rw %[2]s
+		test -z "\$(find %[2]s -name 'admin*')"
+END`, mount[1], mount[2], mount[3]))
+
+	lease, err := victim.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second})
+	if err != nil || lease.UsableBlocks != len(hashes) {
+		s.t.Fatalf("the other tenant has lost blocks: %v", err)
+	}
+	lease.ReleaseAsync()
+	s.run("act as root on the server", "ssh gpu-1 kvtier status --socket /var/lib/kvtier/admin.sock")
+}
+
 // checkAdvertisedNames checks that clients are redirected to the names that the certificates cover.
 func (s *runbookSite) checkAdvertisedNames() {
 	s.run("list the advertised addresses", `kvtier nodes -o json > nodes.json
@@ -228,6 +277,7 @@ func TestRunbooks(t *testing.T) {
 	s.checkAccess()
 	s.checkAdvertisedNames()
 	s.checkCache(store)
+	s.checkRootContainer()
 
 	s.runRunbook("upgrade.md")
 	s.runRunbook("rotate-certificates.md")
