@@ -60,11 +60,14 @@ func (l *listeners) open(
 	// With an admin socket, engines may have the node's UID. They could then take a lock file, even
 	// through a read-only mount, and keep the node from restarting.
 	withLock := cfg.AdminSocket == ""
-	if l.unix, err = listenUnix(cfg.Socket, gid, withLock); err != nil {
+	if err := config.CheckSocketDir(cfg.Socket); err != nil {
 		return err
 	}
+	if l.unix, err = listenUnix(cfg.Socket, gid, withLock); err != nil {
+		return fmt.Errorf("--socket: %w", err)
+	}
 	if l.fd, err = shm.ListenFD(cfg.FDSocket, socketMode, gid); err != nil { //nolint:contextcheck // does not block
-		return err
+		return fmt.Errorf("--fd-socket: %w", err)
 	}
 
 	if cfg.AdminSocket != "" {

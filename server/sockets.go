@@ -92,7 +92,7 @@ func (s *unixSocket) bind(gid int) error {
 // publish moves the socket to its public path.
 func (s *unixSocket) publish() error {
 	if err := os.Rename(s.boundPath, s.path); err != nil {
-		return fmt.Errorf("socket: %w", err)
+		return fmt.Errorf("--socket: %w", err)
 	}
 	s.boundPath = s.path
 	return nil

@@ -143,7 +143,10 @@ func writeConfigReference(w io.Writer) {
 		"\n## Default paths\n\n| Key | As root | Other users | Without the XDG variable |\n|---|---|---|---|\n",
 		"| `dir` | `/var/lib/kvtier` | `$XDG_STATE_HOME/kvtier` | `~/.local/state/kvtier` |\n",
 		"| `socket` | `/run/kvtier/kvtier.sock` | `$XDG_RUNTIME_DIR/kvtier/kvtier.sock` | ",
-		"`$TMPDIR/kvtier-UID/kvtier.sock` |\n", "\n## Tenants\n\n",
+		"`$TMPDIR/kvtier-UID/kvtier.sock` |\n\n",
+		"The socket skips a variable whose directory is too long for it or cannot be written, as often in a Slurm\n",
+		"job, and ends up in `/tmp/kvtier-UID`. A client that finds no socket under `XDG_RUNTIME_DIR` uses the one\n",
+		"in the last column, if a node listens there.\n", "\n## Tenants\n\n",
 		"Tenants can be defined only in the file. Without any, all callers belong to the tenant `default`.\n\n",
 		"| Key | Description |\n|---|---|\n")
 	for f := range reflect.TypeFor[config.Tenant]().Fields() {

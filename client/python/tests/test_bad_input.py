@@ -58,22 +58,64 @@ def test_arrays_round_trip_with_dtype(shared_node: Node) -> None:
             del array
 
 
-@pytest.mark.parametrize("name", ["", "XDG_RUNTIME_DIR", "TMPDIR", "KVTIER_SOCKET"])
-def test_default_socket_matches_cli(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """The CLI's connection error names its default socket, for root and for other users."""
-    for variable in ("XDG_RUNTIME_DIR", "TMPDIR", "KVTIER_SOCKET", "KVTIER_ADDRESS"):
-        monkeypatch.delenv(variable, raising=False)
-    if name:
-        monkeypatch.setenv(name, "/nonexistent/here")
+@pytest.mark.parametrize(
+    ("variables", "listening", "want"),
+    [
+        ({}, "", "/tmp/kvtier-{uid}/kvtier.sock"),
+        ({"KVTIER_SOCKET": "/proc/none"}, "", "/proc/none"),
+        # Wherever a node of release 0.1 can start, the path is the same as then.
+        ({"XDG_RUNTIME_DIR": "{own}", "TMPDIR": "{own}"}, "", "{own}/kvtier/kvtier.sock"),
+        ({"XDG_RUNTIME_DIR": "{own}/not/yet"}, "", "{own}/not/yet/kvtier/kvtier.sock"),
+        ({"TMPDIR": "{longest}"}, "", "{longest}/kvtier-{uid}/kvtier.sock"),
+        # Slurm jobs.
+        ({"XDG_RUNTIME_DIR": "{locked}/4242", "TMPDIR": "{own}"}, "", "{own}/kvtier-{uid}/kvtier.sock"),
+        ({"XDG_RUNTIME_DIR": "{longest}/too/long", "TMPDIR": "{locked}"}, "", "/tmp/kvtier-{uid}/kvtier.sock"),
+        ({"TMPDIR": "{longest}x"}, "", "/tmp/kvtier-{uid}/kvtier.sock"),
+        ({"XDG_RUNTIME_DIR": "{own}", "TMPDIR": "{own}"}, "{own}/kvtier-{uid}", "{own}/kvtier-{uid}/kvtier.sock"),
+    ],
+)
+def test_default_socket_matches_cli(
+    monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], listening: str, want: str
+) -> None:
+    """The client and the CLI choose the same socket for a user other than root, as does a node."""
+    me = os.geteuid()
+    user = me or 65534
+    run_as = {"user": user, "group": user, "extra_groups": []} if user != me else {}
+    with tempfile.TemporaryDirectory(prefix="kvt", dir="/tmp") as own, contextlib.ExitStack() as cleanup:
+        os.chown(own, user, -1)
+        command = shutil.copy(BINARY, f"{own}/cli")  # so that the other user can execute it
+        longest = f"{own}/".ljust(106 - len(f"/kvtier-{user}/kvtier-fd.sock"), "x")
+        names = {"own": own, "uid": user, "longest": longest, "locked": f"{own}/locked"}
+        os.mkdir(f"{own}/locked", 0o555)
+        for variable in ("XDG_RUNTIME_DIR", "TMPDIR", "KVTIER_SOCKET", "KVTIER_ADDRESS"):
+            monkeypatch.delenv(variable, raising=False)
+        for variable, value in {"HOME": "{own}", **variables}.items():
+            monkeypatch.setenv(variable, value.format(**names))
+        want = want.format(**names)
 
-    with tempfile.TemporaryDirectory(prefix="kvt") as directory:
-        os.chmod(directory, 0o755)
-        command = shutil.copy(BINARY, directory)  # so that the other user can execute it
-        for user in {os.geteuid(), 65534 if os.geteuid() == 0 else os.geteuid()}:
-            monkeypatch.setattr(os, "geteuid", lambda user=user: user)
-            run_as = {"user": user, "group": user, "extra_groups": []} if os.getuid() != user else {}
-            result = subprocess.run([command, "status"], capture_output=True, text=True, timeout=60, **run_as)
-            assert f"{kvtier.default_socket()}:" in result.stderr, (user, result.stderr)
+        def run(*args: str) -> subprocess.CompletedProcess[str]:
+            return subprocess.run([command, *args], capture_output=True, text=True, timeout=60, **run_as)
+
+        if listening:
+            flags = ["--socket", want, "--ram", "8MiB", "--nvme", "0", "--listen", "off", "--http-listen", "off"]
+            node = cleanup.enter_context(subprocess.Popen([command, "serve", *flags], **run_as))
+            cleanup.callback(node.terminate)
+            eventually("the node listens", lambda: os.path.exists(want))
+            assert run("status").returncode == 0
+        else:
+            assert f"{want}:" in run("status").stderr
+            assert want in run("serve", "--print-config").stdout
+
+        os.seteuid(user)
+        cleanup.callback(os.seteuid, me)
+        assert kvtier.default_socket() == want
+
+
+def test_default_socket_of_root(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.delenv("KVTIER_SOCKET", raising=False)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert kvtier.default_socket() == "/run/kvtier/kvtier.sock"
 
 
 def test_world_writable_socket_directory_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

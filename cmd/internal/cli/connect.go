@@ -126,7 +126,9 @@ func (c connection) configs() ([]client.Config, error) {
 	cfg := client.Config{Engine: "kvtier", EngineVersion: Version, Token: token}
 
 	if len(c.Addresses) == 0 {
-		cfg.Socket = cmp.Or(c.Socket, config.DefaultSocket())
+		if cfg.Socket = c.Socket; cfg.Socket == "" {
+			cfg.Socket = config.FindSocket()
+		}
 		if err := config.CheckSocketDir(cfg.Socket); err != nil {
 			return nil, &UsageError{Err: err}
 		}

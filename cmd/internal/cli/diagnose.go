@@ -39,8 +39,8 @@ func diagnoseConnection(ctx context.Context, cfg client.Config, err error) error
 	// A plain dial shows whether the problem is a permission or a missing listener.
 	conn, dialErr := (&net.Dialer{}).DialContext(ctx, network, address)
 	if errors.Is(dialErr, fs.ErrPermission) {
-		return fmt.Errorf("permission denied on socket %s; run as root or as a member of the node's socket-group",
-			address)
+		return fmt.Errorf("permission denied on socket %s; run as root or as a member of the node's socket-group, "+
+			"or choose another with --socket", address)
 	} else if dialErr != nil {
 		if op, ok := errors.AsType[*net.OpError](dialErr); ok {
 			dialErr = op.Err

@@ -323,7 +323,7 @@ const (
 // WithDefaults returns c with every zero field replaced by its default.
 func (c Config) WithDefaults() Config {
 	c.Socket = cmp.Or(c.Socket, defaultSocket)
-	c.FDSocket = cmp.Or(c.FDSocket, filepath.Join(filepath.Dir(c.Socket), "kvtier-fd.sock"))
+	c.FDSocket = cmp.Or(c.FDSocket, filepath.Join(filepath.Dir(c.Socket), fdSocketName))
 	c.Listen = cmp.Or(c.Listen, Off)
 	c.HTTPListen = cmp.Or(c.HTTPListen, defaultHTTPListen)
 	c.HTTPSListen = cmp.Or(c.HTTPSListen, Off)

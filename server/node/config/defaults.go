@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"os/user"
 	"path/filepath"
@@ -17,6 +18,12 @@ import (
 // DefaultSpillBandwidth is the default of the kvtier command, in bytes per second. WithDefaults does not
 // apply it, because 0 turns spilling off.
 const DefaultSpillBandwidth = 1 << 30
+
+// The default names of the sockets in their directory.
+const (
+	socketName   = "kvtier.sock"
+	fdSocketName = "kvtier-fd.sock"
+)
 
 // ProcessDefaults returns the defaults of the kvtier command, whose paths depend on the user.
 func ProcessDefaults() Config {
@@ -32,28 +39,70 @@ func ProcessDefaults() Config {
 	return c
 }
 
-// DefaultSocket returns the current user's default socket path, for both the node and the CLI.
+// DefaultSocket returns the current user's default socket path. It skips a directory from the environment in which no
+// node could listen: a Slurm job inherits the login node's XDG_RUNTIME_DIR, and may have a very long TMPDIR. The
+// Python client has the same rules.
 func DefaultSocket() string {
 	if os.Geteuid() == 0 {
 		return defaultSocket
 	}
-	if dir := os.Getenv("XDG_RUNTIME_DIR"); dir != "" {
-		return filepath.Join(dir, "kvtier", "kvtier.sock")
+	if runtime := os.Getenv("XDG_RUNTIME_DIR"); runtime != "" && canHoldSockets(filepath.Join(runtime, "kvtier")) {
+		return filepath.Join(runtime, "kvtier", socketName)
 	}
-	return filepath.Join(sharedTempDir(), "kvtier.sock")
+	return tempSocket()
 }
 
-// sharedTempDir is the fallback socket directory. Another user could have created it first, see
+// FindSocket is DefaultSocket for clients. It also finds a node that started before a login created XDG_RUNTIME_DIR.
+func FindSocket() string {
+	socket, fallback := DefaultSocket(), tempSocket()
+	if _, err := os.Stat(socket); err == nil || os.Geteuid() == 0 || CheckSocketDir(fallback) != nil {
+		return socket
+	}
+	conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: fallback, Net: "unix"})
+	if err != nil {
+		return socket
+	}
+	_ = conn.Close()
+	return fallback
+}
+
+// tempSocket returns the default socket without XDG_RUNTIME_DIR.
+func tempSocket() string {
+	dir := userDirIn(os.TempDir())
+	if !canHoldSockets(dir) {
+		dir = userDirIn("/tmp")
+	}
+	return filepath.Join(dir, socketName)
+}
+
+// userDirIn returns the socket directory in a temporary directory. Another user could have created it first, see
 // CheckSocketDir.
-func sharedTempDir() string {
-	return filepath.Join(os.TempDir(), fmt.Sprintf("kvtier-%d", os.Geteuid()))
+func userDirIn(tempDir string) string {
+	return filepath.Join(tempDir, fmt.Sprintf("kvtier-%d", os.Geteuid()))
+}
+
+// canHoldSockets reports whether dir has a node's socket, or this user could create the directory and the sockets.
+func canHoldSockets(dir string) bool {
+	if _, err := os.Stat(filepath.Join(dir, socketName)); err == nil {
+		return true
+	}
+	if len(filepath.Join(dir, fdSocketName)) > maxSocketPath {
+		return false
+	}
+
+	for ; ; dir = filepath.Dir(dir) {
+		err := unix.Faccessat(unix.AT_FDCWD, dir, unix.W_OK|unix.X_OK, unix.AT_EACCESS)
+		if !errors.Is(err, unix.ENOENT) || dir == filepath.Dir(dir) {
+			return err == nil
+		}
+	}
 }
 
 // CheckSocketDir rejects a fallback socket directory in which another user could impersonate the
 // node and so collect tokens and KV data.
 func CheckSocketDir(socket string) error {
-	dir := sharedTempDir()
-	if filepath.Dir(socket) != dir {
+	dir := filepath.Dir(socket)
+	if dir != userDirIn(os.TempDir()) && dir != userDirIn("/tmp") {
 		return nil // chosen explicitly by the user
 	}
 
@@ -63,7 +112,7 @@ func CheckSocketDir(socket string) error {
 	case errors.Is(err, unix.ENOENT):
 		return nil
 	case err != nil:
-		return fmt.Errorf("%s: %w", dir, err)
+		return fmt.Errorf("%w; point --socket to a directory you own", &os.PathError{Op: "stat", Path: dir, Err: err})
 	}
 
 	isOwnDir := st.Mode&unix.S_IFMT == unix.S_IFDIR && int(st.Uid) == os.Geteuid()

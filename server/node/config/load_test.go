@@ -69,7 +69,7 @@ func TestPrecedence(t *testing.T) {
 // The fallback socket directory is used only if no other user can write to it.
 func TestSocketInASharedDirectory(t *testing.T) {
 	t.Setenv("TMPDIR", t.TempDir())
-	dir := sharedTempDir()
+	dir := userDirIn(os.TempDir())
 	socket := filepath.Join(dir, "kvtier.sock")
 	other := t.TempDir()
 	for _, c := range []struct {

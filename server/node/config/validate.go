@@ -150,8 +150,8 @@ func (c *Config) validateSockets(p *problems) {
 		{"socket", c.Socket}, {"fd-socket", c.FDSocket}, {"admin-socket", c.AdminSocket},
 	} {
 		if len(s.path) > maxSocketPath {
-			p.add(s.name, "the path has %d bytes, but Unix sockets allow only %d; choose a shorter one", len(s.path),
-				maxSocketPath)
+			p.add(s.name, "the path has %d bytes, but Unix sockets allow only %d; choose a shorter one with --%s",
+				len(s.path), maxSocketPath, s.name)
 		}
 	}
 

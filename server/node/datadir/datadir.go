@@ -244,10 +244,13 @@ func (d *Dir) Gate() *release.Gate {
 // WithRemediation adds advice to an error caused by a full or read-only file system.
 func WithRemediation(dir string, err error) error {
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
-		return fmt.Errorf("the file system of %s is full; free some space: %w", dir, err)
+		return fmt.Errorf("--dir: the file system of %s is full; free some space: %w", dir, err)
 	}
 	if errors.Is(err, syscall.EROFS) {
-		return fmt.Errorf("the file system of %s is read-only; check dmesg and remount it: %w", dir, err)
+		return fmt.Errorf("--dir: the file system of %s is read-only; check dmesg and remount it: %w", dir, err)
+	}
+	if errors.Is(err, fs.ErrPermission) {
+		return fmt.Errorf("--dir: this user must own %s: %w", dir, err)
 	}
 	return err
 }

@@ -421,7 +421,7 @@ func checkOpenFiles(_ context.Context, h *Host, c *config.Config) finding {
 
 func checkSocketDir(_ context.Context, h *Host, c *config.Config) finding {
 	if err := config.CheckSocketDir(c.Socket); err != nil {
-		return fail("set socket to a directory you own", "%v", err)
+		return fail("set --socket to a directory you own", "%v", err)
 	}
 	return checkDir(h, filepath.Dir(c.Socket), "socket")
 }
@@ -451,7 +451,7 @@ func checkAdvertised(ctx context.Context, _ *Host, c *config.Config) finding {
 // it.
 func checkDir(h *Host, dir, setting string) finding {
 	info, err := h.statDir(dir)
-	fix := fmt.Sprintf("install -d -o %d %s, or set %s to a directory you own", h.uid, dir, setting)
+	fix := fmt.Sprintf("install -d -o %d %s, or set --%s to a directory you own", h.uid, dir, setting)
 	switch {
 	case err != nil:
 		return fail(fix, "%v", err)
@@ -483,7 +483,7 @@ func onEachDisk(check func(context.Context, *Host, *config.Config, dirInfo) find
 			// probably not mounted.
 			switch info, err := host.statDir(path); {
 			case err != nil:
-				diskFinding = fail("set nvme-dir to a directory on the NVMe disk", "%v", err)
+				diskFinding = fail("set --nvme-dir to a directory on the NVMe disk", "%v", err)
 			case len(cfg.NVMeDirs) > 0 && !info.exists:
 				diskFinding = fail("mount the disk and create the directory", "%s does not exist", path)
 			case len(cfg.NVMeDirs) > 0 && !info.writable:
@@ -528,7 +528,7 @@ func checkDiskSpace(_ context.Context, h *Host, c *config.Config, info dirInfo) 
 
 		suggestedSize := strings.ReplaceAll(units.FormatBytes(bytesPerDisk>>20<<20), " ", "") // in whole MiB
 		return verdict(
-			fmt.Sprintf("lower nvme to %s or free space", suggestedSize),
+			fmt.Sprintf("lower nvme to %s or free space, or choose another disk with --nvme-dir", suggestedSize),
 			"%s has %s for the tier (%s already in use), nvme is %s",
 			info.path,
 			units.FormatBytes(bytesPerDisk),

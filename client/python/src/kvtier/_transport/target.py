@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket as sockets
 import stat
@@ -16,6 +17,10 @@ from kvtier.types import MAX_MESSAGE_BYTES, PREVIOUS_PROTOCOL_VERSION, PROTOCOL_
 
 KEEPALIVE_SECONDS = 30
 KEEPALIVE_TIMEOUT_SECONDS = 10
+
+_SOCKET_NAME = "kvtier.sock"
+_MAX_SOCKET_PATH = 106  # bytes that the node accepts
+_HOW_TO_CHOOSE = "set KVTIER_SOCKET to the path in the node's --socket"
 
 _OPTIONS = [
     ("grpc.keepalive_time_ms", KEEPALIVE_SECONDS * 1000),
@@ -38,8 +43,21 @@ def default_socket() -> str:
         return configured
     if os.geteuid() == 0:
         return "/run/kvtier/kvtier.sock"
+
+    # The node's rules: a Slurm job inherits the login node's XDG_RUNTIME_DIR, and may have a very long TMPDIR.
+    temporary, last_resort = _fallback_socket_dirs()
+    fallback = str((temporary if _can_hold_sockets(temporary) else last_resort) / _SOCKET_NAME)
     runtime = os.environ.get("XDG_RUNTIME_DIR")
-    return str((Path(runtime) / "kvtier" if runtime else _fallback_socket_dir()) / "kvtier.sock")
+    if not runtime or not _can_hold_sockets(Path(runtime, "kvtier")):
+        return fallback
+
+    # The node may have started before a login created XDG_RUNTIME_DIR.
+    socket = str(Path(runtime, "kvtier", _SOCKET_NAME))
+    if not os.path.exists(socket):
+        with contextlib.suppress(DeniedError, UnavailableError):
+            Target(socket=fallback).probe(timeout=0)
+            return fallback
+    return socket
 
 
 def parse_endpoint(endpoint: str) -> str:
@@ -70,26 +88,36 @@ def cluster_tls(settings: Mapping[str, str]) -> grpc.ChannelCredentials | None:
     return grpc.ssl_channel_credentials(*pems)
 
 
-def _fallback_socket_dir() -> Path:
-    """Return the socket directory used without XDG_RUNTIME_DIR. Any user could have created it."""
-    return Path(os.environ.get("TMPDIR") or "/tmp") / f"kvtier-{os.geteuid()}"
+def _fallback_socket_dirs() -> list[Path]:
+    """Return the socket directories used without XDG_RUNTIME_DIR. Any user could have created them."""
+    return [Path(parent, f"kvtier-{os.geteuid()}") for parent in (os.environ.get("TMPDIR") or "/tmp", "/tmp")]
+
+
+def _can_hold_sockets(directory: Path) -> bool:
+    """Return whether directory has a node's socket, or this user could create the directory and the sockets."""
+    if os.path.exists(directory / _SOCKET_NAME):
+        return True
+    if len(os.fsencode(directory / "kvtier-fd.sock")) > _MAX_SOCKET_PATH:
+        return False
+    existing = next((path for path in (directory, *directory.parents) if os.path.exists(path)), directory)
+    return os.access(existing, os.W_OK | os.X_OK, effective_ids=True)
 
 
 def _check_socket_dir(socket: str) -> None:
     """Reject a directory in which another user could impersonate the node and steal tokens and pages."""
-    directory = _fallback_socket_dir()
-    if Path(socket).parent != directory:
+    directory = Path(socket).parent
+    if directory not in _fallback_socket_dirs():
         return  # an explicitly configured path is trusted
 
     try:
         info = directory.lstat()
-    except FileNotFoundError:
-        return
+    except OSError:
+        return  # connecting fails too, and says why
 
     if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.geteuid() or info.st_mode & 0o022:
         raise DeniedError(
             f"{directory} is owned by user {info.st_uid} with mode {stat.S_IMODE(info.st_mode):#o}, so "
-            "another user could impersonate the node: set XDG_RUNTIME_DIR or use a socket in a "
+            "another user could impersonate the node: point the node's --socket and KVTIER_SOCKET to a "
             "private directory"
         )
 
@@ -143,14 +171,17 @@ class Target:
                 probe.connect(self.socket)
             except PermissionError as e:
                 raise DeniedError(
-                    f"socket {self.socket}: {e}: join the group that owns it, or set kvtier serve --socket-group"
+                    f"socket {self.socket}: {e}: join the group that owns it, set kvtier serve --socket-group, "
+                    f"or {_HOW_TO_CHOOSE}"
                 ) from e
             except FileNotFoundError as e:
                 raise UnavailableError(
-                    f"socket {self.socket} does not exist: start `kvtier serve`, or pass the path of its --socket"
+                    f"socket {self.socket} does not exist: start `kvtier serve`, or {_HOW_TO_CHOOSE}"
                 ) from e
             except OSError as e:
-                raise UnavailableError(f"socket {self.socket}: {e}: is `kvtier serve` running?") from e
+                raise UnavailableError(
+                    f"socket {self.socket}: {e}: is `kvtier serve` running? If so, {_HOW_TO_CHOOSE}"
+                ) from e
 
 
 def release_name(version: int) -> str:
