@@ -1,6 +1,7 @@
 package paging
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"unicode/utf8"
@@ -262,16 +263,19 @@ func (id BlockID) Digest() uint64 {
 }
 
 // DiffLayouts describes the first field in which a and b differ, or returns "" if they are equal.
-func DiffLayouts(a, b *Layout) string {
+func DiffLayouts(a, b *Layout) string { return cmp.Or(LayoutDifferences(a, b)...) }
+
+// LayoutDifferences describes the fields in which a and b differ. It omits what follows a list of unequal lengths.
+func LayoutDifferences(a, b *Layout) (differences []string) {
 	var la, lb fieldLister
 	a.walk(&la)
 	b.walk(&lb)
-	for i := range la.names {
+	for i := 0; i < len(la.names) && la.names[i] == lb.names[i]; i++ {
 		if la.values[i] != lb.values[i] {
-			return fmt.Sprintf("%s: %s and %s", la.names[i], la.values[i], lb.values[i])
+			differences = append(differences, fmt.Sprintf("%s: %s and %s", la.names[i], la.values[i], lb.values[i]))
 		}
 	}
-	return ""
+	return differences
 }
 
 // StorageKey returns the domain-separated BLAKE3-256 of the namespace id, the block hash and the

@@ -24,9 +24,9 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 	// sendPrompts acts as an engine that handles 40 prompts and stores those that miss. For prompt
 	// i, hashSeed(i) selects the block hashes and dataSeed(i) selects the KV data. If dataSeed is
 	// nil, nothing is stored.
-	sendPrompts := func(model string, tp uint32, hashSeed, dataSeed func(i int) int) {
+	sendPrompts := func(model string, hashSeed, dataSeed func(i int) int) {
 		layout := testNamespace(4096, onePart)
-		layout.Layout.Model, layout.Layout.TP = model, tp
+		layout.Layout.Model = model
 		ns, err := engine.RegisterNamespace(t.Context(), layout)
 		if err != nil {
 			t.Fatal(err)
@@ -48,15 +48,13 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 		}
 	}
 
-	// The first two models are fine. "consumer" never stores, "mixed" runs with two parallelism
-	// settings, and "unseeded" gives the same data different hashes.
+	// The first two models are fine. "consumer" never stores, and "unseeded" gives the same data
+	// different hashes.
 	sameSeed, uniqueSeed := func(int) int { return 0 }, func(i int) int { return i }
-	sendPrompts("healthy", 1, sameSeed, sameSeed)
-	sendPrompts("cold", 1, uniqueSeed, uniqueSeed)
-	sendPrompts("consumer", 1, sameSeed, nil)
-	sendPrompts("mixed", 1, sameSeed, sameSeed)
-	sendPrompts("mixed", 2, uniqueSeed, uniqueSeed)
-	sendPrompts("unseeded", 1, uniqueSeed, sameSeed)
+	sendPrompts("healthy", sameSeed, sameSeed)
+	sendPrompts("cold", uniqueSeed, uniqueSeed)
+	sendPrompts("consumer", sameSeed, nil)
+	sendPrompts("unseeded", uniqueSeed, sameSeed)
 
 	expectWarnings := func(want ...string) {
 		t.Helper()
@@ -68,7 +66,7 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 			t.Errorf("state %s with warnings %q, want ready with %q", status.State, status.Warnings, want)
 		}
 	}
-	expectWarnings("stored nothing", "2 and 1", "PYTHONHASHSEED")
+	expectWarnings("stored nothing", "PYTHONHASHSEED")
 
 	const series = `kvtier_cache_misconfigured{cause="never_stores",model="consumer",tenant="default"}`
 	if scrape(t, "http://"+node.HTTPAddr().String()+"/metrics")[series] != "1" {

@@ -130,6 +130,16 @@ func (q *peerQueries) ListLocalNamespaces(
 	return q.admin.ListLocalNamespaces(req)
 }
 
+func (q *peerQueries) ListLocalEngines(
+	context.Context,
+	*kvtierv1.ListLocalEnginesRequest,
+) (*kvtierv1.ListLocalEnginesResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return &kvtierv1.ListLocalEnginesResponse{Engines: q.admin.Attachments.EngineNamespaces()}, nil
+}
+
 func (q *peerQueries) ListLocalTenants(
 	context.Context,
 	*kvtierv1.ListTenantsRequest,

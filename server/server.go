@@ -143,10 +143,10 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		return err
 	}
 	if s.dir, err = datadir.Open(s.cfg.Dir); err != nil {
-		return err
+		return fmt.Errorf("--dir: %w", err)
 	}
 	if err := disks.CheckDefault(s.cfg); err != nil {
-		return err
+		return fmt.Errorf("--dir: %w", err)
 	}
 	s.dir.RepairRecords(s.log)
 	s.tiers.gate = s.dir.Gate()
@@ -158,7 +158,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 
 	record, err := datadir.ReadCluster(s.cfg.Dir)
 	if err != nil {
-		return err
+		return fmt.Errorf("--dir: %w", err)
 	}
 
 	// Check the security of the listeners and the advertised addresses before any memory is
@@ -499,7 +499,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Cluster:     s.member.ref,
 		Sessions:    s.member.sessions,
 		Plans:       s.member.plans,
-		Namespaces:  locator.Namespaces,
+		Locator:     locator,
 		ObjectStore: s.tiers.store,
 
 		ClusterVersion: s.tiers.gate,

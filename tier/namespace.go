@@ -38,8 +38,7 @@ type namespace struct {
 	writtenParts paging.PartSet // the parts that engines write to this node; other nodes may get the rest
 
 	counters    *Traffic // shared by the namespaces of its model; nil until the first read or write
-	reads       NamespaceReads
-	prefillRate float64 // tokens per second, as an engine last reported it; 0 if unknown
+	prefillRate float64  // tokens per second, as an engine last reported it; 0 if unknown
 
 	misses missLog
 
@@ -65,7 +64,6 @@ func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *te
 		numParts:     len(ns.Layout.Parts),
 		allParts:     ns.Layout.AllParts(),
 		simpleLayout: true,
-		reads:        NamespaceReads{Namespace: ns},
 	}
 
 	for i := range ns.Layout.Parts {

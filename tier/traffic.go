@@ -186,28 +186,6 @@ func (h *Hierarchy) Traffic() (all []ModelTraffic) {
 	return all
 }
 
-// NamespaceReads holds one namespace's share of Traffic: the reads that counted tokens, and their hit
-// and missed blocks. A purge resets it.
-type NamespaceReads struct {
-	Namespace                      *paging.Namespace // must not be modified
-	Calls, HitBlocks, MissedBlocks int64
-}
-
-// NamespaceReads returns the counters of the namespaces that have been read.
-func (h *Hierarchy) NamespaceReads() map[paging.NamespaceID]NamespaceReads {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	all := map[paging.NamespaceID]NamespaceReads{}
-	for id, n := range h.namespaces.byID {
-		if n.reads.Calls > 0 {
-			all[id] = n.reads
-		}
-		h.mu.maybeYield(2 * lookupCost)
-	}
-	return all
-}
-
 // CountReadWait adds time that a reader has waited for pinned pages to be copied or sent to it.
 func (h *Hierarchy) CountReadWait(id paging.NamespaceID, stage Stage, waited time.Duration) {
 	h.mu.lockDeferringHits()
@@ -240,13 +218,11 @@ func (h *Hierarchy) countHitsLocked(n *namespace, req *FetchRequest, hits []pagi
 	addEach(t.HitTokens[:], blocks[:], blockTokens)
 	total := sum(blocks[:])
 	t.HitBlocks += total
-	n.reads.HitBlocks += total
 	t.PrefillSavedSeconds += float64(total*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
 }
 
 // countMissesLocked counts one read and its misses, except for those that a lookup has just counted.
 func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []paging.MissRange, isLookup bool) {
-	n.reads.Calls++
 	if len(misses) == 0 {
 		return
 	}
@@ -269,7 +245,6 @@ func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []
 		t, newMisses := n.traffic(), int64(miss.Count-repeated)
 		t.MissedTokens[miss.Reason] += newMisses * int64(n.spec.Layout.BlockTokens)
 		t.MissedBlocks += newMisses
-		n.reads.MissedBlocks += newMisses
 		if isAbsence(miss.Reason) {
 			miss.Block, miss.Count = miss.Block+repeated, miss.Count-repeated
 			absent = append(absent, miss)

@@ -283,6 +283,16 @@ func (m *Manager) Namespaces(tenant string, privateOnly bool) (ids [][]byte) {
 	return slices.CompactFunc(ids, bytes.Equal)
 }
 
+// EngineNamespaces returns the namespaces of each attached engine process.
+func (m *Manager) EngineNamespaces() (engines []*kvtierv1.EngineNamespaces) {
+	for _, a := range m.attachments.all() {
+		if ids := a.recentNamespaces(); a.Err() == nil && len(ids) > 0 {
+			engines = append(engines, &kvtierv1.EngineNamespaces{NamespaceIds: ids})
+		}
+	}
+	return engines
+}
+
 // ChargeStaging charges a receive buffer to the tenant's staging budget until release is called.
 // It returns paging.ErrNoSpace without waiting.
 func (m *Manager) ChargeStaging(tenant string, bytes int64) (release func(), err error) {

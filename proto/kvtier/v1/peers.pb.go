@@ -2349,6 +2349,135 @@ func (x *ListInstancesResponse) GetNamespaceIds() [][]byte {
 	return nil
 }
 
+// ListLocalEnginesRequest is the request of PeerService.ListLocalEngines.
+type ListLocalEnginesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLocalEnginesRequest) Reset() {
+	*x = ListLocalEnginesRequest{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLocalEnginesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLocalEnginesRequest) ProtoMessage() {}
+
+func (x *ListLocalEnginesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLocalEnginesRequest.ProtoReflect.Descriptor instead.
+func (*ListLocalEnginesRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{36}
+}
+
+// ListLocalEnginesResponse is the response of PeerService.ListLocalEngines.
+type ListLocalEnginesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One entry per attachment that has registered a namespace.
+	Engines       []*EngineNamespaces `protobuf:"bytes,1,rep,name=engines,proto3" json:"engines,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLocalEnginesResponse) Reset() {
+	*x = ListLocalEnginesResponse{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLocalEnginesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLocalEnginesResponse) ProtoMessage() {}
+
+func (x *ListLocalEnginesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLocalEnginesResponse.ProtoReflect.Descriptor instead.
+func (*ListLocalEnginesResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *ListLocalEnginesResponse) GetEngines() []*EngineNamespaces {
+	if x != nil {
+		return x.Engines
+	}
+	return nil
+}
+
+// EngineNamespaces lists what one process of an engine uses.
+type EngineNamespaces struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The last 16 namespaces that it has registered, 32 bytes each.
+	NamespaceIds  [][]byte `protobuf:"bytes,1,rep,name=namespace_ids,json=namespaceIds,proto3" json:"namespace_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EngineNamespaces) Reset() {
+	*x = EngineNamespaces{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EngineNamespaces) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EngineNamespaces) ProtoMessage() {}
+
+func (x *EngineNamespaces) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EngineNamespaces.ProtoReflect.Descriptor instead.
+func (*EngineNamespaces) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *EngineNamespaces) GetNamespaceIds() [][]byte {
+	if x != nil {
+		return x.NamespaceIds
+	}
+	return nil
+}
+
 // ResolveEventHashesRequest is the request of PeerService.ResolveEventHashes.
 type ResolveEventHashesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2362,7 +2491,7 @@ type ResolveEventHashesRequest struct {
 
 func (x *ResolveEventHashesRequest) Reset() {
 	*x = ResolveEventHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2374,7 +2503,7 @@ func (x *ResolveEventHashesRequest) String() string {
 func (*ResolveEventHashesRequest) ProtoMessage() {}
 
 func (x *ResolveEventHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2387,7 +2516,7 @@ func (x *ResolveEventHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveEventHashesRequest.ProtoReflect.Descriptor instead.
 func (*ResolveEventHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ResolveEventHashesRequest) GetNamespaceId() []byte {
@@ -2415,7 +2544,7 @@ type ResolveEventHashesResponse struct {
 
 func (x *ResolveEventHashesResponse) Reset() {
 	*x = ResolveEventHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2427,7 +2556,7 @@ func (x *ResolveEventHashesResponse) String() string {
 func (*ResolveEventHashesResponse) ProtoMessage() {}
 
 func (x *ResolveEventHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2440,7 +2569,7 @@ func (x *ResolveEventHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveEventHashesResponse.ProtoReflect.Descriptor instead.
 func (*ResolveEventHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ResolveEventHashesResponse) GetBlockHashes() []byte {
@@ -2469,7 +2598,7 @@ type SessionUsage struct {
 
 func (x *SessionUsage) Reset() {
 	*x = SessionUsage{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2481,7 +2610,7 @@ func (x *SessionUsage) String() string {
 func (*SessionUsage) ProtoMessage() {}
 
 func (x *SessionUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2494,7 +2623,7 @@ func (x *SessionUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionUsage.ProtoReflect.Descriptor instead.
 func (*SessionUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SessionUsage) GetTiers() []*TierUsage {
@@ -2555,7 +2684,7 @@ type SharedRun struct {
 
 func (x *SharedRun) Reset() {
 	*x = SharedRun{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2567,7 +2696,7 @@ func (x *SharedRun) String() string {
 func (*SharedRun) ProtoMessage() {}
 
 func (x *SharedRun) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2580,7 +2709,7 @@ func (x *SharedRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedRun.ProtoReflect.Descriptor instead.
 func (*SharedRun) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *SharedRun) GetBefore() uint32 {
@@ -2649,7 +2778,7 @@ type TierUse struct {
 
 func (x *TierUse) Reset() {
 	*x = TierUse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2661,7 +2790,7 @@ func (x *TierUse) String() string {
 func (*TierUse) ProtoMessage() {}
 
 func (x *TierUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2674,7 +2803,7 @@ func (x *TierUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierUse.ProtoReflect.Descriptor instead.
 func (*TierUse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *TierUse) GetTier() Tier {
@@ -2718,7 +2847,7 @@ type EvacuateTarget struct {
 
 func (x *EvacuateTarget) Reset() {
 	*x = EvacuateTarget{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2730,7 +2859,7 @@ func (x *EvacuateTarget) String() string {
 func (*EvacuateTarget) ProtoMessage() {}
 
 func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2743,7 +2872,7 @@ func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateTarget.ProtoReflect.Descriptor instead.
 func (*EvacuateTarget) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *EvacuateTarget) GetNode() []byte {
@@ -2771,7 +2900,7 @@ type GetLocalPurgesRequest struct {
 
 func (x *GetLocalPurgesRequest) Reset() {
 	*x = GetLocalPurgesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2783,7 +2912,7 @@ func (x *GetLocalPurgesRequest) String() string {
 func (*GetLocalPurgesRequest) ProtoMessage() {}
 
 func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2796,7 +2925,7 @@ func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesRequest.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetLocalPurgesRequest) GetConfirmQuorum() bool {
@@ -2819,7 +2948,7 @@ type GetLocalPurgesResponse struct {
 
 func (x *GetLocalPurgesResponse) Reset() {
 	*x = GetLocalPurgesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[43]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2831,7 +2960,7 @@ func (x *GetLocalPurgesResponse) String() string {
 func (*GetLocalPurgesResponse) ProtoMessage() {}
 
 func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[43]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2844,7 +2973,7 @@ func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesResponse.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GetLocalPurgesResponse) GetPurges() []*PurgeRecord {
@@ -2880,7 +3009,7 @@ type HintSessionRequest struct {
 
 func (x *HintSessionRequest) Reset() {
 	*x = HintSessionRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[44]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2892,7 +3021,7 @@ func (x *HintSessionRequest) String() string {
 func (*HintSessionRequest) ProtoMessage() {}
 
 func (x *HintSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[44]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2905,7 +3034,7 @@ func (x *HintSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HintSessionRequest.ProtoReflect.Descriptor instead.
 func (*HintSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *HintSessionRequest) GetSession() string {
@@ -2956,7 +3085,7 @@ type HintSessionResponse struct {
 
 func (x *HintSessionResponse) Reset() {
 	*x = HintSessionResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2968,7 +3097,7 @@ func (x *HintSessionResponse) String() string {
 func (*HintSessionResponse) ProtoMessage() {}
 
 func (x *HintSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2981,7 +3110,7 @@ func (x *HintSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HintSessionResponse.ProtoReflect.Descriptor instead.
 func (*HintSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *HintSessionResponse) GetBlocks() uint64 {
@@ -3017,7 +3146,7 @@ type ReservePackRequest struct {
 
 func (x *ReservePackRequest) Reset() {
 	*x = ReservePackRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3029,7 +3158,7 @@ func (x *ReservePackRequest) String() string {
 func (*ReservePackRequest) ProtoMessage() {}
 
 func (x *ReservePackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3042,7 +3171,7 @@ func (x *ReservePackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReservePackRequest.ProtoReflect.Descriptor instead.
 func (*ReservePackRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ReservePackRequest) GetNode() []byte {
@@ -3097,7 +3226,7 @@ type ReservePackResponse struct {
 
 func (x *ReservePackResponse) Reset() {
 	*x = ReservePackResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3109,7 +3238,7 @@ func (x *ReservePackResponse) String() string {
 func (*ReservePackResponse) ProtoMessage() {}
 
 func (x *ReservePackResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3122,7 +3251,7 @@ func (x *ReservePackResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReservePackResponse.ProtoReflect.Descriptor instead.
 func (*ReservePackResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReservePackResponse) GetDuplicate() bool {
@@ -3162,7 +3291,7 @@ type GetGrantTotalsRequest struct {
 
 func (x *GetGrantTotalsRequest) Reset() {
 	*x = GetGrantTotalsRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3174,7 +3303,7 @@ func (x *GetGrantTotalsRequest) String() string {
 func (*GetGrantTotalsRequest) ProtoMessage() {}
 
 func (x *GetGrantTotalsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3187,7 +3316,7 @@ func (x *GetGrantTotalsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetGrantTotalsRequest.ProtoReflect.Descriptor instead.
 func (*GetGrantTotalsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{51}
 }
 
 // GetGrantTotalsResponse is the response of PeerService.GetGrantTotals.
@@ -3201,7 +3330,7 @@ type GetGrantTotalsResponse struct {
 
 func (x *GetGrantTotalsResponse) Reset() {
 	*x = GetGrantTotalsResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3213,7 +3342,7 @@ func (x *GetGrantTotalsResponse) String() string {
 func (*GetGrantTotalsResponse) ProtoMessage() {}
 
 func (x *GetGrantTotalsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3226,7 +3355,7 @@ func (x *GetGrantTotalsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetGrantTotalsResponse.ProtoReflect.Descriptor instead.
 func (*GetGrantTotalsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *GetGrantTotalsResponse) GetTokensByTenant() map[string]int64 {
@@ -3391,7 +3520,12 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x15ListInstancesResponse\x127\n" +
 	"\tinstances\x18\x01 \x03(\v2\x19.kvtier.v1.EngineInstanceR\tinstances\x122\n" +
 	"\x15private_namespace_ids\x18\x02 \x03(\fR\x13privateNamespaceIds\x12#\n" +
-	"\rnamespace_ids\x18\x03 \x03(\fR\fnamespaceIds\"a\n" +
+	"\rnamespace_ids\x18\x03 \x03(\fR\fnamespaceIds\"\x19\n" +
+	"\x17ListLocalEnginesRequest\"Q\n" +
+	"\x18ListLocalEnginesResponse\x125\n" +
+	"\aengines\x18\x01 \x03(\v2\x1b.kvtier.v1.EngineNamespacesR\aengines\"7\n" +
+	"\x10EngineNamespaces\x12#\n" +
+	"\rnamespace_ids\x18\x01 \x03(\fR\fnamespaceIds\"a\n" +
 	"\x19ResolveEventHashesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fevent_hashes\x18\x02 \x03(\x06R\veventHashes\"?\n" +
@@ -3457,7 +3591,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x16COPY_PURPOSE_MIGRATION\x10\x01\x12\x16\n" +
 	"\x12COPY_PURPOSE_DRAIN\x10\x02\x12\x16\n" +
 	"\x12COPY_PURPOSE_SPILL\x10\x03\x12\x17\n" +
-	"\x13COPY_PURPOSE_MIRROR\x10\x042\xc8\x15\n" +
+	"\x13COPY_PURPOSE_MIRROR\x10\x042\xa5\x16\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -3486,7 +3620,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0fGetBlockHistory\x12!.kvtier.v1.GetBlockHistoryRequest\x1a\".kvtier.v1.GetBlockHistoryResponse\x12G\n" +
 	"\rGetNodeStatus\x12\x1f.kvtier.v1.GetNodeStatusRequest\x1a\x15.kvtier.v1.NodeStatus\x12Z\n" +
 	"\x13ListLocalNamespaces\x12 .kvtier.v1.ListNamespacesRequest\x1a!.kvtier.v1.ListNamespacesResponse\x12Q\n" +
-	"\x10ListLocalTenants\x12\x1d.kvtier.v1.ListTenantsRequest\x1a\x1e.kvtier.v1.ListTenantsResponse\x12N\n" +
+	"\x10ListLocalTenants\x12\x1d.kvtier.v1.ListTenantsRequest\x1a\x1e.kvtier.v1.ListTenantsResponse\x12[\n" +
+	"\x10ListLocalEngines\x12\".kvtier.v1.ListLocalEnginesRequest\x1a#.kvtier.v1.ListLocalEnginesResponse\x12N\n" +
 	"\x0fListLocalMisses\x12\x1c.kvtier.v1.ListMissesRequest\x1a\x1d.kvtier.v1.ListMissesResponse\x12U\n" +
 	"\x0eGetLocalPurges\x12 .kvtier.v1.GetLocalPurgesRequest\x1a!.kvtier.v1.GetLocalPurgesResponse\x12L\n" +
 	"\vReservePack\x12\x1d.kvtier.v1.ReservePackRequest\x1a\x1e.kvtier.v1.ReservePackResponse\x12O\n" +
@@ -3509,7 +3644,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(CopyPurpose)(0),                   // 0: kvtier.v1.CopyPurpose
 	(*ProposeRequest)(nil),             // 1: kvtier.v1.ProposeRequest
@@ -3548,149 +3683,155 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*GetNodeStatusRequest)(nil),       // 34: kvtier.v1.GetNodeStatusRequest
 	(*ListInstancesRequest)(nil),       // 35: kvtier.v1.ListInstancesRequest
 	(*ListInstancesResponse)(nil),      // 36: kvtier.v1.ListInstancesResponse
-	(*ResolveEventHashesRequest)(nil),  // 37: kvtier.v1.ResolveEventHashesRequest
-	(*ResolveEventHashesResponse)(nil), // 38: kvtier.v1.ResolveEventHashesResponse
-	(*SessionUsage)(nil),               // 39: kvtier.v1.SessionUsage
-	(*SharedRun)(nil),                  // 40: kvtier.v1.SharedRun
-	(*TierUse)(nil),                    // 41: kvtier.v1.TierUse
-	(*EvacuateTarget)(nil),             // 42: kvtier.v1.EvacuateTarget
-	(*GetLocalPurgesRequest)(nil),      // 43: kvtier.v1.GetLocalPurgesRequest
-	(*GetLocalPurgesResponse)(nil),     // 44: kvtier.v1.GetLocalPurgesResponse
-	(*HintSessionRequest)(nil),         // 45: kvtier.v1.HintSessionRequest
-	(*HintSessionResponse)(nil),        // 46: kvtier.v1.HintSessionResponse
-	(*ReservePackRequest)(nil),         // 47: kvtier.v1.ReservePackRequest
-	(*ReservePackResponse)(nil),        // 48: kvtier.v1.ReservePackResponse
-	(*GetGrantTotalsRequest)(nil),      // 49: kvtier.v1.GetGrantTotalsRequest
-	(*GetGrantTotalsResponse)(nil),     // 50: kvtier.v1.GetGrantTotalsResponse
-	nil,                                // 51: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	(Tier)(0),                          // 52: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 53: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 54: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 55: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 56: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 57: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 58: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 59: kvtier.v1.NodePurgeStatus
-	(*durationpb.Duration)(nil),        // 60: google.protobuf.Duration
-	(*GetSessionRequest)(nil),          // 61: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 62: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 63: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 64: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 65: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 66: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 67: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 68: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 69: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 70: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 71: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 72: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 73: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 74: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 75: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 76: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 77: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 78: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 79: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 80: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 81: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 82: kvtier.v1.ScrubPagesResponse
+	(*ListLocalEnginesRequest)(nil),    // 37: kvtier.v1.ListLocalEnginesRequest
+	(*ListLocalEnginesResponse)(nil),   // 38: kvtier.v1.ListLocalEnginesResponse
+	(*EngineNamespaces)(nil),           // 39: kvtier.v1.EngineNamespaces
+	(*ResolveEventHashesRequest)(nil),  // 40: kvtier.v1.ResolveEventHashesRequest
+	(*ResolveEventHashesResponse)(nil), // 41: kvtier.v1.ResolveEventHashesResponse
+	(*SessionUsage)(nil),               // 42: kvtier.v1.SessionUsage
+	(*SharedRun)(nil),                  // 43: kvtier.v1.SharedRun
+	(*TierUse)(nil),                    // 44: kvtier.v1.TierUse
+	(*EvacuateTarget)(nil),             // 45: kvtier.v1.EvacuateTarget
+	(*GetLocalPurgesRequest)(nil),      // 46: kvtier.v1.GetLocalPurgesRequest
+	(*GetLocalPurgesResponse)(nil),     // 47: kvtier.v1.GetLocalPurgesResponse
+	(*HintSessionRequest)(nil),         // 48: kvtier.v1.HintSessionRequest
+	(*HintSessionResponse)(nil),        // 49: kvtier.v1.HintSessionResponse
+	(*ReservePackRequest)(nil),         // 50: kvtier.v1.ReservePackRequest
+	(*ReservePackResponse)(nil),        // 51: kvtier.v1.ReservePackResponse
+	(*GetGrantTotalsRequest)(nil),      // 52: kvtier.v1.GetGrantTotalsRequest
+	(*GetGrantTotalsResponse)(nil),     // 53: kvtier.v1.GetGrantTotalsResponse
+	nil,                                // 54: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	(Tier)(0),                          // 55: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 56: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 57: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 58: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 59: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 60: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 61: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 62: kvtier.v1.NodePurgeStatus
+	(*durationpb.Duration)(nil),        // 63: google.protobuf.Duration
+	(*GetSessionRequest)(nil),          // 64: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 65: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 66: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 67: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 68: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 69: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 70: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 71: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 72: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 73: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 74: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 75: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 76: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 77: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 78: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 79: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 80: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 81: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 82: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 83: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 84: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 85: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	5,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	52, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	52, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	52, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	55, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	55, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	55, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	0,  // 4: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
 	15, // 5: kvtier.v1.PullBlocksRequest.grants:type_name -> kvtier.v1.BlockSettings
 	13, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
 	15, // 7: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
 	15, // 8: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	53, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	54, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	39, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	41, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	40, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	42, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	42, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	55, // 16: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	56, // 17: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	57, // 18: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	52, // 19: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	58, // 20: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	59, // 21: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	60, // 22: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	51, // 23: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	1,  // 24: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	3,  // 25: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	6,  // 26: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	8,  // 27: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	10, // 28: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	12, // 29: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	16, // 30: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	49, // 31: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
-	18, // 32: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	20, // 33: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	22, // 34: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	24, // 35: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	26, // 36: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	61, // 37: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	62, // 38: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	45, // 39: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	63, // 40: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	64, // 41: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	28, // 42: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	29, // 43: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	31, // 44: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	33, // 45: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	65, // 46: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	34, // 47: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	66, // 48: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	67, // 49: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	68, // 50: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	43, // 51: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	47, // 52: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	69, // 53: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	70, // 54: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	35, // 55: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	37, // 56: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 57: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 58: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	7,  // 59: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	9,  // 60: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	11, // 61: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	14, // 62: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	17, // 63: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	50, // 64: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
-	19, // 65: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	21, // 66: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	23, // 67: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	25, // 68: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	27, // 69: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	71, // 70: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	72, // 71: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	46, // 72: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	73, // 73: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	74, // 74: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	57, // 75: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	30, // 76: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	32, // 77: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	75, // 78: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	76, // 79: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	77, // 80: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	78, // 81: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	79, // 82: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	80, // 83: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	44, // 84: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	48, // 85: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	81, // 86: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	82, // 87: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	36, // 88: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	38, // 89: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	57, // [57:90] is the sub-list for method output_type
-	24, // [24:57] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	56, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	57, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	42, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	44, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	43, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	45, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	45, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	58, // 16: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	39, // 17: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
+	59, // 18: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	60, // 19: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	55, // 20: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	61, // 21: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	62, // 22: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	63, // 23: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	54, // 24: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	1,  // 25: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 26: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	6,  // 27: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	8,  // 28: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	10, // 29: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	12, // 30: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	16, // 31: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	52, // 32: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
+	18, // 33: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	20, // 34: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	22, // 35: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	24, // 36: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	26, // 37: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	64, // 38: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	65, // 39: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	48, // 40: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	66, // 41: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	67, // 42: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	28, // 43: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	29, // 44: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	31, // 45: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	33, // 46: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	68, // 47: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	34, // 48: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	69, // 49: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	70, // 50: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	37, // 51: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	71, // 52: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	46, // 53: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	50, // 54: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	72, // 55: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	73, // 56: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	35, // 57: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	40, // 58: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 59: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 60: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	7,  // 61: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	9,  // 62: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	11, // 63: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	14, // 64: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	17, // 65: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	53, // 66: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
+	19, // 67: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	21, // 68: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	23, // 69: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	25, // 70: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	27, // 71: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	74, // 72: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	75, // 73: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	49, // 74: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	76, // 75: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	77, // 76: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	60, // 77: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	30, // 78: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	32, // 79: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	78, // 80: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	79, // 81: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	80, // 82: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	81, // 83: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	82, // 84: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	38, // 85: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	83, // 86: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	47, // 87: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	51, // 88: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	84, // 89: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	85, // 90: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	36, // 91: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	41, // 92: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	59, // [59:93] is the sub-list for method output_type
+	25, // [25:59] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -3709,7 +3850,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   51,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

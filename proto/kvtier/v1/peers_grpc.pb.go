@@ -48,6 +48,7 @@ const (
 	PeerService_GetNodeStatus_FullMethodName       = "/kvtier.v1.PeerService/GetNodeStatus"
 	PeerService_ListLocalNamespaces_FullMethodName = "/kvtier.v1.PeerService/ListLocalNamespaces"
 	PeerService_ListLocalTenants_FullMethodName    = "/kvtier.v1.PeerService/ListLocalTenants"
+	PeerService_ListLocalEngines_FullMethodName    = "/kvtier.v1.PeerService/ListLocalEngines"
 	PeerService_ListLocalMisses_FullMethodName     = "/kvtier.v1.PeerService/ListLocalMisses"
 	PeerService_GetLocalPurges_FullMethodName      = "/kvtier.v1.PeerService/GetLocalPurges"
 	PeerService_ReservePack_FullMethodName         = "/kvtier.v1.PeerService/ReservePack"
@@ -120,6 +121,8 @@ type PeerServiceClient interface {
 	ListLocalNamespaces(ctx context.Context, in *ListNamespacesRequest, opts ...grpc.CallOption) (*ListNamespacesResponse, error)
 	// ListLocalTenants returns the receiver's own usage.
 	ListLocalTenants(ctx context.Context, in *ListTenantsRequest, opts ...grpc.CallOption) (*ListTenantsResponse, error)
+	// ListLocalEngines returns the namespaces of the engines that are attached to the receiver.
+	ListLocalEngines(ctx context.Context, in *ListLocalEnginesRequest, opts ...grpc.CallOption) (*ListLocalEnginesResponse, error)
 	// ListLocalMisses returns the receiver's own recent misses.
 	ListLocalMisses(ctx context.Context, in *ListMissesRequest, opts ...grpc.CallOption) (*ListMissesResponse, error)
 	// GetLocalPurges returns the purges that the receiver has applied, and its progress.
@@ -404,6 +407,16 @@ func (c *peerServiceClient) ListLocalTenants(ctx context.Context, in *ListTenant
 	return out, nil
 }
 
+func (c *peerServiceClient) ListLocalEngines(ctx context.Context, in *ListLocalEnginesRequest, opts ...grpc.CallOption) (*ListLocalEnginesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListLocalEnginesResponse)
+	err := c.cc.Invoke(ctx, PeerService_ListLocalEngines_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *peerServiceClient) ListLocalMisses(ctx context.Context, in *ListMissesRequest, opts ...grpc.CallOption) (*ListMissesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListMissesResponse)
@@ -537,6 +550,8 @@ type PeerServiceServer interface {
 	ListLocalNamespaces(context.Context, *ListNamespacesRequest) (*ListNamespacesResponse, error)
 	// ListLocalTenants returns the receiver's own usage.
 	ListLocalTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error)
+	// ListLocalEngines returns the namespaces of the engines that are attached to the receiver.
+	ListLocalEngines(context.Context, *ListLocalEnginesRequest) (*ListLocalEnginesResponse, error)
 	// ListLocalMisses returns the receiver's own recent misses.
 	ListLocalMisses(context.Context, *ListMissesRequest) (*ListMissesResponse, error)
 	// GetLocalPurges returns the purges that the receiver has applied, and its progress.
@@ -638,6 +653,9 @@ func (UnimplementedPeerServiceServer) ListLocalNamespaces(context.Context, *List
 }
 func (UnimplementedPeerServiceServer) ListLocalTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListLocalTenants not implemented")
+}
+func (UnimplementedPeerServiceServer) ListLocalEngines(context.Context, *ListLocalEnginesRequest) (*ListLocalEnginesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListLocalEngines not implemented")
 }
 func (UnimplementedPeerServiceServer) ListLocalMisses(context.Context, *ListMissesRequest) (*ListMissesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListLocalMisses not implemented")
@@ -1149,6 +1167,24 @@ func _PeerService_ListLocalTenants_Handler(srv interface{}, ctx context.Context,
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PeerService_ListLocalEngines_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListLocalEnginesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).ListLocalEngines(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_ListLocalEngines_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).ListLocalEngines(ctx, req.(*ListLocalEnginesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _PeerService_ListLocalMisses_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListMissesRequest)
 	if err := dec(in); err != nil {
@@ -1385,6 +1421,10 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListLocalTenants",
 			Handler:    _PeerService_ListLocalTenants_Handler,
+		},
+		{
+			MethodName: "ListLocalEngines",
+			Handler:    _PeerService_ListLocalEngines_Handler,
 		},
 		{
 			MethodName: "ListLocalMisses",

@@ -22,6 +22,8 @@ const (
 	maxListedNamespaces = 1024
 	// peerScanTimeout allows a peer to scan an index with millions of blocks.
 	peerScanTimeout = 5 * time.Second
+	// engineListTimeout is short, because a node must report its status while its peers hang.
+	engineListTimeout = 500 * time.Millisecond
 
 	// Timing of awaitCaughtUp.
 	catchUpTimeout      = 5 * time.Second
@@ -66,6 +68,19 @@ func callPeers[T any](
 	}
 	calls.Wait()
 	return responses
+}
+
+// remoteEngines returns the engines of the peers that respond promptly. A node of release 0.1 lists none.
+func (s *Service) remoteEngines(ctx context.Context) (engines []*kvtierv1.EngineNamespaces) {
+	ctx, cancel := context.WithTimeout(ctx, engineListTimeout)
+	defer cancel()
+	list := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.ListLocalEnginesResponse, error) {
+		return peer.ListLocalEngines(ctx, &kvtierv1.ListLocalEnginesRequest{})
+	}
+	for _, r := range callPeers(ctx, s, list) {
+		engines = append(engines, r.value.GetEngines()...)
+	}
+	return engines
 }
 
 // awaitCaughtUp waits briefly for the directory replica, which is incomplete after a restart until

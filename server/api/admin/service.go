@@ -53,7 +53,7 @@ type Service struct {
 }
 
 // GetStatus returns the node's health, usage, counters and configuration.
-func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtierv1.GetStatusResponse, error) {
+func (s *Service) GetStatus(ctx context.Context, _ *kvtierv1.GetStatusRequest) (*kvtierv1.GetStatusResponse, error) {
 	m := s.Monitor.Snapshot()
 	liveHeap := []runtimemetrics.Sample{{Name: "/gc/heap/live:bytes"}}
 	runtimemetrics.Read(liveHeap)
@@ -81,7 +81,7 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 	}
 
 	out.State, out.Problems = s.Monitor.Health()
-	out.Warnings = append(out.Warnings, s.Monitor.Warnings()...)
+	out.Warnings = append(out.Warnings, s.Monitor.Warnings(s.remoteEngines(ctx)...)...)
 	for _, f := range s.Config().Fields() {
 		out.Config = append(out.Config, &kvtierv1.ConfigValue{Name: f.Name, Value: f.Value, Origin: f.Origin})
 	}

@@ -1,9 +1,7 @@
 package metrics
 
 import (
-	"cmp"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/units"
@@ -12,8 +10,7 @@ import (
 )
 
 // This file holds the heuristics that explain why a model gets few cache hits. findings.go collects
-// the evidence for them. A layout is everything that determines the meaning of a page's bytes, such
-// as the model, data types and parallelism; engines with different layouts cannot share pages.
+// the evidence for them.
 
 // Finding explains why a model's engines get little or nothing from the cache.
 type Finding struct {
@@ -25,6 +22,9 @@ type Finding struct {
 
 // String returns the warning shown by "kvtier status". Tenants choose names, so they are quoted.
 func (f Finding) String() string {
+	if f.Cause == causeSplit {
+		return fmt.Sprintf("engines of tenant %q %s", f.Tenant, f.Advice)
+	}
 	if f.Model == "" {
 		return fmt.Sprintf("tenant %q gets no benefit from the cache: %s", f.Tenant, f.Advice)
 	}
@@ -34,17 +34,6 @@ func (f Finding) String() string {
 	}
 	return fmt.Sprintf("model %q of tenant %q gets little or no benefit from the cache: %s",
 		f.Model, f.Tenant, f.Advice)
-}
-
-// evidence is what is known about one model's recent use of the cache.
-type evidence struct {
-	tier.Traffic
-
-	// lowHitLayout is a layout of the model that has had many requests but hardly any hits, or nil.
-	// Other engines of the model may be doing well.
-	lowHitLayout *paging.Layout
-	// layouts holds the model's layouts on all nodes. It is only needed with lowHitLayout.
-	layouts []*paging.Layout
 }
 
 const (
@@ -81,7 +70,7 @@ var storedMissAdvice = []struct {
 // diagnose returns the most likely cause of a model's lack of hits, or "" if there is none or it is
 // too early to tell. It checks direct evidence, such as refused writes, before indirect evidence,
 // such as a lack of reads.
-func diagnose(e *evidence) (cause, advice string) {
+func diagnose(e *tier.Traffic) (cause, advice string) {
 	hits, requested := e.Hits(), e.Requested()
 	lowHitRate := float64(hits) <= poorHitRate*float64(requested)
 
@@ -110,15 +99,10 @@ func diagnose(e *evidence) (cause, advice string) {
 	}
 
 	// The remaining causes are errors in the configuration of the engines, or a lack of reuse.
-	conflict, variant := compareLayouts(e.lowHitLayout, e.layouts)
 	switch {
 	case lowHitRate && e.IncompleteBlocks >= minCalls:
 		return "missing_parts", fmt.Sprintf("%d blocks were dropped because some parts never arrived; "+
 			"check that every rank stores its pages", e.IncompleteBlocks)
-
-	case conflict != "":
-		return "layout_mismatch", "its engines use different layouts, which share no pages (" + conflict +
-			"); configure them alike, unless this is intended or an upgrade is in progress"
 
 	case lowHitRate && e.RehashedPrompts >= minRehashedPrompts:
 		return "unstable_hashes", fmt.Sprintf("%s were stored again with the same KV data but other block hashes; "+
@@ -134,57 +118,9 @@ func diagnose(e *evidence) (cause, advice string) {
 			"is on, and that kv_role is not kv_producer unless other nodes read these pages", units.Size(e.WrittenBytes))
 
 	case e.Reads >= minCallsNoReuse && requested > 0 && 100*hits <= requested: // at most 1% hit
-		advice = fmt.Sprintf("%d of %d tokens hit. That is normal for a cold cache or unique prompts; otherwise "+
-			"the engines' hash seeds differ (set PYTHONHASHSEED), or blocks are evicted before they are reused",
-			hits, requested)
-		if variant != "" {
-			advice += ", or the engines' layouts differ (" + variant + ")"
-		}
-		return "no_reuse", advice + "; see kvtier explain"
+		return "no_reuse", fmt.Sprintf("%d of %d tokens hit. That is normal for a cold cache or unique prompts; "+
+			"otherwise the engines' hash seeds differ (set PYTHONHASHSEED), or blocks are evicted before they are "+
+			"reused; see kvtier explain", hits, requested)
 	}
 	return "", ""
-}
-
-// compareLayouts describes how the other layouts differ from l, which may be nil. A conflict is a
-// difference that only a differently configured engine can cause. A variant may be harmless: one
-// SGLang or LMCache engine uses a separate layout for each rank and pool.
-func compareLayouts(l *paging.Layout, others []*paging.Layout) (conflict, variant string) {
-	if l == nil {
-		return "", ""
-	}
-
-	// engineSettings keeps only the fields that are the same for all ranks of one engine.
-	engineSettings := func(l *paging.Layout) *paging.Layout {
-		return &paging.Layout{
-			Revision: l.Revision, EngineEpoch: l.EngineEpoch, TP: l.TP, PP: l.PP, CP: l.CP,
-			ISA: l.ISA, HashAlgorithm: l.HashAlgorithm, HashSeed: l.HashSeed,
-		}
-	}
-
-	family := func(l *paging.Layout) paging.NamespaceID { return (&paging.Namespace{Layout: *l}).Family() }
-
-	var conflicts, variants []string
-	for _, other := range others {
-		// Layouts with the same EngineLayout describe the same rank and pool, so any difference
-		// between them is a conflict too.
-		settingDiff := paging.DiffLayouts(engineSettings(l), engineSettings(other))
-		switch fullDiff := paging.DiffLayouts(l, other); {
-		case fullDiff == "" || family(l) == family(other):
-		case settingDiff != "" || l.EngineLayout == other.EngineLayout:
-			conflicts = append(conflicts, cmp.Or(settingDiff, fullDiff))
-		default:
-			variants = append(variants, fullDiff)
-		}
-	}
-	return shortest(conflicts), shortest(variants)
-}
-
-// shortest returns the shortest description of a difference, or "" if there is none.
-func shortest(differences []string) string {
-	if len(differences) == 0 {
-		return ""
-	}
-	return slices.MinFunc(differences, func(a, b string) int {
-		return cmp.Or(cmp.Compare(len(a), len(b)), cmp.Compare(a, b))
-	})
 }

@@ -10,8 +10,8 @@ import (
 
 // evidenceOfPrompts returns the evidence of n prompts of 100 tokens, each read and written once. The tokens
 // that do not hit miss for the given reason.
-func evidenceOfPrompts(n, hitPercent int64, reason paging.Reason, changes ...func(*evidence)) evidence {
-	e := evidence{Traffic: tier.Traffic{Reads: n, Writes: n, WrittenBytes: n << 20}}
+func evidenceOfPrompts(n, hitPercent int64, reason paging.Reason, changes ...func(*tier.Traffic)) tier.Traffic {
+	e := tier.Traffic{Reads: n, Writes: n, WrittenBytes: n << 20}
 	e.HitTokens[paging.TierRAM] = n * hitPercent
 	e.MissedTokens[reason] = n * (100 - hitPercent)
 	for _, change := range changes {
@@ -20,32 +20,19 @@ func evidenceOfPrompts(n, hitPercent int64, reason paging.Reason, changes ...fun
 	return e
 }
 
-// withOtherLayout gives the model a layout with few hits, and a second layout that change derives
-// from it.
-func withOtherLayout(change func(*paging.Layout)) func(*evidence) {
-	return func(e *evidence) {
-		e.lowHitLayout = &paging.Layout{Model: "m", TP: 8, KVDType: "bf16", EngineLayout: "rank0"}
-		other := *e.lowHitLayout
-		change(&other)
-		e.layouts = []*paging.Layout{e.lowHitLayout, &other}
-	}
-}
-
 // TestDiagnose checks the cause, and a phrase of the advice, for each pattern of traffic. An empty
 // cause means no finding.
 func TestDiagnose(t *testing.T) {
 	const absent = paging.ReasonNotFound
-	storesNothing := func(e *evidence) { e.Writes, e.WrittenBytes = 0, 0 }
-	rehashes := func(e *evidence) { e.RehashedPrompts = 10 }
-	otherTPSize := withOtherLayout(func(l *paging.Layout) { l.TP, l.EngineLayout = 4, "x" })
-	otherRank := withOtherLayout(func(l *paging.Layout) { l.EngineLayout = "rank1" })
+	storesNothing := func(e *tier.Traffic) { e.Writes, e.WrittenBytes = 0, 0 }
+	rehashes := func(e *tier.Traffic) { e.RehashedPrompts = 10 }
 
 	for _, test := range []struct {
 		name          string
-		evidence      evidence
+		evidence      tier.Traffic
 		cause, advice string
 	}{
-		{"no traffic", evidence{}, "", ""},
+		{"no traffic", tier.Traffic{}, "", ""},
 		{"healthy", evidenceOfPrompts(1000, 40, absent), "", ""},
 		{"cold start", evidenceOfPrompts(100, 0, absent), "", ""},
 		{"before the first store", evidenceOfPrompts(10, 0, absent, storesNothing), "", ""},
@@ -55,32 +42,20 @@ func TestDiagnose(t *testing.T) {
 		{"rehashed prompts but many hits", evidenceOfPrompts(1000, 50, absent, rehashes), "", ""},
 		{"never stores", evidenceOfPrompts(50, 0, absent, storesNothing), "never_stores", "kv_role"},
 		{"decode instance that only reads", evidenceOfPrompts(1000, 95, absent, storesNothing), "", ""},
-		{"never reads", evidence{Traffic: tier.Traffic{Writes: 50}}, "never_reads", "kv_role"},
-		{"calls from ranks that do not count tokens", evidence{Traffic: tier.Traffic{Reads: 999, Writes: 999}}, "", ""},
+		{"never reads", tier.Traffic{Writes: 50}, "never_reads", "kv_role"},
+		{"calls from ranks that do not count tokens", tier.Traffic{Reads: 999, Writes: 999}, "", ""},
 		{"short timeout", evidenceOfPrompts(20, 10, paging.ReasonTimeout), "fetch_timeout", "fetch_timeout"},
 		{"some timeouts", evidenceOfPrompts(1000, 70, paging.ReasonTimeout), "", ""},
 		{"slow disks", evidenceOfPrompts(20, 0, paging.ReasonTooSlow), "too_slow", "prefill_rate"},
 		{"no room to load", evidenceOfPrompts(20, 0, paging.ReasonOverQuota), "no_space", "quota"},
 		{"a rank does not store", evidenceOfPrompts(20, 0, paging.ReasonPartMissing), "missing_parts", "every rank"},
-		{"incomplete blocks", evidenceOfPrompts(20, 0, absent, func(e *evidence) { e.IncompleteBlocks = 99 }),
+		{"incomplete blocks", evidenceOfPrompts(20, 0, absent, func(e *tier.Traffic) { e.IncompleteBlocks = 99 }),
 			"missing_parts", "99"},
-		{"writes over quota", evidenceOfPrompts(50, 0, absent, func(e *evidence) { e.OverQuotaWrites = 50 }),
+		{"writes over quota", evidenceOfPrompts(50, 0, absent, func(e *tier.Traffic) { e.OverQuotaWrites = 50 }),
 			"over_quota", "50 of 50"},
-		{"full tier", evidenceOfPrompts(50, 0, absent, func(e *evidence) { e.NoSpaceWrites = 40 }),
+		{"full tier", evidenceOfPrompts(50, 0, absent, func(e *tier.Traffic) { e.NoSpaceWrites = 40 }),
 			"no_space", "40 of 50"},
-		{"rare refusals", evidenceOfPrompts(100, 0, absent, func(e *evidence) { e.OverQuotaWrites = 20 }), "", ""},
-		{
-			"one engine with another TP size",
-			evidenceOfPrompts(1000, 60, absent, otherTPSize),
-			"layout_mismatch", "8 and 4",
-		},
-		{
-			"another KV type",
-			evidenceOfPrompts(20, 0, absent, withOtherLayout(func(l *paging.Layout) { l.KVDType = "fp8" })),
-			"layout_mismatch", "fp8",
-		},
-		{"one layout per rank", evidenceOfPrompts(20, 0, absent, otherRank), "", ""},
-		{"another engine layout", evidenceOfPrompts(1000, 0, absent, otherRank), "no_reuse", "rank1"},
+		{"rare refusals", evidenceOfPrompts(100, 0, absent, func(e *tier.Traffic) { e.OverQuotaWrites = 20 }), "", ""},
 	} {
 		if cause, advice := diagnose(&test.evidence); cause != test.cause || !strings.Contains(advice, test.advice) {
 			t.Errorf("%s: got %q (%s), want %q with %q", test.name, cause, advice, test.cause, test.advice)

@@ -231,7 +231,8 @@ func (m *Monitor) collectHealth(emit emitFunc) {
 		emit(nodeState, boolValue(state == current), state)
 	}
 
-	for _, f := range m.Findings() {
+	haveSameLabels := func(a, b Finding) bool { return a.Tenant == b.Tenant && a.Model == b.Model && a.Cause == b.Cause }
+	for _, f := range slices.CompactFunc(m.Findings(), haveSameLabels) {
 		emit(misconfigured, 1, f.Tenant, f.Model, f.Cause)
 	}
 

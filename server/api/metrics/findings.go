@@ -1,15 +1,12 @@
 package metrics
 
 import (
-	"cmp"
 	"fmt"
-	"maps"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/release"
-	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -26,9 +23,8 @@ type modelKey struct{ tenant, model string }
 
 // trafficSample is a copy of the traffic counters. It is immutable.
 type trafficSample struct {
-	at         time.Time
-	models     map[modelKey]tier.Traffic
-	namespaces map[paging.NamespaceID]tier.NamespaceReads
+	at     time.Time
+	models map[modelKey]tier.Traffic
 }
 
 // trafficHistory holds the samples from the starts of the last two windows.
@@ -39,7 +35,7 @@ type trafficHistory struct {
 
 // sampleTraffic copies the hierarchy's traffic counters.
 func (m *Monitor) sampleTraffic(now time.Time) trafficSample {
-	s := trafficSample{at: now, models: map[modelKey]tier.Traffic{}, namespaces: m.Hierarchy.NamespaceReads()}
+	s := trafficSample{at: now, models: map[modelKey]tier.Traffic{}}
 	for _, t := range m.Hierarchy.Traffic() {
 		s.models[modelKey{t.Tenant, t.Model}] = t.Traffic
 	}
@@ -57,8 +53,8 @@ func (m *Monitor) Tick(now time.Time) {
 }
 
 // Warnings returns the engines' reports and the findings as text, and a warning for each tenant that
-// has too many models.
-func (m *Monitor) Warnings() (warnings []string) {
+// has too many models. remote is passed to Findings.
+func (m *Monitor) Warnings(remote ...*kvtierv1.EngineNamespaces) (warnings []string) {
 	if v := m.ClusterVersion.Saved(); v != 0 && v < release.Current {
 		warnings = append(warnings, fmt.Sprintf("the upgrade from %v to %v is not finalized; once all nodes run it "+
 			"and you will not roll back, run kvtier cluster finalize", v, release.Current))
@@ -79,7 +75,7 @@ func (m *Monitor) Warnings() (warnings []string) {
 	for _, copies := range m.Attachments.CPUCopies() {
 		warnings = append(warnings, copies.String())
 	}
-	for _, finding := range m.Findings() {
+	for _, finding := range m.Findings(remote...) {
 		warnings = append(warnings, finding.String())
 	}
 	for _, t := range m.Hierarchy.Traffic() {
@@ -93,59 +89,32 @@ func (m *Monitor) Warnings() (warnings []string) {
 }
 
 // Findings returns the models whose engines appear to be misconfigured, in order of tenant and
-// model.
-func (m *Monitor) Findings() []Finding {
+// model. remote holds the engines of other nodes, which are compared with the local ones.
+func (m *Monitor) Findings(remote ...*kvtierv1.EngineNamespaces) []Finding {
 	m.history.mu.Lock()
 	before := m.history.older
 	m.history.mu.Unlock()
 
 	now := m.sampleTraffic(time.Now())
-	findings := append(modelFindings(before, now, m.Namespaces), unusedFindings(m.Attachments.List(), now)...)
-	slices.SortFunc(findings, func(a, b Finding) int {
-		return slices.Compare([]string{a.Tenant, a.Model}, []string{b.Tenant, b.Model})
+	findings := unusedFindings(m.Attachments.List(), now)
+	for key, total := range now.models {
+		if cause, advice := diagnose(new(total.Since(new(before.models[key])))); cause != "" {
+			findings = append(findings, Finding{key.tenant, key.model, cause, advice})
+		}
+	}
+
+	// The model becomes a metric label, so only those that have traffic counters keep their names.
+	for _, f := range splitFindings(m.namespacesInUse(append(m.Attachments.EngineNamespaces(), remote...))) {
+		if _, isCounted := now.models[modelKey{f.Tenant, f.Model}]; !isCounted {
+			f.Model = tier.OtherModels
+		}
+		findings = append(findings, f)
+	}
+
+	slices.SortStableFunc(findings, func(a, b Finding) int {
+		return slices.Compare([]string{a.Tenant, a.Model, a.Cause}, []string{b.Tenant, b.Model, b.Cause})
 	})
 	return findings
-}
-
-// modelFindings diagnoses the traffic between two samples. It returns at most one finding for each
-// entry of now.models. namespaces lists the namespaces of all nodes.
-func modelFindings(
-	before, now trafficSample,
-	namespaces func() map[paging.NamespaceID]*paging.Namespace,
-) []Finding {
-	// Listing the cluster's layouts is only worthwhile if some layout gets hardly any hits.
-	lowHit := lowHitLayouts(before.namespaces, now.namespaces)
-	layouts := map[modelKey][]*paging.Layout{}
-	if len(lowHit) > 0 {
-		for _, ns := range namespaces() {
-			key := modelKey{ns.Tenant, tier.ModelName(ns.Layout.Model)}
-			layouts[key] = append(layouts[key], &ns.Layout)
-		}
-	}
-
-	findings := map[modelKey]Finding{}
-	for key, total := range now.models {
-		e := evidence{Traffic: total.Since(new(before.models[key])), lowHitLayout: lowHit[key], layouts: layouts[key]}
-		if cause, advice := diagnose(&e); cause != "" {
-			findings[key] = Finding{key.tenant, key.model, cause, advice}
-		}
-	}
-
-	// The hierarchy counts traffic for a limited number of models per tenant, and merges the rest
-	// into OtherModels. Those models still have read counts by namespace, which can reveal a layout
-	// mismatch. To limit the number of metric labels, only the first one by name is reported, as
-	// OtherModels. The loop runs backward so that the first name is written last.
-	byModel := func(a, b modelKey) int { return cmp.Compare(a.model, b.model) }
-	for _, key := range slices.Backward(slices.SortedFunc(maps.Keys(lowHit), byModel)) {
-		if _, counted := now.models[key]; counted {
-			continue
-		}
-		if cause, advice := diagnose(&evidence{lowHitLayout: lowHit[key], layouts: layouts[key]}); cause != "" {
-			advice = fmt.Sprintf("for model %q, %s", key.model, advice)
-			findings[modelKey{key.tenant, tier.OtherModels}] = Finding{key.tenant, tier.OtherModels, cause, advice}
-		}
-	}
-	return slices.Collect(maps.Values(findings))
 }
 
 // unusedFindings reports the tenants that have long-attached engines but no traffic.
@@ -165,44 +134,4 @@ func unusedFindings(attachments []*kvtierv1.AttachmentInfo, now trafficSample) (
 			"have never read or written; unless they have had no requests, check their logs for connector errors"})
 	}
 	return findings
-}
-
-// lowHitLayouts returns, for each model that has any, the busiest layout among those with many
-// requests and hardly any hits between two samples.
-func lowHitLayouts(before, now map[paging.NamespaceID]tier.NamespaceReads) map[modelKey]*paging.Layout {
-	// Each cache salt has its own namespace, so sum the namespaces that share a layout.
-	type layoutKey struct {
-		modelKey
-		layout paging.NamespaceID
-	}
-	totals := map[layoutKey]tier.NamespaceReads{}
-	for id, reads := range now {
-		earlier := before[id]
-		if earlier.Calls > reads.Calls {
-			earlier = tier.NamespaceReads{} // a purge has reset the counters
-		}
-		if earlier.Calls == reads.Calls {
-			continue
-		}
-
-		ns := reads.Namespace
-		unsalted := paging.Namespace{Tenant: ns.Tenant, Layout: ns.Layout}
-		key := layoutKey{modelKey{ns.Tenant, tier.ModelName(ns.Layout.Model)}, unsalted.ID()}
-		total := totals[key]
-		total.Namespace = ns
-		total.Calls += reads.Calls - earlier.Calls
-		total.HitBlocks += reads.HitBlocks - earlier.HitBlocks
-		total.MissedBlocks += reads.MissedBlocks - earlier.MissedBlocks
-		totals[key] = total
-	}
-
-	// For each model, keep the qualifying layout with the most misses.
-	lowHit, mostMissed := map[modelKey]*paging.Layout{}, map[modelKey]int64{}
-	for key, t := range totals {
-		lowHitRate := float64(t.HitBlocks) <= poorHitRate*float64(t.HitBlocks+t.MissedBlocks)
-		if lowHitRate && t.Calls >= minCalls && t.MissedBlocks > mostMissed[key.modelKey] {
-			lowHit[key.modelKey], mostMissed[key.modelKey] = &t.Namespace.Layout, t.MissedBlocks
-		}
-	}
-	return lowHit
 }

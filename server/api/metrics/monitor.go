@@ -13,8 +13,8 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/release"
-	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/api/locate"
 	"github.com/kvtier/kvtier/server/api/rpc"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
@@ -51,8 +51,8 @@ type Monitor struct {
 	Gate        *admission.Gate
 	Denials     *auth.Denials
 	Config      func() ConfigStatus
-	NotReady    func() string                                   // why the node is not ready yet, or ""
-	Namespaces  func() map[paging.NamespaceID]*paging.Namespace // of all nodes
+	NotReady    func() string // why the node is not ready yet, or ""
+	Locator     *locate.Locator
 
 	ClusterVersion *release.Gate
 

@@ -74,7 +74,7 @@ groups:
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercorruptpages
 
       - alert: KvtierEngineMisconfigured
-        expr: max by (job, tenant, model, cause) (kvtier_cache_misconfigured{cause!~"no_reuse|unused|never_reads"}) > 0
+        expr: max by (job, tenant, model, cause) (kvtier_cache_misconfigured{cause!~"no_reuse|unused|never_reads|layout_mismatch"}) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
