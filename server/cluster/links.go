@@ -20,6 +20,8 @@ import (
 const (
 	// linkProbeBytes is far above any MTU, so that a path that loses large packets fails the probe.
 	linkProbeBytes = 64 << 10
+	// wantsClockByte is set in a probe to ask for the peer's clock in the eight bytes before it.
+	wantsClockByte = 9
 
 	linkProbeInterval = 5 * time.Second
 	linkRetryInterval = time.Second // for a link that is failing
@@ -169,6 +171,7 @@ func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (reply probeRepl
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
 
 	payload := make([]byte, linkProbeBytes)
+	payload[wantsClockByte] = 1
 	if _, err = conn.Write(payload); err == nil {
 		_, err = io.ReadFull(conn, payload)
 	}
@@ -204,7 +207,9 @@ func (m *linkMonitor) answerProbe(conn *peer.Conn) {
 		payload[0] = byte(min(l.Failures, math.MaxUint8))
 	}
 	m.mu.Unlock()
-	binary.LittleEndian.PutUint64(payload[1:], uint64(m.clock().UnixMilli()))
+	if payload[wantsClockByte] != 0 {
+		binary.LittleEndian.PutUint64(payload[1:], uint64(m.clock().UnixMilli()))
+	}
 	_, _ = conn.Write(payload) // the prober notices a failure
 }
 
