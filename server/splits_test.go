@@ -58,7 +58,7 @@ func TestStatusReportsSplits(t *testing.T) {
 		"one process":      {[]process{{plain, fp8}, {plain}}, ""},
 		"ranks":            {[]process{{rank0, named("sglang-1.0/swa/tp0of2/pp0of1")}, {rank1}}, ""},
 		"ranks in LMCache": {[]process{{named("lmcache/rank0x0/group0/a")}, {named("lmcache/rank0x1/group0/a")}}, ""},
-		"ranks of two":     {[]process{{rank0}, {rank1}, {named("sglang-1.0/layer_first/tp0of2/pp0of1")}}, "layer_first"},
+		"ranks of two":     {[]process{{rank0}, {rank1}, {named("sglang-1.0/other/tp0of2/pp0of1")}}, "/other/"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -231,8 +231,8 @@ func (m *Monitor) collectHealth(emit emitFunc) {
 		emit(nodeState, boolValue(state == current), state)
 	}
 
-	haveSameLabels := func(a, b Finding) bool { return a.Tenant == b.Tenant && a.Model == b.Model && a.Cause == b.Cause }
-	for _, f := range slices.CompactFunc(m.Findings(), haveSameLabels) {
+	sameLabels := func(a, b Finding) bool { return a.Tenant == b.Tenant && a.Model == b.Model && a.Cause == b.Cause }
+	for _, f := range slices.CompactFunc(m.Findings(), sameLabels) {
 		emit(misconfigured, 1, f.Tenant, f.Model, f.Cause)
 	}
 

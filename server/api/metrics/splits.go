@@ -78,7 +78,9 @@ func (m *Monitor) namespacesInUse(engines []*kvtierv1.EngineNamespaces) map[mode
 // are reported once.
 func splitFindings(byName map[modelKey][]*usedLayout) (findings []Finding) {
 	reported, perTenant := map[[2]*usedLayout]bool{}, map[string]int{}
-	keyOrder := func(a, b modelKey) int { return cmp.Or(cmp.Compare(a.tenant, b.tenant), cmp.Compare(a.model, b.model)) }
+	keyOrder := func(a, b modelKey) int {
+		return cmp.Or(cmp.Compare(a.tenant, b.tenant), cmp.Compare(a.model, b.model))
+	}
 	for _, key := range slices.SortedFunc(maps.Keys(byName), keyOrder) {
 		pair := findSplit(byName[key])
 		if pair[0] == nil || reported[pair] || perTenant[key.tenant] == maxSplitsPerTenant {
