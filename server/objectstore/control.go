@@ -343,7 +343,7 @@ func (l *purgeLog) sync(
 		if generation == 0 || generation > highest {
 			readErr = fmt.Errorf("%s has an impossible generation; if this node's clock is right, delete that "+
 				"object and repeat any purge that it may stand for: %w", name, paging.ErrCorrupt)
-		} else if p, err := l.read(ctx, keys, name, generation); err == nil {
+		} else if p, err := l.read(ctx, keys, name); err == nil {
 			all = append(all, p)
 		} else if errors.Is(err, errNewerFormat) {
 			return nil, err
@@ -370,7 +370,7 @@ func (l *purgeLog) sync(
 }
 
 // read returns the purge in a record. It moves the record to the active key, so that others can be retired.
-func (l *purgeLog) read(ctx context.Context, keys keyring, name string, generation uint64) (p paging.Purge, _ error) {
+func (l *purgeLog) read(ctx context.Context, keys keyring, name string) (p paging.Purge, _ error) {
 	if p, ok := l.records[name]; ok {
 		return p, nil
 	}
@@ -378,6 +378,10 @@ func (l *purgeLog) read(ctx context.Context, keys keyring, name string, generati
 	if err != nil {
 		return p, fmt.Errorf("the store has a purge in %s that is unreadable, so %w: %w", name, errNotWriter, err)
 	}
+
+	var generation uint64
+	var epoch uint32
+	_, _ = fmt.Sscanf(name, purgesDir+"%d-%d", &generation, &epoch) // sync has checked the format
 
 	// A new purge replaces only older records, so it would empty the cache in vain.
 	remedy := "replace it with kvtier purge --all"
@@ -394,8 +398,6 @@ func (l *purgeLog) read(ctx context.Context, keys keyring, name string, generati
 	}
 
 	var r purgeRecord
-	var epoch uint32
-	_, _ = fmt.Sscanf(name, purgesDir+"%d-%d", new(uint64), &epoch) // sync has checked the format
 	jsonErr := json.Unmarshal(content, &r)
 	selector, err := dirstate.DecodeSelector(
 		&kvtierv1.NamespaceSelector{Tenant: r.Tenant, Model: r.Model, NamespaceId: r.Namespace})
