@@ -27,15 +27,18 @@ type Page struct {
 	GrantSeconds uint32 // its granted lifetime, or 0; persisted like Meta
 }
 
-// MetaRank maps a Page.Meta to a number that is higher for a more valuable block: by priority, then
-// by last use, and then chain heads before tails.
-func MetaRank(meta uint64) uint64 {
+// MetaRank maps a page's record to a number that is higher for a more valuable block: by the Rank that the record
+// gives it now, then by last use, and then chain heads before tails. It reads Meta and GrantSeconds.
+func MetaRank(p *Page) uint64 {
 	// See packMeta for the bit layout.
 	const positionMask = 1<<20 - 1
-	priority := meta & 0x7f
-	position := meta >> 12 & positionMask
-	lastUsed := meta >> 32
-	return priority<<52 | lastUsed<<20 | (positionMask - position)
+	rank := p.Meta & 0x7f
+	position := p.Meta >> 12 & positionMask
+	lastUsed := p.Meta >> 32
+	if p.GrantSeconds > 0 && recordedGrantEnd(p) > nowSeconds() {
+		rank = uint64(RankGranted)
+	}
+	return rank<<52 | lastUsed<<20 | (positionMask - position)
 }
 
 // Ref is a tier's opaque handle for one page. It is valid in this process from the Store, Alloc or

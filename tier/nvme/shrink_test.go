@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
@@ -20,16 +21,21 @@ func storeRankedBlocks(t *testing.T, cfg Config) (pages []tier.Page) {
 	t.Helper()
 	var src [][]byte
 
-	// Three chains of 16 blocks: one with a high priority, then a newer and an older one with
-	// priority 0.
-	for _, chain := range []struct{ priority, lastUsed uint64 }{{100, 1}, {0, 3}, {0, 2}} {
-		for position := range uint64(16) {
+	// Four chains of 12 blocks: an idle one with a grant, one with a high priority, and a newer and an older one
+	// with priority 0. The grant of the last has ended.
+	now := uint64(time.Now().Unix())
+	for _, chain := range []struct {
+		priority, lastUsed uint64
+		grantSeconds       uint32
+	}{{0, now - 3000, 36_000}, {100, now - 2000, 0}, {0, now - 500, 0}, {0, now - 1000, 60}} {
+		for position := range uint64(12) {
 			block := uint64(len(pages))
 			for part, bytes := range []uint32{20_000, 48 << 10} {
 				p, b := tiertest.Page(testNS, block, bytes)
 				p.ID.Part = part
 				p.Key = paging.StorageKey(testNS, p.ID.Hash, part)
 				p.Meta = chain.lastUsed<<32 | position<<12 | chain.priority // the layout that tier.MetaRank reads
+				p.GrantSeconds = chain.grantSeconds
 				pages, src = append(pages, p), append(src, b)
 			}
 		}
