@@ -210,16 +210,53 @@ func (f *diskFile) Sync() error {
 	return err
 }
 
-// Zero asks the file system to zero the range without writing data, which causes no wear. It writes
-// zeros only where that is not supported.
+// Zero overwrites the data in a range, and then marks the range as unwritten, so that later calls skip it.
+//
+// The mark alone would leave the bytes on the device. Punching a hole would give up the space, which another
+// process could take. Allocating it again does not help: ext4 then often returns the same blocks before it has
+// discarded them, and they keep their bytes.
 func (f *diskFile) Zero(offset, bytes int64) error {
+	writeErr := f.overwriteData(offset, offset+bytes)
+	if writeErr != nil && !errors.Is(writeErr, unix.ENOSPC) { // a full copy-on-write file system can still unmap
+		return writeErr
+	}
+
 	for _, mode := range []uint32{unix.FALLOC_FL_ZERO_RANGE, unix.FALLOC_FL_PUNCH_HOLE} {
 		err := unix.Fallocate(f.fd, mode|unix.FALLOC_FL_KEEP_SIZE, offset, bytes)
 		if !errors.Is(err, unix.EOPNOTSUPP) {
 			return err
 		}
 	}
-	return f.writeBounced([][]byte{make([]byte, bytes)}, offset)
+	return writeErr
+}
+
+// overwriteData writes zeros over the parts of [offset, end) that hold data.
+func (f *diskFile) overwriteData(offset, end int64) error {
+	for offset < end {
+		start, err := unix.Seek(f.fd, offset, unix.SEEK_DATA)
+		if errors.Is(err, unix.ENXIO) || (err == nil && start >= end) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		hole, err := unix.Seek(f.fd, start, unix.SEEK_HOLE)
+		if err != nil {
+			return err
+		}
+
+		// Pages fill whole units, but a file system's blocks may be smaller.
+		start -= start % paging.UnitBytes
+		offset = start + int64(roundUp(int(min(hole, end)-start)))
+		err = f.writeBounced([][]byte{make([]byte, offset-start)}, start)
+		if err == nil && !f.direct {
+			err = f.Sync() // or the caller's mark would drop the zeros from the page cache
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (f *diskFile) Truncate(bytes int64) error { return f.os.Truncate(bytes) }

@@ -49,6 +49,9 @@ func (t *Tier) Erase(ctx context.Context) error {
 			return err
 		}
 	}
+	if err := t.awaitSegmentDeletion(ctx); err != nil {
+		return err
+	}
 	if t.counters.writeErrors.Load() != writeErrors {
 		return fmt.Errorf("a write failed during the erase: %w", paging.ErrIO)
 	}
@@ -64,6 +67,25 @@ func (t *Tier) Erase(ctx context.Context) error {
 		}
 	}()
 	return t.index.Scrub(ctx)
+}
+
+// awaitSegmentDeletion waits until the files of retired segments are gone. Overwriting a large disk takes long, so
+// its empty segments are usually retired before their turn.
+func (t *Tier) awaitSegmentDeletion(ctx context.Context) error {
+	for {
+		t.mu.Lock()
+		err, pending := t.stateErrorLocked(), t.deletingBytes
+		t.mu.Unlock()
+		if err != nil || pending == 0 {
+			return err
+		}
+
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(erasePollInterval):
+		}
+	}
 }
 
 // eraseBadSlots zeroes the slots that are out of service after a write error. They stay out of service.
