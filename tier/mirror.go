@@ -18,7 +18,7 @@ const (
 	// MirrorLifetime is how long a mirror is maintained after the last use of its session.
 	MirrorLifetime = 30 * time.Minute
 	// MirrorHoldTimeout is how long a hold lasts unless HoldMirrored renews it.
-	MirrorHoldTimeout = 2 * time.Minute
+	MirrorHoldTimeout = 5 * time.Minute
 
 	// Beyond 1/mirrorDivisor of a tenant's space, its oldest holds end.
 	mirrorDivisor = 2

@@ -8,10 +8,15 @@ import (
 	"time"
 
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/tier"
 )
 
-const holdRenewalInterval = tier.MirrorHoldTimeout / 4
+const (
+	holdRenewalInterval = 30 * time.Second
+
+	// A renewal visits each block under the tier's lock. So a session without new blocks takes part in only one of
+	// this many rounds, which is still twice per tier.MirrorHoldTimeout.
+	roundsPerQuietRenewal = 4
+)
 
 // mirrorHolder keeps the local copies of mirrored sessions in the cache while those sessions are in use. The owner
 // and the backup each go by their own replica and hashes, so the backup's copy outlasts a failed owner.
@@ -53,7 +58,7 @@ func (m *mirrorHolder) trackedSessions() []string {
 
 // renewLoop renews the holds of the sessions in use until the service closes.
 func (m *mirrorHolder) renewLoop() {
-	for {
+	for round := 0; ; round++ {
 		select {
 		case <-time.After(holdRenewalInterval):
 		case <-m.ctx.Done():
@@ -70,17 +75,17 @@ func (m *mirrorHolder) renewLoop() {
 			return cmp.Compare(a.GetUsedUnixMs(), b.GetUsedUnixMs())
 		})
 		for _, rec := range records {
-			if m.ctx.Err() == nil {
-				m.renew(rec)
+			wasJustUsed := m.unusedFor(rec) < 2*holdRenewalInterval
+			if m.ctx.Err() == nil && (wasJustUsed || round%roundsPerQuietRenewal == 0) {
+				m.renew(rec, wasJustUsed)
 			}
 		}
 	}
 }
 
 // renew holds a session's local blocks. Only a session that has just been used takes holds from others.
-func (m *mirrorHolder) renew(rec *dirstate.Session) {
+func (m *mirrorHolder) renew(rec *dirstate.Session, wasJustUsed bool) {
 	hashes, _ := m.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch()) // a failing store reports itself
-	wasJustUsed := m.unusedFor(rec) < 2*holdRenewalInterval
 	for _, ns := range m.familyIDs(rec) {
 		_ = m.tier.HoldMirrored(ns, hashes, wasJustUsed) // fails only if no block is here
 	}

@@ -321,7 +321,7 @@ func TestMirrorIsProtectedOnlyWhileInUse(t *testing.T) {
 		owner.writeAndAppend("fork", chainA, 0, 14)
 		time.Sleep(time.Second)
 		owner.closeSession("fork")
-		time.Sleep(tier.MirrorHoldTimeout + holdRenewalInterval)
+		time.Sleep((roundsPerQuietRenewal + 1) * holdRenewalInterval)
 		expectProtected("after the fork", 20)
 
 		// The backup does not depend on the owner.
