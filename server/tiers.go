@@ -142,6 +142,7 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		ExtraBytesPerBlock: runTableBytes,
 		BytesPerPeer:       t.cfg.BytesPerPeer(),
 		LoadBuffers:        loadBuffers,
+		SaltShare:          t.cfg.SaltGrantShare,
 		PrefillRate:        float64(t.cfg.PrefillRate),
 		FlushDelay:         t.cfg.FlushAfter,
 		Logger:             t.opts.Logger,

@@ -63,6 +63,10 @@ type Config struct {
 	// IncompleteTimeout is how long a block waits for its remaining parts (default: 60 s).
 	IncompleteTimeout time.Duration
 
+	// SaltShare is the fraction of a tenant's limit on grants that the requests with one salt may hold (default:
+	// DefaultSaltShare).
+	SaltShare float64
+
 	// PrefillRate, in tokens per second, is used to estimate Traffic.PrefillSavedSeconds for
 	// engines that do not report their own rate (default: DefaultPrefillRate).
 	PrefillRate float64
@@ -109,6 +113,7 @@ func (c Config) withDefaults() (Config, error) {
 	c.BytesPerPeer = cmp.Or(c.BytesPerPeer, DefaultBytesPerPeer)
 	c.FlushDelay = cmp.Or(c.FlushDelay, DefaultFlushDelay)
 	c.IncompleteTimeout = cmp.Or(c.IncompleteTimeout, time.Minute)
+	c.SaltShare = cmp.Or(c.SaltShare, DefaultSaltShare)
 	c.PrefillRate = cmp.Or(c.PrefillRate, DefaultPrefillRate)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)

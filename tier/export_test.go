@@ -44,11 +44,20 @@ func (h *Hierarchy) CheckInvariants() {
 	}
 
 	var grantedBytes int64
+	saltedBytes := map[SaltHash]int64{}
 	for _, g := range c.index.grants {
 		grantedBytes += int64(g.units) * paging.UnitBytes
+		saltedBytes[g.salt] += int64(g.units) * paging.UnitBytes
 	}
 	for _, t := range h.namespaces.tenants {
 		grantedBytes -= t.grants.Bytes
+		for salt, held := range t.grants.bySalt {
+			assertf(held.bytes > 0, "salt %x has an entry but no grant", salt)
+			saltedBytes[salt] -= held.bytes
+		}
+	}
+	for salt, bytes := range saltedBytes {
+		assertf(salt == 0 || bytes == 0, "%d granted bytes are not charged to salt %x", bytes, salt)
 	}
 	assertf(grantedBytes == 0, "%d granted bytes are not charged", grantedBytes)
 

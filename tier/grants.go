@@ -30,7 +30,8 @@ type grant struct {
 	until    uint32 // when it ends without another use, as of its last review
 	deadline uint32 // for the block to reach the last level; 0 once it has
 	reviewAt uint32
-	units    uint32 // charged to the tenant, in paging.UnitBytes
+	units    uint32   // charged to the tenant, in paging.UnitBytes
+	salt     SaltHash // is charged too
 
 	askers        uint16 // callers that are expected to write the block
 	writeFailures uint8
@@ -54,7 +55,8 @@ type GrantUsage struct {
 	TokensByStoreState [StoreKept + 1]int64
 
 	// Since Open.
-	GrantedTokens int64 // that had no grant, or a shorter one
+	Requests      [NumRefusals]int64 // by answer
+	GrantedTokens int64              // that had no grant, or a shorter one
 	RefusedTokens [NumRefusals]int64
 	BrokenTokens  int64 // lost before their time, other than by a purge, a Drop or the maximum age
 	LastBroken    time.Time
@@ -72,6 +74,9 @@ type tenantGrants struct {
 	indexBytes      int64
 	ends            GrantEnds // of the blocks that have arrived, unless the object store keeps them
 	recoveredTokens int64
+
+	// Each entry has at least one granted block, so the limit of the grants bounds the table.
+	bySalt map[SaltHash]grantCost
 
 	pagesByLargestSlot map[int64]int64 // by the largest slot size of their namespace
 }
@@ -107,6 +112,15 @@ func (c *catalog) accountGrant(b *block, g *grant, sign int64) {
 	account.TokensByStoreState[g.store] += tokens
 	account.indexBytes += sign * c.index.bytesPerBlock(n)
 	account.pagesByLargestSlot[slices.Max(n.slotBytes)] += sign * int64(n.numParts)
+
+	if g.salt != 0 {
+		held := account.bySalt[g.salt]
+		held.bytes += bytes
+		held.indexBytes += sign * c.index.bytesPerBlock(n)
+		if account.bySalt[g.salt] = held; held == (grantCost{}) {
+			delete(account.bySalt, g.salt)
+		}
+	}
 
 	if g.arrived && g.store != StoreKept {
 		end := g.until - g.until%grantSlack(g.seconds)

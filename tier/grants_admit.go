@@ -17,8 +17,11 @@ const (
 	// MaxLifetime is the longest lifetime of a grant.
 	MaxLifetime = 72 * time.Hour
 
-	// Grants may hold 1/grantDivisor of a tenant's guaranteed space. The rest is for running requests.
-	grantDivisor = 2
+	// GrantDivisor limits grants to that fraction of a tenant's guaranteed space. The rest is for running requests.
+	GrantDivisor = 2
+
+	// DefaultSaltShare is the default of Config.SaltShare.
+	DefaultSaltShare = 0.25
 )
 
 // Refusal says why a node has not granted a lifetime.
@@ -31,13 +34,17 @@ const (
 	RefusedWriteBudget         // no disk may write the blocks today
 	RefusedDisks               // the disks are loading, failing, or behind with earlier grants
 	RefusedDraining            // the node is draining or drained
+	RefusedSaltShare           // the requests with this salt hold their share of the tenant's grants
 	NumRefusals
 )
 
 // String returns the name that the protocol and the metrics use.
 func (r Refusal) String() string {
-	return [...]string{"", "space", "write_budget", "disks", "draining"}[r]
+	return [...]string{"", "space", "write_budget", "disks", "draining", "salt_share"}[r]
 }
+
+// SaltHash identifies the requests of one customer, by a hash of their cache salt. 0 means that they have none.
+type SaltHash uint32
 
 // GrantResult is the result of Grant.
 type GrantResult struct {
@@ -74,6 +81,17 @@ func (h *Hierarchy) Grant(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	lifetime time.Duration,
+) (GrantResult, error) {
+	return h.GrantSalted(ns, hashes, lifetime, 0)
+}
+
+// GrantSalted is Grant for a request that may have a salt. The blocks that had no grant count towards that salt's
+// Config.SaltShare, for as long as their grant lasts in this process.
+func (h *Hierarchy) GrantSalted(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	lifetime time.Duration,
+	salt SaltHash,
 ) (result GrantResult, err error) {
 	if err := h.cfg.Gate.Require(release.PromptCaching, "granting a lifetime"); err != nil {
 		return result, err
@@ -106,9 +124,10 @@ func (h *Hierarchy) Grant(
 		h.mu.maybeYield(2 * lookupCost)
 	}
 
-	if result.Refusal = h.refusalLocked(n, cost); result.Refusal == NotRefused {
-		result = h.grantPromptLocked(n, hashes, seconds)
+	if result.Refusal = h.refusalLocked(n, cost, salt); result.Refusal == NotRefused {
+		result = h.grantPromptLocked(n, hashes, seconds, salt)
 	}
+	account.Requests[result.Refusal]++
 	if result.Refusal == NotRefused {
 		account.GrantedTokens += tokens
 	} else {
@@ -141,7 +160,12 @@ func (t *tenant) grantSeconds(lifetime time.Duration) uint32 {
 }
 
 // grantPromptLocked grants an admitted prompt. It releases the lock periodically.
-func (h *Hierarchy) grantPromptLocked(n *namespace, hashes []paging.BlockHash, seconds uint32) GrantResult {
+func (h *Hierarchy) grantPromptLocked(
+	n *namespace,
+	hashes []paging.BlockHash,
+	seconds uint32,
+	salt SaltHash,
+) GrantResult {
 	c, now := h.catalog, nowSeconds()
 	for i := range hashes {
 		b := h.evictor.addBlockLocked(n, &hashes[i], i, now)
@@ -150,7 +174,12 @@ func (h *Hierarchy) grantPromptLocked(n *namespace, hashes []paging.BlockHash, s
 			return GrantResult{Refusal: RefusedSpace}
 		}
 
+		isNew := !b.has(granted)
 		c.grant(b, seconds, now)
+		if g := c.index.grants[b.id]; isNew && salt != 0 {
+			g.salt = salt
+			c.updateGrant(b, g)
+		}
 		if g := c.index.grants[b.id]; !g.arrived {
 			g.askers, g.deadline = min(g.askers, math.MaxUint16-1)+1, 0
 			c.updateGrant(b, g)
@@ -174,8 +203,8 @@ func (h *Hierarchy) grantPromptLocked(n *namespace, hashes []paging.BlockHash, s
 	}
 }
 
-// refusalLocked decides whether the tenant of n can afford more grants.
-func (h *Hierarchy) refusalLocked(n *namespace, cost grantCost) Refusal {
+// refusalLocked decides whether the tenant of n, and a salt within it, can afford more grants.
+func (h *Hierarchy) refusalLocked(n *namespace, cost grantCost, salt SaltHash) Refusal {
 	c, t, now := h.catalog, n.tenant, time.Now()
 	if h.isDraining.Load() {
 		return RefusedDraining
@@ -191,13 +220,18 @@ func (h *Hierarchy) refusalLocked(n *namespace, cost grantCost) Refusal {
 	}
 
 	tenants := int64(max(len(h.namespaces.quotas), len(h.namespaces.tenants)))
-	indexLimit := h.cfg.MaxIndexBytes / tenants / grantDivisor
-	fitsIndex := h.cfg.MaxIndexBytes == 0 || t.grants.indexBytes+cost.indexBytes <= indexLimit
+	limit, indexLimit := h.grantLimitLocked(c.lastLevelOf(t), t), h.cfg.MaxIndexBytes/tenants/GrantDivisor
+	fits := func(held grantCost, share float64) bool {
+		fitsIndex := h.cfg.MaxIndexBytes == 0 || float64(held.indexBytes+cost.indexBytes) <= share*float64(indexLimit)
+		return fitsIndex && float64(held.bytes+cost.bytes) <= share*float64(limit)
+	}
 	hasBudget := func(d *disk) bool { return d.state == Ready && d.withinBudget(now, t, cost.unwrittenBytes, flushNow) }
 	switch {
-	case t.grants.Bytes+cost.bytes > h.grantLimitLocked(c.lastLevelOf(t), t) || !fitsIndex:
+	case !fits(grantCost{bytes: t.grants.Bytes, indexBytes: t.grants.indexBytes}, 1):
 		return RefusedSpace
-	case !onDisk && t.grants.Bytes+cost.bytes+t.grants.strandedBytes(n) > grantDivisor*h.grantLimitLocked(c.ram, t):
+	case salt != 0 && !fits(t.grants.bySalt[salt], h.cfg.SaltShare):
+		return RefusedSaltShare
+	case !onDisk && t.grants.Bytes+cost.bytes+t.grants.strandedBytes(n) > GrantDivisor*h.grantLimitLocked(c.ram, t):
 		return RefusedSpace
 	case !onDisk || cost.unwrittenBytes == 0:
 		return NotRefused
@@ -235,7 +269,19 @@ func (h *Hierarchy) grantLimitLocked(l *level, t *tenant) int64 {
 			usable -= d.BudgetBytes
 		}
 	}
-	return int64(float64(guaranteed)*float64(usable)/float64(l.budget)) / grantDivisor
+	return int64(float64(guaranteed)*float64(usable)/float64(l.budget)) / GrantDivisor
+}
+
+// RenewGrant restarts the lifetime of those blocks that have one. Unlike Touch, it does not tell the eviction policy
+// of a reuse, because the request that it belongs to has counted already. It returns the errors of Lookup.
+func (h *Hierarchy) RenewGrant(ns paging.NamespaceID, hashes []paging.BlockHash) error {
+	c, now := h.catalog, nowSeconds()
+	return h.forEachBlock(ns, hashes, func(_ int, b *block) {
+		if b.has(granted) {
+			c.grant(b, c.index.grants[b.id].seconds, now)
+			h.mu.costSinceAcquire += allocCost
+		}
+	})
 }
 
 // WithdrawGrant undoes one Grant for the blocks that have not arrived, because its caller will not write them.
@@ -282,7 +328,7 @@ func (h *Hierarchy) mergeGrantLocked(b *block, from *BlockSettings, now uint32) 
 
 	var cost grantCost
 	cost.add(c, n, b, int(b.position))
-	if h.refusalLocked(n, cost) != NotRefused {
+	if h.refusalLocked(n, cost, 0) != NotRefused {
 		return false
 	}
 

@@ -379,3 +379,74 @@ func TestGrantsOfLargePagesAmongSmallOnes(t *testing.T) {
 		small.expectGrants(0, int64(len(granted)+len(prompt)), 0)
 	})
 }
+
+func TestOneSaltHoldsOnlyItsShare(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		diskBlocks int64
+		cfg        tier.Config
+		want       int // blocks per salt
+	}{
+		"default":     {diskBlocks: 160, want: 20},
+		"half":        {diskBlocks: 160, cfg: tier.Config{SaltShare: 0.5}, want: 40},
+		"small index": {diskBlocks: 160, cfg: tier.Config{MaxIndexBytes: 80 * tier.IndexBytesPerBlock(1)}, want: 10},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cache := openForGrants(t, c.diskBlocks, c.cfg)
+				prompts := 0
+				fill := func(salt tier.SaltHash) (blocks int, _ tier.Refusal) {
+					for ; ; blocks += 5 {
+						prompts++
+						hashes := promptHashes(prompts, 5)
+						cache.putPrefix(hashes) // so that the grant bills no write
+						if got, _ := cache.GrantSalted(cache.nsID, hashes, time.Hour, salt); got.Lifetime == 0 {
+							return blocks, got.Refusal
+						}
+						time.Sleep(time.Second)
+					}
+				}
+
+				// The share returns once the grants have ended.
+				for range 2 {
+					first := prompts + 1
+					if got, refusal := fill(1); got != c.want || refusal != tier.RefusedSaltShare {
+						t.Fatalf("a salt got %d blocks and then %q, want %d and its share", got, refusal, c.want)
+					}
+					if got, _ := cache.GrantSalted(cache.nsID, promptHashes(first, 5), time.Hour, 1); got.Lifetime == 0 {
+						t.Errorf("a salt at its share cannot repeat a prompt: %+v", got)
+					}
+					if got, _ := fill(2); got != c.want {
+						t.Errorf("another salt got %d blocks, want %d", got, c.want)
+					}
+					if _, refusal := fill(0); refusal != tier.RefusedSpace {
+						t.Errorf("requests without a salt are refused for %q", refusal)
+					}
+					cache.expectGrants(2*time.Hour, 0, 0)
+				}
+			})
+		})
+	}
+}
+
+func TestRenewalIsNoReuse(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cache := openForGrants(t, 100, tier.Config{})
+		hashes := promptHashes(1, 10)
+		cache.ask(hashes[:6], tier.NotRefused)
+		cache.putPrefix(hashes)
+
+		time.Sleep(50 * time.Minute)
+		if err := cache.RenewGrant(cache.nsID, hashes); err != nil {
+			t.Fatal(err)
+		}
+		cache.expectGrants(50*time.Minute, 6, 0)
+		cache.expectGrants(11*time.Minute, 0, 0)
+
+		blocks, err := cache.Blocks(tier.BlockQuery{Limit: 10})
+		if err != nil || len(blocks) != 10 || slices.ContainsFunc(blocks, func(b tier.BlockInfo) bool { return b.Hits > 0 }) {
+			t.Errorf("got %+v, %v; want 10 blocks without hits", blocks, err)
+		}
+	})
+}

@@ -173,6 +173,7 @@ func (t *namespaceTable) ensureTenant(name string) *tenant {
 
 	added := &tenant{name: name, num: len(t.tenants), quota: t.quotas[name], newest: map[string]*namespace{}}
 	added.grants.ends = GrantEnds{}
+	added.grants.bySalt = map[SaltHash]grantCost{}
 	added.grants.pagesByLargestSlot = map[int64]int64{}
 	added.traffic = map[string]*Traffic{}
 	t.tenants = append(t.tenants, added)

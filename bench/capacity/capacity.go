@@ -13,6 +13,7 @@ import (
 	"runtime"
 	"slices"
 	"sync"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -45,8 +46,9 @@ type Config struct {
 	TraceName string
 	Requests  []sim.Request
 
-	RAM, NVMe     []int64 // bytes per node; every combination is simulated
-	TargetHitRate float64 // 0 for none
+	RAM, NVMe     []int64         // bytes per node; every combination is simulated
+	TargetHitRate float64         // 0 for none
+	Lifetimes     []time.Duration // of grants, to be sized
 }
 
 // Stage is the load on one step of the pipeline.
@@ -82,8 +84,9 @@ type Report struct {
 	Seconds     float64     `json:"trace_seconds"`
 	Assumptions Assumptions `json:"assumptions"`
 
-	BestHitRate float64 `json:"best_hit_rate"` // with unlimited capacity
-	Points      []Point `json:"points"`        // by RAM, then NVMe
+	BestHitRate float64         `json:"best_hit_rate"` // with unlimited capacity
+	Points      []Point         `json:"points"`        // by RAM, then NVMe
+	Lifetimes   []LifetimeSpace `json:"lifetimes"`
 
 	TargetHitRate float64 `json:"target_hit_rate"`
 	// Smallest is the point with the least RAM, and then the least NVMe, that reaches the target.
@@ -114,6 +117,14 @@ func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*
 		for _, nvmeBytes := range slices.Compact(slices.Sorted(slices.Values(cfg.NVMe))) {
 			report.Points = append(report.Points, Point{RAMBytes: ramBytes, NVMeBytes: nvmeBytes})
 		}
+	}
+
+	for _, lifetime := range cfg.Lifetimes {
+		space, err := cfg.lifetimeSpace(lifetime)
+		if err != nil {
+			return nil, err
+		}
+		report.Lifetimes = append(report.Lifetimes, space)
 	}
 
 	// Each simulation writes only to its own point. mu serializes the progress calls.

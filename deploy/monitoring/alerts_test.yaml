@@ -192,6 +192,24 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'kvtier_grant_requests_total{job="kvtier", instance="a", tenant="t", result="granted"}'
+        values: 0+90x80
+      - series: 'kvtier_grant_requests_total{job="kvtier", instance="a", tenant="t", result="draining"}'
+        values: 0+90x80
+      - series: 'kvtier_grant_requests_total{job="kvtier", instance="a", tenant="t", result="space"}'
+        values: 0+10x40 440+40x40
+    alert_rule_test:
+      - {alertname: KvtierGrantsRefused, eval_time: 40m}
+      - alertname: KvtierGrantsRefused
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a, tenant: t}
+            exp_annotations:
+              summary: "a refuses over a fifth of the lifetimes that tenant t asks for."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsrefused
+
+  - interval: 1m
+    input_series:
       - series: 'kvtier_grant_held_tokens{job="kvtier", instance="a", tenant="t"}'
         values: 1000x30 stale
       - series: 'kvtier_grant_stored_tokens{job="kvtier", instance="a", tenant="t"}'

@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
@@ -49,7 +50,8 @@ func newCapacity(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Short: "Predict hit rate and GPU time saved for RAM and NVMe sizes",
 		Long: `Replay a trace through the eviction policy for every combination of --ram and --nvme, without
 starting a node. Report the token hit rate, the GPU time saved, the disk writes per day and
-the busiest stage of the pipeline. The defaults describe one 8-GPU server with Llama 70B.
+the busiest stage of the pipeline. Also report the space with which a node could grant each
+--lifetime to every request. The defaults describe one 8-GPU server with Llama 70B.
 
 Record a trace with kvtier trace record, or use one in the Mooncake JSON Lines format. The
 exit code is 1 if no size reaches --target-hit-rate.`,
@@ -94,6 +96,8 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 	flags.Var(&f.network, "network-bandwidth", "network bandwidth per node")
 	flags.Float64Var(&f.cfg.TargetHitRate, "target-hit-rate", 0,
 		"find the smallest size with this token hit `fraction`")
+	flags.DurationSliceVar(&f.cfg.Lifetimes, "lifetime", []time.Duration{5 * time.Minute, 30 * time.Minute, time.Hour},
+		"prompt `lifetimes` for which to report the space that grants need")
 	flags.StringVar(&f.html, "html", "", "also write a report with plots to this `file`")
 	return cmd
 }
@@ -120,6 +124,8 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 		return errors.New("--target-hit-rate must be a fraction from 0 to 1")
 	case f.timeUnit <= 0:
 		return errors.New("--time-unit must be positive")
+	case slices.ContainsFunc(c.Lifetimes, func(d time.Duration) bool { return d <= 0 || d > tier.MaxLifetime }):
+		return fmt.Errorf("--lifetime must be positive and at most %v", tier.MaxLifetime)
 	case c.Nodes < 1 || c.Nodes > 1024:
 		return errors.New("--nodes must be 1 to 1024")
 	case c.EngineNodes < 0 || c.EngineNodes > c.Nodes:
@@ -222,6 +228,8 @@ func (f *capacityFlags) print(out *cli.Output, report *capacity.Report) (err err
 	} else {
 		fmt.Fprintf(out.W, "%s\n\n", strings.Join(report.Inputs(), "\n"))
 		err = out.Table(report.Header(), report.Rows())
+		fmt.Fprintln(out.W)
+		err = errors.Join(err, out.Table(report.LifetimeHeader(), report.LifetimeRows()))
 	}
 
 	// A missed target turns the conclusion into the error, so that it is printed only once.

@@ -4000,7 +4000,13 @@ type GrantRequest struct {
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Time for which each block stays after its last use, at most 72 h. A longer one that a block has is kept.
 	// 0: withdraw the caller's earlier grant from the blocks that have not arrived, because it will not write them.
-	Lifetime      *durationpb.Duration `protobuf:"bytes,3,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
+	Lifetime *durationpb.Duration `protobuf:"bytes,3,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
+	// A hash of the request's cache salt, or 0 if it has none. The grants of one salt may hold only a share of the
+	// tenant's. The node does not store it.
+	SaltHash uint32 `protobuf:"fixed32,4,opt,name=salt_hash,json=saltHash,proto3" json:"salt_hash,omitempty"`
+	// Only restart the lifetime of those blocks that have one, and ignore the lifetime above. Unlike Touch, this
+	// does not count as a reuse.
+	Renew         bool `protobuf:"varint,5,opt,name=renew,proto3" json:"renew,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4056,12 +4062,27 @@ func (x *GrantRequest) GetLifetime() *durationpb.Duration {
 	return nil
 }
 
+func (x *GrantRequest) GetSaltHash() uint32 {
+	if x != nil {
+		return x.SaltHash
+	}
+	return 0
+}
+
+func (x *GrantRequest) GetRenew() bool {
+	if x != nil {
+		return x.Renew
+	}
+	return false
+}
+
 // GrantResponse is the response of Grant. A grant covers all blocks or none.
 type GrantResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The granted lifetime, which the tenant's maximum age may shorten. 0: none.
 	Lifetime *durationpb.Duration `protobuf:"bytes,1,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
-	// Why the node has refused: "space", "write_budget", "disks" or "draining". More may be added. Empty: it has not.
+	// Why the node has refused: "space", "write_budget", "disks", "draining" or "salt_share". More may be added.
+	// Empty: it has not.
 	Refusal string `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	// Leading blocks that this node stores already.
 	StoredBlocks  uint32 `protobuf:"varint,3,opt,name=stored_blocks,json=storedBlocks,proto3" json:"stored_blocks,omitempty"`
@@ -5311,11 +5332,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"*\n" +
 	"\fDropResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\x8b\x01\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xbe\x01\n" +
 	"\fGrantRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x125\n" +
-	"\blifetime\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\blifetime\"\x85\x01\n" +
+	"\blifetime\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\blifetime\x12\x1b\n" +
+	"\tsalt_hash\x18\x04 \x01(\aR\bsaltHash\x12\x14\n" +
+	"\x05renew\x18\x05 \x01(\bR\x05renew\"\x85\x01\n" +
 	"\rGrantResponse\x125\n" +
 	"\blifetime\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\blifetime\x12\x18\n" +
 	"\arefusal\x18\x02 \x01(\tR\arefusal\x12#\n" +

@@ -25,12 +25,20 @@ type modelKey struct{ tenant, model string }
 type trafficSample struct {
 	at     time.Time
 	models map[modelKey]tier.Traffic
+	grants grantAnswers
 }
 
 // trafficHistory holds the samples from the starts of the last two windows.
 type trafficHistory struct {
 	mu           sync.Mutex
 	older, newer trafficSample
+}
+
+// windowStart returns the sample that recent traffic is measured from.
+func (h *trafficHistory) windowStart() trafficSample {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.older
 }
 
 // sampleTraffic copies the hierarchy's traffic counters.
@@ -49,6 +57,7 @@ func (m *Monitor) Tick(now time.Time) {
 	defer h.mu.Unlock()
 	if now.Sub(h.newer.at) >= findingsWindow {
 		h.older, h.newer = h.newer, m.sampleTraffic(now)
+		h.newer.grants = m.sampleGrantAnswers()
 	}
 }
 
@@ -66,6 +75,7 @@ func (m *Monitor) Warnings(remote ...*kvtierv1.EngineNamespaces) (warnings []str
 		}
 	}
 	warnings = append(warnings, m.brokenGrants()...)
+	warnings = append(warnings, refusedGrants(m.history.windowStart().grants, m.sampleGrantAnswers())...)
 	for _, failed := range m.Attachments.FailedAudits() {
 		warnings = append(warnings, failed.String())
 	}
@@ -91,11 +101,7 @@ func (m *Monitor) Warnings(remote ...*kvtierv1.EngineNamespaces) (warnings []str
 // Findings returns the models whose engines appear to be misconfigured, in order of tenant and
 // model. remote holds the engines of other nodes, which are compared with the local ones.
 func (m *Monitor) Findings(remote ...*kvtierv1.EngineNamespaces) []Finding {
-	m.history.mu.Lock()
-	before := m.history.older
-	m.history.mu.Unlock()
-
-	now := m.sampleTraffic(time.Now())
+	before, now := m.history.windowStart(), m.sampleTraffic(time.Now())
 	findings := unusedFindings(m.Attachments.List(), now)
 	for key, total := range now.models {
 		if cause, advice := diagnose(new(total.Since(new(before.models[key])))); cause != "" {

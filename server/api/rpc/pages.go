@@ -404,7 +404,7 @@ func (p *pagesService) Drop(ctx context.Context, m *kvtierv1.DropRequest) (*kvti
 	return &kvtierv1.DropResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 
-// Grant promises a lifetime to a prompt, or withdraws that promise.
+// Grant promises a lifetime to a prompt, or renews or withdraws that promise.
 func (p *pagesService) Grant(ctx context.Context, m *kvtierv1.GrantRequest) (*kvtierv1.GrantResponse, error) {
 	lifetime, err := decodeDuration("lifetime", m.GetLifetime(), 0, tier.MaxLifetime)
 	if err != nil {
@@ -414,11 +414,14 @@ func (p *pagesService) Grant(ctx context.Context, m *kvtierv1.GrantRequest) (*kv
 	if err != nil {
 		return nil, err
 	}
+	if m.GetRenew() {
+		return &kvtierv1.GrantResponse{}, p.Hierarchy.RenewGrant(c.namespace, c.hashes)
+	}
 	if lifetime == 0 {
 		return &kvtierv1.GrantResponse{}, p.Hierarchy.WithdrawGrant(c.namespace, c.hashes)
 	}
 
-	result, err := p.Hierarchy.Grant(c.namespace, c.hashes, lifetime)
+	result, err := p.Hierarchy.GrantSalted(c.namespace, c.hashes, lifetime, tier.SaltHash(m.GetSaltHash()))
 	return &kvtierv1.GrantResponse{
 		Lifetime:     durationpb.New(result.Lifetime),
 		Refusal:      result.Refusal.String(),

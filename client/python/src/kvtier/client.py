@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import hashlib
 import logging
 import math
 import os
@@ -1041,7 +1042,7 @@ class Client:
         request = pb.DropRequest(namespace_id=ns.id)
         return self._call_per_block(conn, conn.pages.Drop, request, "drop", hashes)
 
-    def grant(self, ns: Namespace, hashes: Hashes, lifetime: float) -> Grant:
+    def grant(self, ns: Namespace, hashes: Hashes, lifetime: float, salt: str | None = None) -> Grant:
         """Ask the node to keep a prompt for a time after its last use, whatever its load.
 
         After a grant, the caller must write or fetch the blocks that the node does not store yet.
@@ -1050,6 +1051,8 @@ class Client:
             ns: A registered namespace.
             hashes: Block hashes from the start of the chain.
             lifetime: At most 72 hours. 0 withdraws a grant from those of the blocks that have not arrived.
+            salt: The request's cache salt. The grants of one salt may hold only a share of the tenant's.
+                The node gets 32 bits of its SHA-256.
 
         Returns:
             The node's decision. A refusal is not an error.
@@ -1065,6 +1068,22 @@ class Client:
             return Grant(0, "", 0)
 
         request = pb.GrantRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), lifetime=to_duration(lifetime))
+        if salt:
+            digest = hashlib.sha256(salt.encode(errors="surrogatepass")).digest()
+            request.salt_hash = int.from_bytes(digest[:4], "little") or 1  # 0 means no salt
+        return self._grant(conn, request)
+
+    def renew_grant(self, ns: Namespace, hashes: Hashes) -> None:
+        """Restart the lifetime of those blocks that have one. Unlike `touch`, this does not count as a reuse.
+
+        Raises:
+            IncompatibleError: The node runs release 0.1.
+        """
+        conn = self._connection()
+        if hashes:
+            self._grant(conn, pb.GrantRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), renew=True))
+
+    def _grant(self, conn: Connection, request: pb.GrantRequest) -> Grant:
         try:
             response: pb.GrantResponse = conn.unary(conn.pages.Grant, request, "grant", self.timeouts.call)
         except VersionError as e:

@@ -107,6 +107,16 @@ groups:
           summary: "Prompts of tenant {{ $labels.tenant }} on {{ $labels.instance }} were lost before their granted lifetime ended."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsbroken
 
+      - alert: KvtierGrantsRefused
+        expr: |-
+          sum by (job, instance, tenant) (rate(kvtier_grant_requests_total{result!~"granted|draining"}[10m]))
+            > 0.2 * sum by (job, instance, tenant) (rate(kvtier_grant_requests_total{result!="draining"}[10m]))
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses over a fifth of the lifetimes that tenant {{ $labels.tenant }} asks for."
+          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiergrantsrefused
+
       - alert: KvtierGrantsUnavailable
         expr: >-
           last_over_time(kvtier_grant_held_tokens[30m]) - last_over_time(kvtier_grant_stored_tokens[30m]) > 0

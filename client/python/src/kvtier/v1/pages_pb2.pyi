@@ -642,14 +642,18 @@ class DropResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class GrantRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "lifetime")
+    __slots__ = ("namespace_id", "block_hashes", "lifetime", "salt_hash", "renew")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     LIFETIME_FIELD_NUMBER: _ClassVar[int]
+    SALT_HASH_FIELD_NUMBER: _ClassVar[int]
+    RENEW_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     lifetime: _duration_pb2.Duration
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., lifetime: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    salt_hash: int
+    renew: bool
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., lifetime: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., salt_hash: _Optional[int] = ..., renew: bool = ...) -> None: ...
 
 class GrantResponse(_message.Message):
     __slots__ = ("lifetime", "refusal", "stored_blocks")
