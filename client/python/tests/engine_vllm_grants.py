@@ -4,10 +4,13 @@
 
 from __future__ import annotations
 
+import itertools
+import json
+import subprocess
 from typing import Any
 
 import pytest
-from conftest import Node, Nodes, chain, eventually, local_client
+from conftest import BINARY, Node, Nodes, chain, eventually, local_client
 from engine_vllm_scheduling import (  # noqa: F401  # fixtures
     MODELS,
     Start,
@@ -32,12 +35,15 @@ from kvtier.vllm import compat, middleware, requirements, saves, usage
 from kvtier.vllm.usage import Usage
 
 
-def ask(engine: SimulatedEngine, tokens: list[int], new: int = 1, lifetime: float = 600, **fields: Any) -> Any:
+def ask(
+    engine: SimulatedEngine, tokens: list[int], new: int = 1, lifetime: float = 240, salt: Any = None, **fields: Any
+) -> Any:
     """Add a request as the middleware does. Its ticket has its name."""
     name = str(len(engine.requests))
-    extra = {usage.KEY: {"id": name, "lifetime": lifetime}, "kv_transfer_params": {"kvtier": fields}}
+    extra = {usage.KEY: {"id": name, "lifetime": lifetime, "tokens": fields.pop("end", None)}}
+    extra["kv_transfer_params"] = {"kvtier": fields}
     sampling = SamplingParams(max_tokens=new, ignore_eos=True, extra_args=extra)
-    request = Request(name, tokens, sampling, None, block_hasher=engine.core.request_block_hasher)
+    request = Request(name, tokens, sampling, None, cache_salt=salt, block_hasher=engine.core.request_block_hasher)
     engine.requests[name] = request
     engine.core.add_request(request)
     return request
@@ -50,6 +56,10 @@ def usage_of(engine: SimulatedEngine, request: Any) -> Usage:
 
 def held_tokens(node: Node) -> int:
     return metric_total(node, "kvtier_grant_held_tokens")
+
+
+def finish_grant_calls(engine: SimulatedEngine) -> None:
+    engine.connector_scheduler._grants._thread.submit(lambda: None).result(120)
 
 
 def refuse_saves(*_: Any, **__: Any) -> None:
@@ -89,8 +99,31 @@ def test_loaded_prompt_reaches_this_node(start: Start, nodes: Nodes, source: str
     client.drop(ns, hashes)
     engine.clear_vllm_cache()
 
-    assert usage_of(engine, ask(engine, prompt(330))) == Usage(320, 0, 320, 600)
-    assert client.grant(ns, hashes, 600).stored_blocks == 10
+    assert usage_of(engine, ask(engine, prompt(330))) == Usage(320, 0, 320, 240)
+    assert client.grant(ns, hashes, 240).stored_blocks == 10
+
+
+@pytest.mark.parametrize("model", ["full", "full+window", "full+chunked", "full+mamba"])
+def test_grant_ends_at_the_breakpoint(start: Start, node: Node, model: str) -> None:
+    engine = start(node, MODELS[model])
+    granted = 0 if model == "full+mamba" else 192  # vLLM keeps no state there
+    for seed, read in (1, 0), (2, granted):
+        used = usage_of(engine, ask(engine, prompt(200) + prompt(300, seed), end=200))
+        assert (used.granted_tokens, used.read_tokens, used.written_tokens) == (granted, read, granted - read)
+        assert held_tokens(node) == granted
+        engine.clear_vllm_cache()
+
+    # The hit reaches beyond the breakpoint.
+    assert usage_of(engine, ask(engine, prompt(200) + prompt(300, 2), end=200)).granted_tokens == granted
+    assert usage_of(engine, ask(engine, prompt(330, 3), end=31)).granted_tokens == 0
+    assert held_tokens(node) == granted
+
+
+def test_breakpoint_at_a_stored_state_is_granted(start: Start, node: Node) -> None:
+    engine = start(node, MODELS["full+mamba"])
+    engine.run(prompt(200), new=1)
+    engine.clear_vllm_cache()
+    assert usage_of(engine, ask(engine, prompt(500), end=200)) == Usage(192, 0, 192, 240)
 
 
 def test_slow_decision_delays_no_step(start: Start, node: Node) -> None:
@@ -134,7 +167,7 @@ def test_refusals_report_no_writes(start: Start, node: Node, vllm_log: Any) -> N
 
     client, ns, _ = stored_chain(engine)
     for bit in reversed(range(16)):
-        client.grant(ns, chain(bit, 1 << bit), 600)
+        client.grant(ns, chain(bit, 1 << bit), 240)
     assert usage_of(engine, ask(engine, prompt(330, 4))) == Usage()
     assert engine.run(prompt(330, 4)) == [320], "a refused prompt is cached as usual"
 
@@ -167,15 +200,55 @@ def test_abort_withdraws_what_was_not_computed(start: Start, node: Node) -> None
 
 
 def test_reply_and_its_end_are_uses(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    engine, touched = start(node), []
-    monkeypatch.setattr(kvtier.Client, "touch", lambda _, ns, hashes: touched.append(len(hashes)))
+    engine, renewed = start(node, max_lifetime=3600), []
+    monkeypatch.setattr(kvtier.Client, "renew_grant", lambda _, ns, hashes: renewed.append(len(hashes)))
     request = ask(engine, prompt(330), new=8, lifetime=3600)
     engine.step_until(lambda: request.num_output_tokens)
     (delivery,) = engine.connector_scheduler._grants._deliveries.values()
     delivery.answer.result(120)
     delivery.used_at -= 1800
     engine.drain()
-    assert touched == [10, 10]
+    finish_grant_calls(engine)
+    assert renewed == [10, 10]
+
+
+def test_grants_count_no_reuse(start: Start, node: Node) -> None:
+    engine = start(node)
+
+    def hits() -> set[int]:
+        finish_grant_calls(engine)
+        listing = subprocess.check_output([BINARY, "blocks", "list", "--socket", node.socket, "-o", "json"], timeout=60)
+        return {block.get("hits", 0) for block in json.loads(listing)["blocks"]}
+
+    assert usage_of(engine, ask(engine, prompt(330))).granted_tokens == 320
+    assert hits() == {0}
+
+    engine.clear_vllm_cache()
+    with pause_calls(Loader, "_run") as loading:  # until the node has answered
+        request = ask(engine, prompt(330))
+        engine.step_until(loading.is_set)
+        finish_grant_calls(engine)
+    assert usage_of(engine, request).read_tokens == 320
+    assert hits() == {1}
+
+
+def test_lifetime_is_five_minutes_at_most_by_default(start: Start, node: Node) -> None:
+    engine = start(node)
+    assert usage_of(engine, ask(engine, prompt(330), lifetime=3600)).lifetime == 300
+
+
+def test_one_salt_holds_only_its_share(start: Start, nodes: Nodes) -> None:
+    node = nodes(ram="64MiB", salt_grant_share="0.02", http_listen="127.0.0.1:0")
+    engine = start(node)
+    seeds = itertools.count()
+
+    def is_granted(salt: str | None) -> bool:
+        return usage_of(engine, ask(engine, prompt(330, next(seeds)), salt=salt)).granted_tokens > 0
+
+    assert is_granted("greedy")
+    assert not all(is_granted("greedy") for _ in range(100))
+    assert metric_total(node, "kvtier_grant_held_bytes") <= 0.02 * metric_total(node, "kvtier_grant_limit_bytes")
+    assert [is_granted(salt) for salt in ("greedy", "other", None)] == [False, True, True]
 
 
 @pytest.mark.parametrize(("model", "read"), [("full", 128), ("full+window", 0)])
@@ -183,7 +256,7 @@ def test_failed_load_is_not_read(start: Start, node: Node, model: str, read: int
     engine = start(node, MODELS[model])
     engine.run(prompt(330))
     client, ns, hashes = stored_chain(engine)
-    for lifetime in (0, 600):
+    for lifetime in (0, 240):
         engine.clear_vllm_cache()
         with pause_calls(Loader, "_run") as loading:
             request = ask(engine, prompt(330), lifetime=lifetime)
@@ -200,7 +273,7 @@ def test_preemption_changes_no_usage(start: Start, node: Node) -> None:
     engine.step_until(lambda: request.num_computed_tokens > 200)
     engine.scheduler.running.remove(request)
     engine.scheduler._preempt_request(request, 0.0)
-    assert usage_of(engine, request) == Usage(96, 0, 320, 600)
+    assert usage_of(engine, request) == Usage(96, 0, 320, 240)
     assert engine.run(prompt(330)) == [320]
 
 

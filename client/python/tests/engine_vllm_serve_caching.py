@@ -21,6 +21,10 @@ TOKENS = 300
 GRANTED = 256  # two blocks
 DECLINED = {"prompt_cache_options": {"mode": "explicit"}}
 HOUR = {"cache_control": {"type": "ephemeral", "ttl": "1h"}}
+TEMPLATE = (
+    "{% for tool in tools or [] %}{{ tool | tojson }}{% endfor %}"
+    "{% for message in messages %}{{ message.content or '' }}{% endfor %}"
+)
 
 streamed_or_not = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
 
@@ -33,7 +37,9 @@ def server(shared_node: Node, tmp_path_factory: pytest.TempPathFactory) -> Itera
     save_random_model(directory / "model")
     flags = ["--enforce-eager", "--max-model-len=1024", "--served-model-name=m"]
     flags += ["--middleware", "kvtier.vllm.middleware.PromptCaching"]
-    flags += ["--kv-transfer-config", json.dumps(transfer_config(shared_node.socket, default_lifetime=200))]
+    flags += ["--chat-template", TEMPLATE, "--enable-auto-tool-choice", "--tool-call-parser=pythonic"]
+    config = transfer_config(shared_node.socket, default_lifetime=200, max_lifetime=3600)
+    flags += ["--kv-transfer-config", json.dumps(config)]
     with contextlib.closing(Server(shared_node, str(directory / "model"), directory, flags)) as server:
         eventually("vLLM to be ready", server.ready, 900)
         yield server
@@ -47,21 +53,33 @@ def new_text() -> str:
 
 def call(server: Server, api: str, text: Any, stream: bool, new: int = 1, **fields: Any) -> tuple[int, int, int]:
     """Return a request's prompt tokens, cache reads and cache writes."""
-    messages = [{"role": "user", "content": text}]
+    return call_with_grant(server, api, text, stream, new, **fields)[:3]
+
+
+def call_with_grant(server: Server, api: str, text: Any, stream: bool, new: int = 1, **fields: Any) -> Any:
+    """Return what `call` does, and then the granted tokens and seconds."""
+    messages = [*fields.pop("history", ()), {"role": "user", "content": text}]
     if api == "messages":
         with anthropic.Anthropic(base_url=server.url, api_key="none", max_retries=0) as client:
             if stream:
                 with client.messages.stream(model="m", messages=messages, max_tokens=new, **fields) as events:
+                    (final,) = (event.usage for event in events if event.type == "message_delta")
                     used = events.get_final_message().usage
             else:
-                used = client.messages.create(model="m", messages=messages, max_tokens=new, **fields).usage
+                used = final = client.messages.create(model="m", messages=messages, max_tokens=new, **fields).usage
         read, written = used.cache_read_input_tokens, used.cache_creation_input_tokens
-        return used.input_tokens + read + written, read, written
+        return (
+            used.input_tokens + read + written,
+            read,
+            written,
+            final.kvtier_granted_tokens,
+            final.kvtier_granted_seconds,
+        )
 
     with openai.OpenAI(base_url=server.url + "/v1", api_key="none", max_retries=0) as client:
         fields |= {"model": "m", "stream": stream}
         if api == "responses":
-            reply = client.responses.create(input=text, max_output_tokens=new, **fields)
+            reply = client.responses.create(input=messages, max_output_tokens=new, **fields)
             used = (list(reply)[-1].response if stream else reply).usage
             total, details = used.input_tokens, used.input_tokens_details
         else:
@@ -72,7 +90,8 @@ def call(server: Server, api: str, text: Any, stream: bool, new: int = 1, **fiel
                 reply = client.completions.create(prompt=text, **fields)
             used = (list(reply)[-1] if stream else reply).usage
             total, details = used.prompt_tokens, used.prompt_tokens_details
-    return total, details.cached_tokens, details.cache_write_tokens
+    granted = used.kvtier_granted_tokens, used.kvtier_granted_seconds
+    return total, details.cached_tokens, details.cache_write_tokens, *granted
 
 
 @streamed_or_not
@@ -80,7 +99,7 @@ def call(server: Server, api: str, text: Any, stream: bool, new: int = 1, **fiel
     ("api", "fields"),
     [
         ("chat", {"prompt_cache_options": {"ttl": "30m"}}),
-        ("completions", {"extra_body": {"prompt_cache_retention": "24h"}}),
+        ("completions", {"extra_body": HOUR}),
         ("responses", {"prompt_cache_options": {"ttl": "12h"}}),
         ("messages", HOUR),
     ],
@@ -89,13 +108,51 @@ def test_write_then_read(server: Server, shared_node: Node, api: str, fields: di
     text, before = new_text(), metric_total(shared_node, "kvtier_grant_granted_tokens_total")
     assert call(server, api, text, stream, **fields) == (TOKENS, 0, GRANTED)
     server.reset_prefix_cache()
-    assert call(server, api, text, stream, **fields) == (TOKENS, GRANTED, 0)
+    seconds = 1800 if api == "chat" else 3600
+    assert call_with_grant(server, api, text, stream, **fields) == (TOKENS, GRANTED, 0, GRANTED, seconds)
     assert call(server, api, text + "y" * 128, stream, new=4, **fields) == (TOKENS + 128, GRANTED, 128)
 
     assert call(server, api, new_text(), stream, extra_body=DECLINED) == (TOKENS, 0, 0)
-    refused = {"kv_transfer_params": {"kvtier": {"store": False}}}
-    assert call(server, api, new_text(), stream, extra_body=refused) == (TOKENS, 0, 0)
+    refused = HOUR | {"kv_transfer_params": {"kvtier": {"store": False}}}
+    assert call_with_grant(server, api, text, stream, extra_body=refused) == (TOKENS, GRANTED, 0, 0, 0)
     assert metric_total(shared_node, "kvtier_grant_granted_tokens_total") - before == GRANTED + 128
+
+
+@streamed_or_not
+@pytest.mark.parametrize("api", ["chat", "responses", "messages"])
+def test_grant_ends_at_the_breakpoint(server: Server, api: str, stream: bool) -> None:
+    block = {"type": "input_text" if api == "responses" else "text", "text": new_text()}
+    if api == "messages":
+        fields, seconds = {"system": [block | HOUR]}, 3600
+    else:
+        block["prompt_cache_breakpoint"] = {"mode": "explicit"}
+        fields, seconds = DECLINED | {"history": [{"role": "system", "content": [block]}]}, 1800
+
+    for read in 0, GRANTED:  # the reply may fill the context
+        got = call_with_grant(server, api, new_text() + "y" * 420, stream, new=4, **fields)
+        assert got == (1020, read, GRANTED - read, GRANTED, seconds)
+        server.reset_prefix_cache()
+
+
+def test_breakpoints_on_other_blocks(server: Server) -> None:
+    def granted(text: Any, **fields: Any) -> int:
+        return call_with_grant(server, "messages", text, False, **fields)[3]
+
+    def tool(name: str) -> dict[str, Any]:
+        return {"name": name, "description": new_text()[:200], "input_schema": {"type": "object"}}
+
+    assert granted(new_text(), tools=[tool("a") | HOUR, tool("b")]) == GRANTED
+    assert granted([{"type": "text", "text": new_text()} | HOUR, {"type": "text", "text": new_text()}]) == GRANTED
+
+    use = {"type": "tool_use", "id": "1", "name": "a", "input": {}}
+    result = {"type": "tool_result", "tool_use_id": "1", "content": new_text()}
+    history = [{"role": "assistant", "content": [use]}, {"role": "user", "content": [result | HOUR]}]
+    assert granted(new_text(), history=history) == GRANTED
+
+    # This template renders no tool calls.
+    history = [{"role": "user", "content": new_text()}, {"role": "assistant", "content": [use | HOUR]}]
+    assert granted(new_text(), history=history) == 0
+    assert "does not render the block" in server.log()
 
 
 @streamed_or_not
@@ -112,18 +169,25 @@ def test_batches_samples_and_stop_strings(server: Server, stream: bool) -> None:
 @pytest.mark.parametrize(
     ("fields", "lifetime"),
     [
-        ({}, 200),
-        ({"system": [{"type": "text", "text": "s", "cache_control": {"type": "ephemeral"}}]}, 300),
+        ({"cache_control": {"type": "ephemeral"}}, 300),
         (HOUR, 3600),
-        ({"prompt_cache_retention": "24h"}, 3600),
         ({"kv_transfer_params": {"kvtier": {"lifetime": 100_000}}}, 3600),
     ],
 )
-def test_operator_sets_default_and_limit(server: Server, fields: dict[str, Any], lifetime: int) -> None:
+def test_operator_sets_the_limit(server: Server, fields: dict[str, Any], lifetime: int) -> None:
     body = {"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": new_text()}]}
     reply = server.request("/v1/messages", body | fields)
     assert reply["kv_transfer_params"]["kvtier_usage"]["lifetime"] == lifetime
     assert reply["usage"]["cache_creation"][f"ephemeral_{'1h' if lifetime == 3600 else '5m'}_input_tokens"] == GRANTED
+
+
+@pytest.mark.parametrize(
+    ("api", "retention", "seconds"),
+    [("chat", None, 200), ("responses", "24h", 200), ("chat", "in_memory", 0), ("messages", None, 0)],
+)
+def test_operator_sets_the_default(server: Server, api: str, retention: str | None, seconds: int) -> None:
+    fields = {"prompt_cache_retention": retention} if retention else {}
+    assert call_with_grant(server, api, new_text(), False, **fields)[3:] == (seconds and GRANTED, seconds)
 
 
 def test_usage_cannot_be_forged(server: Server) -> None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
+from kvtier.vllm.breakpoints import Breakpoint
 from kvtier.vllm.usage import Usage
 
 RESPONSES = "/v1/responses"
@@ -13,11 +15,22 @@ MESSAGES = "/v1/messages"
 PATHS = ("/v1/chat/completions", "/v1/chat/completions/batch", "/v1/completions", RESPONSES, MESSAGES)
 
 _UNITS = {"s": 1, "m": 60, "h": 3600}
-_SHORT_TTL = 300  # Anthropic's default, and OpenAI's in_memory
+_ANTHROPIC_TTL = 300
 _OPENAI_TTL = 1800
-_CONTAINERS = ("system", "tools", "messages", "input", "content", "output")  # lists of blocks
+_MESSAGES = ("messages", "input")
+_SECTIONS = ("tools", "system", *_MESSAGES)  # of a request, in the order in which the hosted APIs cache them
+_BLOCKS = ("content", "output", "tool_calls")  # lists within a message or block
+_MAX_ITEMS = 20_000  # searched for a breakpoint, on the event loop
 
 Prompt = tuple[int, Usage]  # its tokens, and their use of the cache
+
+
+@dataclass(frozen=True)
+class CacheRequest:
+    """What a request's cache fields ask for."""
+
+    lifetime: int | None = None  # seconds; 0 for none, and None if the operator's default applies
+    end: Breakpoint | None = None  # None for the whole prompt
 
 
 def seconds(ttl: Any) -> int | None:
@@ -26,41 +39,69 @@ def seconds(ttl: Any) -> int | None:
     return int(match[1]) * _UNITS[match[2]] if match else None
 
 
-def requested_lifetime(body: dict[str, Any]) -> int | None:
-    """Return the longest lifetime that a request asks for: None if it does not say, and 0 if it declines."""
-    lifetimes = []
-    request_ttl: int | None = _OPENAI_TTL
+def read_cache_fields(path: str, body: dict[str, Any]) -> CacheRequest:
+    """Return what a request asks for. As at the hosted APIs, its last breakpoint decides."""
+    options = body.get("prompt_cache_options")
+    options_ttl = _ttl(options, _OPENAI_TTL) if isinstance(options, dict) else _OPENAI_TTL
+    is_explicit = isinstance(options, dict) and options.get("mode") == "explicit"
 
-    # OpenAI has replaced the retention with the options.
-    options, retention = body.get("prompt_cache_options"), body.get("prompt_cache_retention")
-    if isinstance(options, dict):
-        request_ttl = _ttl(options, _OPENAI_TTL)
-        lifetimes.append(0 if options.get("mode") == "explicit" else request_ttl)
-    else:
-        lifetimes.append(_SHORT_TTL if retention in ("in_memory", "in-memory") else seconds(retention))
+    # An implicit breakpoint ends the prompt. OpenAI has one unless the mode is explicit.
+    implicit_ttl = _control_ttl(body)
+    if implicit_ttl is None and isinstance(options, dict) and not is_explicit:
+        implicit_ttl = options_ttl
 
-    for block in _blocks(body):
-        if isinstance(control := block.get("cache_control"), dict) and control.get("type") == "ephemeral":
-            lifetimes.append(_ttl(control, _SHORT_TTL))
-        if isinstance(point := block.get("prompt_cache_breakpoint"), dict):
-            lifetimes.append(_ttl(point, request_ttl))
-    return max((lifetime for lifetime in lifetimes if lifetime is not None), default=None)
+    for visited, (siblings, index, ends_prompt) in enumerate(_items_from_the_end(body)):
+        if implicit_ttl is not None and not ends_prompt:
+            break
+        if visited == _MAX_ITEMS:
+            return CacheRequest(implicit_ttl or 0)
+        if not isinstance(item := siblings[index], dict):
+            continue
+
+        ttl = _control_ttl(item)
+        if ttl is None and isinstance(point := item.get("prompt_cache_breakpoint"), dict):
+            if not (is_explicit or ends_prompt):
+                return CacheRequest(options_ttl or 0)
+            ttl = _ttl(point, options_ttl)
+        if ttl is not None:
+            return CacheRequest(ttl, None if ends_prompt else Breakpoint(body, siblings, index))
+
+    # The retention is a maximum. A grant would take an in_memory prompt to the disks and the object store.
+    declines = is_explicit or path == MESSAGES or body.get("prompt_cache_retention") in ("in_memory", "in-memory")
+    return CacheRequest(0 if implicit_ttl is None and declines else implicit_ttl)
 
 
 def _ttl(fields: dict[str, Any], default: int | None) -> int | None:
     return default if fields.get("ttl") is None else seconds(fields["ttl"])
 
 
-def _blocks(body: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield a request, and its messages, tools and content blocks. Schemas and tool arguments are only data."""
-    pending: list[Any] = [body]
+def _control_ttl(item: dict[str, Any]) -> int | None:
+    """Return the TTL of Anthropic's cache_control, or None if there is no valid one."""
+    control = item.get("cache_control")
+    return _ttl(control, _ANTHROPIC_TTL) if isinstance(control, dict) and control.get("type") == "ephemeral" else None
+
+
+def _items_from_the_end(body: dict[str, Any]) -> Iterator[tuple[list[Any], int, bool]]:
+    """Yield each message, block and tool as its list, its index, and whether it ends the last message.
+
+    They come in the reverse order of their ends. Schemas and tool arguments are only data.
+    """
+    pending = [(body[name], len(body[name]) - 1, name in _MESSAGES) for name in _SECTIONS if _has_list(body, name)]
     while pending:
-        item = pending.pop()
-        if isinstance(item, list):
-            pending += item
+        siblings, index, ends_prompt = pending.pop()
+        yield siblings, index, ends_prompt
+
+        item = siblings[index]
+        if index > 0:
+            pending.append((siblings, index - 1, False))
+        if isinstance(item, list) and item:  # a conversation of a batch, which does not end the others
+            pending.append((item, len(item) - 1, ends_prompt and len(siblings) == 1))
         elif isinstance(item, dict):
-            yield item
-            pending += (item[name] for name in _CONTAINERS if isinstance(item.get(name), list))
+            pending += ((item[name], len(item[name]) - 1, ends_prompt) for name in _BLOCKS if _has_list(item, name))
+
+
+def _has_list(fields: dict[str, Any], name: str) -> bool:
+    return isinstance(fields.get(name), list) and len(fields[name]) > 0
 
 
 def set_usage(path: str, document: dict[str, Any], prompts: Sequence[Prompt]) -> None:
@@ -72,28 +113,37 @@ def set_usage(path: str, document: dict[str, Any], prompts: Sequence[Prompt]) ->
     if path == MESSAGES:
         # Anthropic's three counts add up to the prompt.
         total = sum(fields.get(f"{kind}input_tokens") or 0 for kind in ("", "cache_read_", "cache_creation_"))
-        read, written, long = _count(prompts, total, _UNITS["h"])
-        fields.update(
-            input_tokens=total - read - written, cache_read_input_tokens=read, cache_creation_input_tokens=written
-        )
-        if document.get("type") != "message_start":  # the SDK would keep these zeros
-            fields["cache_creation"] = {"ephemeral_5m_input_tokens": written - long, "ephemeral_1h_input_tokens": long}
-    elif path == RESPONSES:
-        read, written, long = _count(prompts, fields["input_tokens"], 12 * _UNITS["h"])
-        by_ttl = {"ttl_30m_tokens": written - long, "ttl_12h_tokens": long}
-        counts = {"cached_tokens": read, "cache_write_tokens": written, "cache_write_tokens_details": by_ttl}
-        fields["input_tokens_details"] = (fields.get("input_tokens_details") or {}) | counts
     else:
-        read, written, _ = _count(prompts, fields["prompt_tokens"], 0)
-        counts = {"cached_tokens": read, "cache_write_tokens": written, "created_cache_tokens": written}
-        fields["prompt_tokens_details"] = (fields.get("prompt_tokens_details") or {}) | counts
+        total = fields["input_tokens" if path == RESPONSES else "prompt_tokens"]
 
-
-def _count(prompts: Sequence[Prompt], total: int, long_lifetime: float) -> tuple[int, int, int]:
-    """Return how many of total prompt tokens were read, written, and written for at least long_lifetime."""
     # vLLM reports only one prompt in a batch's running usage, and after some models' tool calls.
     usages = [usage for tokens, usage in prompts if tokens == total][-1:] or [usage for _, usage in prompts]
     read = min(sum(usage.read_tokens for usage in usages), total)
     written = min(sum(usage.written_tokens for usage in usages), total - read)
-    long = sum(usage.written_tokens for usage in usages if usage.lifetime >= long_lifetime)
-    return read, written, min(long, written)
+
+    # The grant is not known at the start of a stream, and Anthropic's SDK would keep those zeros.
+    is_start = document.get("type") == "message_start"
+    if not is_start:
+        fields["kvtier_granted_tokens"] = min(sum(usage.granted_tokens for usage in usages), total)
+        fields["kvtier_granted_seconds"] = int(min((usage.lifetime for usage in usages if usage.lifetime), default=0))
+
+    def written_for(lifetime: int) -> int:
+        """Return the writes that were granted at least this long."""
+        return min(sum(usage.written_tokens for usage in usages if usage.lifetime >= lifetime), written)
+
+    if path == MESSAGES:
+        fields.update(
+            input_tokens=total - read - written, cache_read_input_tokens=read, cache_creation_input_tokens=written
+        )
+        if not is_start:
+            long = written_for(_UNITS["h"])
+            short = written_for(_ANTHROPIC_TTL) - long
+            fields["cache_creation"] = {"ephemeral_5m_input_tokens": short, "ephemeral_1h_input_tokens": long}
+    elif path == RESPONSES:
+        long = written_for(12 * _UNITS["h"])
+        by_ttl = {"ttl_30m_tokens": written_for(_OPENAI_TTL) - long, "ttl_12h_tokens": long}
+        counts = {"cached_tokens": read, "cache_write_tokens": written, "cache_write_tokens_details": by_ttl}
+        fields["input_tokens_details"] = (fields.get("input_tokens_details") or {}) | counts
+    else:
+        counts = {"cached_tokens": read, "cache_write_tokens": written, "created_cache_tokens": written}
+        fields["prompt_tokens_details"] = (fields.get("prompt_tokens_details") or {}) | counts

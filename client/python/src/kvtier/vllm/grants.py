@@ -1,7 +1,7 @@
 """Asks the node to keep prompts for a lifetime, and reports its decisions.
 
 A prompt asks when vLLM admits it, and runs without waiting for the answer. Until it is refused, its saves
-offer every block of the prompt and are retried; see `RequestSaveState.granted_blocks`.
+offer every block that the node lacks and are retried; see `RequestSaveState.granted_blocks`.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from kvtier.vllm.saves import RequestSaveState
 
 _MAX_QUEUED = 1024  # calls that wait for the node
 _MAX_RECEIPTS = 16_384  # of ended requests, which the middleware may still ask for
+_NO_STATE = "neither the node nor the engine has the sliding window or recurrent state at the grant's end"
 
 
 def _refused(reason: str) -> Future[Grant]:
@@ -87,8 +88,9 @@ class Grants:
     def open_receipt(self, request: Any) -> Receipt | None:
         """Return a new request's receipt, or None if it has neither a ticket nor a lifetime."""
         match request.sampling_params and request.sampling_params.extra_args:
-            case {usage.KEY: {"id": str(name), "lifetime": int(seconds) | float(seconds)}}:
-                return self._ended.get(name) or self._running.setdefault(name, Receipt(usage.Ticket(name, seconds)))
+            case {usage.KEY: {"id": str(name), "lifetime": int(seconds) | float(seconds)} as fields}:
+                receipt = Receipt(usage.Ticket(name, seconds, fields.get("tokens")))
+                return self._ended.get(name) or self._running.setdefault(name, receipt)
         lifetime = usage.lifetime_param(request.kv_transfer_params)
         return Receipt(usage.Ticket("", lifetime)) if lifetime else None
 
@@ -103,21 +105,28 @@ class Grants:
 
         hashes = state.hashes(0, blocks)
         receipt.tokens = blocks * self._block_tokens
-        receipt.answer = _refused(obstacle) if obstacle else self._call(hashes, lifetime, must_be_stored)
-        state.granted_blocks = blocks
-        state.owed_states = {group.index for group in self._groups if group.recurrent}
+        cache_salt = state.request.cache_salt
+        receipt.answer = _refused(obstacle) if obstacle else self._call(hashes, lifetime, must_be_stored, cache_salt)
+        state.granted_blocks, state.grant = blocks, receipt.answer
+        state.owed_states = {group.index for group in self._groups if group.recurrent and must_be_stored < blocks}
         self._deliveries[state] = _Delivery(receipt, receipt.answer, hashes, state.salt, time.monotonic())
 
-    def _call(self, hashes: list[bytes], lifetime: float, must_be_stored: int = 0) -> Future[Grant]:
+    def _call(
+        self, hashes: list[bytes], lifetime: float, must_be_stored: int = 0, cache_salt: str | None = None
+    ) -> Future[Grant]:
         if not self._queue_slots.acquire(blocking=False):
             return _refused(f"{_MAX_QUEUED} calls are already waiting for the node")
 
         def run() -> Grant:
             try:
-                grant = self._link.client.grant(self._link.namespace(), hashes, lifetime)
+                # A withdrawal leaves the stored blocks granted, so look before asking too.
+                client, ns = self._link.client, self._link.namespace()
+                if client.lookup(ns, hashes[:must_be_stored], counted=False).usable_blocks < must_be_stored:
+                    raise NotFoundError(_NO_STATE)
+                grant = client.grant(ns, hashes, lifetime, cache_salt)
                 if grant.lifetime and grant.stored_blocks < must_be_stored:
-                    self._link.client.grant(self._link.namespace(), hashes, 0)
-                    raise NotFoundError("neither the node nor the engine has the prompt's whole last window")
+                    client.grant(ns, hashes, 0)
+                    raise NotFoundError(_NO_STATE)
             except Exception as e:
                 log_failure("granting a lifetime", e)
                 return Grant(0, str(e), 0)
@@ -153,7 +162,7 @@ class Grants:
             del self._deliveries[state]
         elif grant is not None and time.monotonic() > delivery.used_at + grant.lifetime / 3:
             delivery.used_at = time.monotonic()  # a reply can take longer than the lifetime
-            self._touch(delivery.hashes)
+            self._renew(delivery.hashes)
 
     def _give_up(self, state: RequestSaveState) -> None:
         receipt = self._deliveries.pop(state).receipt
@@ -165,15 +174,25 @@ class Grants:
         if delivery.answer.result().lifetime:
             self._call(delivery.hashes, 0)
 
-    def _touch(self, hashes: list[bytes]) -> None:
-        if (ns := self._link.registered) is not None:
-            self._link.client.touch(ns, hashes[: ns.layout.max_call_blocks])
+    def _renew(self, hashes: list[bytes]) -> None:
+        def run() -> None:
+            try:
+                self._link.client.renew_grant(self._link.namespace(), hashes)
+            except Exception as e:
+                log_failure("renewing a lifetime", e)
+            finally:
+                self._queue_slots.release()
+
+        if hashes and self._queue_slots.acquire(blocking=False):
+            self._thread.submit(run)
+        elif hashes:
+            log_failure("renewing a lifetime", f"{_MAX_QUEUED} calls are already waiting for the node")
 
     def finish(self, receipt: Receipt, state: RequestSaveState) -> dict[str, Any]:
         """Restart the lifetime of a request that has ended, and return its part of kv_transfer_params."""
         if state in self._deliveries:
             self._advance(state)
-        self._touch(state.hashes(0, receipt.tokens // self._block_tokens))
+        self._renew(state.hashes(0, receipt.tokens // self._block_tokens))
 
         if self._running.pop(receipt.ticket.id, None) is not None:
             self._ended[receipt.ticket.id] = receipt

@@ -33,6 +33,7 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 _USAGE_TIMEOUT = 30.0  # seconds; the engine answers between steps, and its calls to the node have their own limits
+_RENDER_TIMEOUT = 30.0  # seconds
 _HAS_USAGE = re.compile(rb'"usage":\s*\{')
 
 _exchange: ContextVar[_Exchange | None] = ContextVar("kvtier_exchange", default=None)
@@ -68,7 +69,7 @@ def _wrap_engine(app: Any) -> bool:
     try:
         check_engine(PromptCaching, requirements.MIDDLEWARE, "vLLM releases that the connector supports")
         client = app.state.engine_client
-        client.generate = _Engine(client).generate
+        client.generate = _Engine(client, getattr(app.state, "serving_render", None)).generate
     except Exception as e:
         log.error("requests get no lifetimes, and usage is vLLM's own: %s", e)
         return False
@@ -86,11 +87,11 @@ class _Exchange:
     """One HTTP request and its response."""
 
     def __init__(self, path: str, receive: Receive, send: Send) -> None:
-        self.lifetime: float | None = None  # if the request names one
+        self.path = path
+        self.asked = apis.CacheRequest()
         self.is_beam_search = False
         self.has_generated = False
         self.prompts: dict[str, apis.Prompt] = {}  # by ticket
-        self._path = path
         self._receive = receive
         self._send = send
         self._hidden_ttl = ""
@@ -116,12 +117,12 @@ class _Exchange:
         if not isinstance(body, dict):
             return data
 
-        self.lifetime = apis.requested_lifetime(body)
+        self.asked = apis.read_cache_fields(self.path, body)
         self.is_beam_search = bool(body.get("use_beam_search"))
 
         # vLLM 0.36 would reject OpenAI's "12h".
         options = body.get("prompt_cache_options")
-        if self._path == apis.RESPONSES and isinstance(options, dict) and apis.seconds(options.get("ttl")):
+        if self.path == apis.RESPONSES and isinstance(options, dict) and apis.seconds(options.get("ttl")):
             self._hidden_ttl = options.pop("ttl")
             return json.dumps(body).encode()
         return data
@@ -156,7 +157,7 @@ class _Exchange:
         try:
             start = data.index(b"{")
             document = json.loads(data[start:])
-            apis.set_usage(self._path, document, list(self.prompts.values()))
+            apis.set_usage(self.path, document, list(self.prompts.values()))
             if self._hidden_ttl and (options := document.get("response", document).get("prompt_cache_options")):
                 options["ttl"] = self._hidden_ttl
             return data[:start] + json.dumps(document, separators=(",", ":")).encode()
@@ -168,8 +169,8 @@ class _Exchange:
 class _Engine:
     """Gives prompts their tickets, and collects their usage."""
 
-    def __init__(self, client: Any) -> None:
-        """client is vLLM's AsyncLLM. Raises IncompatibleError if its engine lacks the connector."""
+    def __init__(self, client: Any, renderer: Any) -> None:
+        """Take vLLM's AsyncLLM and ServingRender. Raises IncompatibleError if the engine lacks the connector."""
         transfer = client.vllm_config.kv_transfer_config
         connector = _find_connector(vars(transfer)) if transfer is not None else None
         if connector is None:
@@ -177,6 +178,8 @@ class _Engine:
 
         options = Options(connector.get("kv_connector_extra_config") or {}, "kv_connector_extra_config", "kvtier.")
         self._default_lifetime = options.number("default_lifetime", 0)
+        self._grants_lifetimes = options.number("max_lifetime", 1) > 0
+        self._renderer = renderer
         self._only_decodes = connector["kv_role"] == "kv_consumer"
         self._generate = client.generate
         self._ask_cores = functools.partial(client.engine_core.call_utility_all_async, usage.METHOD)
@@ -188,9 +191,12 @@ class _Engine:
             return self._generate(prompt, sampling_params, *args, **kwargs)
 
         exchange.has_generated = True
-        return self._run(exchange, copy.copy(sampling_params), lambda s: self._generate(prompt, s, *args, **kwargs))
+        sampling = copy.copy(sampling_params)
+        return self._run(exchange, prompt, sampling, lambda: self._generate(prompt, sampling, *args, **kwargs))
 
-    async def _run(self, exchange: _Exchange, sampling: Any, generate: Callable[[Any], Any]) -> AsyncIterator[Any]:
+    async def _run(
+        self, exchange: _Exchange, prompt: Any, sampling: Any, generate: Callable[[], Any]
+    ) -> AsyncIterator[Any]:
         extra = sampling.extra_args = dict(sampling.extra_args or {})
         params = {}
         if isinstance(extra.get("kv_transfer_params"), dict):
@@ -200,13 +206,15 @@ class _Engine:
         max_read = params.pop(handover.REMOTE_CACHED_TOKENS, None)
         handed_over = Usage.parse(params.get(usage.KEY)) if self._only_decodes else None
 
-        choices = (usage.lifetime_param(params), exchange.lifetime, self._default_lifetime)
-        ticket = Ticket(uuid.uuid4().hex, 0 if handed_over else next(s for s in choices if s is not None))
+        lifetime = 0 if handed_over else usage.lifetime_param(params)
+        ticket = Ticket(uuid.uuid4().hex, lifetime or 0)
+        if lifetime is None:
+            ticket = await self._apply_cache_fields(ticket, exchange, prompt)
         needs_receipt = ticket.lifetime > 0 or sampling.n > 1
         if needs_receipt:
             extra[usage.KEY] = asdict(ticket)
 
-        async with contextlib.aclosing(generate(sampling)) as outputs:
+        async with contextlib.aclosing(generate()) as outputs:
             async for output in outputs:
                 used = Usage(output.num_cached_tokens or 0)
                 if output.finished and needs_receipt:
@@ -222,6 +230,18 @@ class _Engine:
                 output.num_cached_tokens, output.num_cache_creation_tokens = used.read_tokens, used.written_tokens
                 exchange.prompts[ticket.id] = len(output.prompt_token_ids or ()), used
                 yield output
+
+    async def _apply_cache_fields(self, ticket: Ticket, exchange: _Exchange, prompt: Any) -> Ticket:
+        """Return the ticket with the lifetime and the end that the request asks for, unless that end is not found."""
+        lifetime, end = exchange.asked.lifetime, exchange.asked.end
+        if end is None or not lifetime or not self._grants_lifetimes:
+            return replace(ticket, lifetime=self._default_lifetime if lifetime is None else lifetime)
+        try:
+            search = end.find(self._renderer, exchange.path, prompt["prompt_token_ids"])
+            return replace(ticket, lifetime=lifetime, tokens=await asyncio.wait_for(search, _RENDER_TIMEOUT))
+        except Exception as e:  # this must not fail the request
+            log_failure("finding a cache breakpoint", e)
+            return ticket
 
     async def _final_usage(self, ticket: Ticket, output: Any, samples: int) -> Usage | None:
         """Return the usage of a prompt that has ended, or None if no engine tells."""

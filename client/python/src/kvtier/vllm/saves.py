@@ -18,6 +18,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -25,7 +26,7 @@ from kvtier._integration.jobs import SaveJob
 from kvtier._integration.logs import log_failure
 from kvtier._integration.sessions import SessionRequest
 from kvtier.client import Client
-from kvtier.types import Retention
+from kvtier.types import Grant, Retention
 from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.layout import Group
 from kvtier.vllm.metrics import Metrics
@@ -52,6 +53,7 @@ class RequestSaveState:
     hands_over: bool = False  # a decode engine will read its blocks
     has_lifetime: bool = False  # it asks for a grant
     granted_blocks: int = 0  # leading blocks that must reach this node; 0 once that is refused or has failed
+    grant: Future[Grant] | None = None  # the node's answer, once it has been asked for those
     owed_states: set[int] = field(default_factory=set)  # recurrent groups whose state after those is unsaved
     on_saved: Callable[[], None] | None = None  # called once it has finished and no save is pending
     next_block_to_save: int = 0  # all earlier blocks were loaded, are in the backlog or were sent to the workers
@@ -287,11 +289,16 @@ class SavePlanner:
         """Record that hashes[first:] were loaded from the node, and start saving after that prefix.
 
         A handover also offers the prefix. The node then protects it, or takes it again if it has just evicted it.
-        So does a grant, since the prefix may be only in vLLM's cache or at another tensor-parallel size.
+        A grant offers the part that the node lacked, which may be only in vLLM's cache, on a peer or at another
+        tensor-parallel size. It offers no more, because the node would count that as a second reuse.
         """
         self.flush(state)  # a backlog must end at next_block_to_save
-        if state.granted_blocks or (state.hands_over and first < len(hashes)):
+        stored = state.grant.result().stored_blocks if state.grant is not None and state.grant.done() else 0
+        if state.hands_over and first < len(hashes):
             state.loaded_blocks = len(hashes)
+        elif stored < min(state.granted_blocks, len(hashes)):
+            state.loaded_blocks = len(hashes)
+            state.next_block_to_save = max(state.next_block_to_save, stored)
         else:
             state.next_block_to_save = max(state.next_block_to_save, len(hashes))
         loaded_mask = -1 << first  # every bit from first upward

@@ -350,7 +350,7 @@ class Scheduler:
         audited = self._begin_audit(tracked, match, external_tokens) if match is not None else 0
         if tracked.receipt is not None and tracked.receipt.answer is None:
             tracked.receipt.audited_tokens = audited * self._block_tokens
-            self._ask_for_grant(tracked, tracked.receipt)
+            self._ask_for_grant(tracked, tracked.receipt, external_tokens + tracked.receipt.audited_tokens)
         self._report_engine_hit(tracked, loads=external_tokens + audited > 0)
         if not external_tokens:
             self._cancel_prefetch(tracked)
@@ -393,11 +393,13 @@ class Scheduler:
         tracked.loads += 1
         tracked.has_unused_load = True
 
-    def _ask_for_grant(self, tracked: _Request, receipt: Receipt) -> None:
-        """Ask for as much of an admitted prompt as its repetition could load."""
+    def _ask_for_grant(self, tracked: _Request, receipt: Receipt, external_tokens: int) -> None:
+        """Ask for as much of an admitted prompt as its repetition could load, up to its last cache breakpoint."""
         request, cached = tracked.save_state.request, tracked.num_cached_blocks
-        blocks = self._max_loadable_blocks(request.num_prompt_tokens)
-        blocks = min(blocks, len(request.block_hashes) // self._alignment * self._alignment)
+        whole = self._max_loadable_blocks(request.num_prompt_tokens)
+        blocks = whole = min(whole, len(request.block_hashes) // self._alignment * self._alignment)
+        if receipt.ticket.tokens is not None:
+            blocks = min(whole, self._max_loadable_blocks(receipt.ticket.tokens + 1))
 
         # With chunked attention, a hit in vLLM's own cache has only the last chunk. The node needs a whole window.
         must_be_stored = 0
@@ -406,7 +408,12 @@ class Scheduler:
                 table = self._manager.get_blocks(request.request_id).blocks[group.index]
                 window = table[max(blocks - group.last_blocks, 0) // group.span : cached // group.span]
                 if any(block.is_null for block in window):
-                    must_be_stored = cached
+                    must_be_stored = min(cached, blocks)
+
+        # A hit has only the window at its own end, and vLLM keeps no recurrent state at an arbitrary block.
+        hit_blocks = cached + external_tokens // self._block_tokens
+        if blocks < whole and any(g.recurrent or (g.last_blocks and hit_blocks > blocks) for g in self._groups):
+            must_be_stored = blocks
         self._grants.ask(receipt, tracked.save_state, blocks, must_be_stored, self._grant_obstacle(tracked))
 
     def _grant_obstacle(self, tracked: _Request) -> str:

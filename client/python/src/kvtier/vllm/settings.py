@@ -54,7 +54,7 @@ class Settings:
             engine_url=options.engine_url(),
             session_ttl=options.number("session_ttl", 3600),
             mirror_sessions=options.choice("mirror_sessions", (False, True)),
-            max_lifetime=options.number("max_lifetime", 3600),
+            max_lifetime=options.number("max_lifetime", 300),
         )
         if not options.number("default_lifetime", 0) <= settings.max_lifetime <= MAX_LIFETIME:  # for the middleware
             raise InvalidError(

@@ -22,6 +22,7 @@ class Ticket:
 
     id: str
     lifetime: float  # seconds; 0 for none
+    tokens: int | None = None  # before the last cache breakpoint; None for the whole prompt
 
 
 @dataclass
