@@ -67,6 +67,7 @@ nav:
       - reference/engines.md
       - reference/formats.md
       - reference/object-store.md
+      - reference/prompt-caching.md
       - reference/limits.md
       - reference/platforms.md
       - glossary.md
