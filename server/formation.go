@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/dialback"
 	"github.com/kvtier/kvtier/server/cluster/discovery"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/node/config"
@@ -42,6 +43,7 @@ type formation struct {
 	ref    *cluster.Ref // holds the cluster node once this node has joined
 	finder *discovery.Finder
 	port   *peer.Mux // the peer port, on which other nodes contact this one
+	checks *dialback.Checker
 
 	// startMember starts the node's cluster components, which take ownership of the peer port.
 	startMember func(ctx context.Context, port *peer.Mux) error
@@ -60,6 +62,7 @@ type formation struct {
 func openFormation(
 	j *joiner,
 	ref *cluster.Ref,
+	checks *dialback.Checker,
 	startMember func(context.Context, *peer.Mux) error,
 ) (*formation, error) {
 	// The finder and the port need each other: the port answers probes through the finder's
@@ -80,11 +83,19 @@ func openFormation(
 	}
 
 	finder.Probe = port.Discover
+	checks.Use(&dialback.Local{
+		Name: j.cfg.NodeName(), Port: port, Peers: finder.Join, Resolver: finder.Resolver,
+		PeerAddress: func(ctx context.Context, remote string) string {
+			addresses, _ := j.cfg.ResolveAddresses(ctx, nil, remote) // an unusable choice fails the check
+			return cluster.Advertised(addresses.Peer, port.Addr())
+		},
+	})
 	return &formation{
 		joiner:      j,
 		ref:         ref,
 		finder:      finder,
 		port:        port,
+		checks:      checks,
 		startMember: startMember,
 		failed:      make(chan error, 1),
 		lock:        make(chan struct{}, 1),
@@ -221,6 +232,11 @@ func (f *formation) initCluster(
 
 	if f.joiner.cfg.NeverVote {
 		return nil, errFounderNeverVotes
+	}
+
+	// The election identifies a founder by its address, so two that share one could both win.
+	if f.checks.Problems()[f.port.ID()] != "" && !req.GetForce() {
+		return nil, fmt.Errorf("no cluster was created: %w", paging.ErrUnavailable)
 	}
 
 	// Choose addresses that the other waiting nodes can reach. Also check ctx: a cancelled survey

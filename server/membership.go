@@ -13,6 +13,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/dialback"
 	"github.com/kvtier/kvtier/server/cluster/member"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/node/config"
@@ -32,6 +33,7 @@ type membership struct {
 	joiner       *joiner
 	formation    *formation // nil if the cluster was known at startup
 	peerAddress  string     // advertised until the node has joined
+	addresses    *dialback.Checker
 	sessions     *sessions.Service
 	sessionStore *sessions.Store
 	plans        *plans.Runner
@@ -102,6 +104,11 @@ func (m *membership) start(
 	if err != nil {
 		return fmt.Errorf("cluster: %w", err)
 	}
+	m.addresses.Use(&dialback.Local{
+		Name: j.cfg.NodeName(), Port: m.cluster.Mux(), Peers: j.knownPeers(), Resolver: j.resolver(),
+		Gossip:      m.cluster.Members().(*member.Members),
+		PeerAddress: func(context.Context, string) string { return m.cluster.PeerAddress() },
+	})
 	m.ref.SetWaiting("it is loading its directory replica")
 	close(m.connected)
 	if err := m.cluster.LoadDirectory(ctx); err != nil {
@@ -178,6 +185,7 @@ func (m *membership) newClusterNode(
 		Insecure:           j.cfg.AllowsInsecure(config.PeerListener),
 		RDMA:               tiers.rdma,
 		Store:              tiers.store.Carrier(),
+		StoreAccess:        tiers.store.Access,
 		Capacity:           tiers.capacity(),
 		MaxClaims:          int64(j.cfg.MaxClaims),
 		Aliases:            tiers.aliases,

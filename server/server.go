@@ -24,6 +24,7 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/dialback"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/node/aliases"
 	"github.com/kvtier/kvtier/server/node/config"
@@ -268,6 +269,8 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		if err := s.member.open(j, &s.tiers); err != nil {
 			return datadir.WithRemediation(s.cfg.Dir, err)
 		}
+		s.member.addresses = dialback.New(s.ctx, s.log) //nolint:contextcheck // it outlives ctx
+		s.workers.Go(s.member.addresses.Run)
 	}
 	s.checkAdvertisedName(ctx)
 	s.buildServices(o.Version, started) //nolint:contextcheck // the services outlive ctx
@@ -297,7 +300,7 @@ func (s *Server) findCluster(ctx context.Context) error {
 		return s.startClusterMember(ctx, nil)
 	}
 
-	f, err := openFormation(j, s.member.ref, s.startClusterMember)
+	f, err := openFormation(j, s.member.ref, s.member.addresses, s.startClusterMember)
 	if err != nil {
 		return err
 	}
@@ -495,6 +498,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Denials:     denials,
 		Config:      s.live.currentStatus,
 		NotReady:    s.member.notReadyReason,
+		Addresses:   s.member.addresses,
 		Certs:       s.certs,
 		Cluster:     s.member.ref,
 		Sessions:    s.member.sessions,

@@ -1,9 +1,13 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
+	"maps"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -12,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 )
 
 // newClusterInit returns "cluster init", which retries until the cluster exists or the timeout
@@ -24,7 +29,8 @@ func newClusterInit(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Use:   "init",
 		Short: "Create the cluster, unless it exists",
 		Long: `Create a cluster from nodes that were started with --join. Run it once, against any of them.
-It is safe to repeat and to run twice at once, and succeeds if the cluster exists already.
+It is safe to repeat and to run twice at once. It succeeds once the expected nodes are reachable
+members, and otherwise names each advertised address that does not lead to its node.
 
 It waits until every join address responds, because an unreachable node might be in a cluster.
 A DNS name may list only some nodes at first, so also set --expect to the number of nodes.`,
@@ -48,32 +54,63 @@ A DNS name may list only some nodes at first, so also set --expect to the number
 			}
 
 			// Until the others have joined, the first node looks like a healthy one-node cluster.
-			if result.Created {
-				if err := awaitNodes(ctx, &target, int(result.Nodes)); err != nil {
-					fmt.Fprintf(stderr, "warning: %v; see kvtier status on the other nodes\n", err)
-				}
+			want := options.Expect
+			if !cmd.Flags().Changed("expect") {
+				want = max(want, int(result.Nodes))
+			}
+			err = target.RunUntil(ctx, io.Discard, func(ctx context.Context, a *admin.Client) (err error) {
+				result.AddressProblems, err = checkMembers(ctx, a, want)
+				return err
+			})
+			if err != nil {
+				return fmt.Errorf("cluster %s exists, but is incomplete: %w", result.Cluster, err)
+			}
+
+			for _, problem := range slices.Sorted(maps.Values(result.AddressProblems)) {
+				fmt.Fprintln(stderr, "warning:", problem)
 			}
 			return printInit(out, result)
 		},
 	}
 
 	target.Bind(cmd)
-	cmd.Flags().IntVar(&options.Expect, "expect", 1, "wait until this `number` of nodes responds at the join addresses")
+	cmd.Flags().IntVar(&options.Expect, "expect", 1,
+		"wait until this `number` of nodes responds at the join addresses, and has joined")
 	cmd.Flags().BoolVar(&options.Force, "force", false,
 		"ignore join addresses that do not respond; if one belongs to a cluster, this creates a second")
 	cmd.Flags().DurationVar(&timeout, "timeout", time.Minute, "how long to wait for the nodes")
 	return cmd
 }
 
-// awaitNodes waits until the cluster directory lists at least want nodes.
-func awaitNodes(ctx context.Context, target *cli.Target, want int) error {
-	return target.RunUntil(ctx, io.Discard, func(ctx context.Context, a *admin.Client) error {
-		status, err := a.Status(ctx)
-		if err == nil && (status.Cluster == nil || int(status.Cluster.Nodes) < want) {
-			return fmt.Errorf("fewer than %d nodes have joined", want)
+// checkMembers fails unless at least want nodes are in the directory and respond at their advertised addresses.
+// It returns InitClusterResponse.AddressProblems.
+func checkMembers(ctx context.Context, a *admin.Client, want int) (map[string]string, error) {
+	nodes, err := a.Nodes(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	// The cluster exists, so this call only checks the addresses, including those of the nodes just listed.
+	checked, err := a.InitCluster(ctx, admin.InitOptions{Expect: want})
+	if err != nil {
+		return nil, err
+	}
+
+	reachable, problems := 0, checked.GetAddressProblems()
+	for _, n := range nodes {
+		id, _ := dirstate.DecodeNodeID(n.GetNode())
+		isMember := n.GetState() == "up" || n.GetState() == "draining" || n.GetDrained()
+		if isMember && n.GetTraffic() != nil && problems[id.String()] == "" {
+			reachable++
 		}
-		return err
-	})
+	}
+	if reachable >= want {
+		return problems, nil
+	}
+
+	causes := strings.Join(slices.Sorted(maps.Values(problems)), "; ")
+	return nil, fmt.Errorf("%d of %d expected nodes are reachable members; %s", reachable, want,
+		cmp.Or(causes, "see kvtier status on the others, and check their peer-advertise"))
 }
 
 func printInit(out *cli.Output, r *kvtierv1.InitClusterResponse) (err error) {

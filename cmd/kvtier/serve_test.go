@@ -26,7 +26,9 @@ func TestMain(m *testing.M) {
 	if os.Getenv(runAsCommandEnv) != "" {
 		os.Exit(run(os.Args[1:], os.Stdout, os.Stderr))
 	}
-	goleak.VerifyTestMain(m)
+
+	// memberlist does not cancel its probe of a stopped node at shutdown. The probe times out within seconds.
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
 
 // lockedBuffer collects a running command's output. firstWrite is closed on the first write.

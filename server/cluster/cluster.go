@@ -81,6 +81,8 @@ type Config struct {
 
 	// Store, if set, is a source of the pages that peers lack or fail to deliver.
 	Store *transport.StoreCarrier
+	// StoreAccess is passed on to directory.Config.
+	StoreAccess func() kvtierv1.ObjectStoreAccess
 
 	// Mux, if set, is a peer port that was opened without a cluster. The Node takes it over.
 	Mux *peer.Mux
@@ -258,6 +260,7 @@ func (n *Node) LoadDirectory(ctx context.Context) error {
 		ElectionTimeout: cfg.ElectionTimeout,
 		OpenStores:      cfg.OpenStores,
 		Clock:           cfg.Clock,
+		StoreAccess:     cfg.StoreAccess,
 		Logger:          cfg.Logger,
 	})
 	if err != nil {

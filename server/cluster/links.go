@@ -188,8 +188,9 @@ func (m *linkMonitor) probe(ctx context.Context, id ids.NodeID) (reply probeRepl
 
 // The two ways in which a probe can fail. With TLS, the handshake itself has large packets.
 var (
-	errNoConnection = errors.New("connections to its peer port fail; check firewalls, routes and the MTU")
-	errNoTransfer   = errors.New("it accepts connections, but a 64 KiB transfer fails; check the MTU")
+	errNoConnection = errors.New("connections to its peer port fail; " +
+		"check firewalls, routes, the MTU and peer-advertise")
+	errNoTransfer = errors.New("it accepts connections, but a 64 KiB transfer fails; check the MTU")
 )
 
 // answerProbe is the receiving side of probe.
@@ -261,8 +262,9 @@ func (m *linkMonitor) state(id ids.NodeID) topology.Link {
 	return topology.Link{}
 }
 
-// brokenLinks describes each broken direction of a link to a live peer. self is this node's name.
-func (m *linkMonitor) brokenLinks(self string) (problems []string) {
+// brokenLinks describes each broken direction of a link to a live peer. self is this node's name, and
+// address is its peer address.
+func (m *linkMonitor) brokenLinks(self, address string) (problems []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -274,7 +276,8 @@ func (m *linkMonitor) brokenLinks(self string) (problems []string) {
 				fmt.Sprintf("%s cannot reach %s at %s: %v", self, l.peer.Name, l.peer.PeerAddress, l.lastErr))
 		case l.BrokenInbound():
 			problems = append(problems, fmt.Sprintf("%s cannot reach %s, although %s can reach %s; "+
-				"check the firewall of the peer port", l.peer.Name, self, self, l.peer.Name))
+				"check the firewall of the peer port, and that its advertised address %s is right (peer-advertise)",
+				l.peer.Name, self, self, l.peer.Name, address))
 		case l.gossipFailures >= minGossipFailures:
 			problems = append(problems,
 				fmt.Sprintf("%s cannot reach %s at %s: %v", self, l.peer.Name, l.peer.GossipAddress, l.gossipErr))
@@ -285,7 +288,9 @@ func (m *linkMonitor) brokenLinks(self string) (problems []string) {
 }
 
 // BrokenLinks describes this node's broken links to live nodes, one line each.
-func (n *Node) BrokenLinks() []string { return n.links.brokenLinks(n.Directory().NodeName(n.cfg.ID)) }
+func (n *Node) BrokenLinks() []string {
+	return n.links.brokenLinks(n.Directory().NodeName(n.cfg.ID), n.PeerAddress())
+}
 
 // probeTargets lists the other nodes for the linkMonitor.
 func (n *Node) probeTargets() (targets []probeTarget) {

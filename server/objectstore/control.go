@@ -201,7 +201,11 @@ func (s *Store) claimEpoch(ctx context.Context, owner string, claimed uint32) (u
 	if err == nil && latest == 0 {
 		// Otherwise a member that lacks the mount would start a store of its own.
 		if leader, known := s.leader(); !known || leader != s.node.ID {
-			return 0, fmt.Errorf("the leader has not started epoch %d in the prefix: %w", wanted, errNotReady)
+			who := "the leader"
+			if known {
+				who += ", " + s.node.Cluster.Node().Directory().NodeName(leader) + ","
+			}
+			return 0, fmt.Errorf("%s has not started epoch %d in the prefix: %w", who, wanted, errNotReady)
 		}
 		err = s.index.keys().putRecord(ctx, b, markerName, []byte(marker))
 	}

@@ -106,6 +106,7 @@ type Store struct {
 	// epoch is 0 until the purges in the bucket have been applied, and after another cluster has taken over.
 	epoch  atomic.Uint32
 	writer atomic.Pointer[string] // the owner of epoch
+	access atomic.Int32           // see Access
 
 	usedBytes, readBytes, readRequests, uploadedBytes, deletedBytes, badPacks, failures atomic.Int64
 
@@ -178,6 +179,7 @@ func (s *Store) Run(ctx context.Context) {
 	loops.Go(func() { s.deleteLoop(ctx) })
 	loops.Go(func() { s.recheckLoop(ctx) })
 	loops.Go(func() { s.expireLoop(ctx) })
+	loops.Go(func() { s.accessLoop(ctx) })
 	s.pollLoop(ctx)
 }
 
@@ -570,6 +572,7 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 		DeletedBytes:  uint64(s.deletedBytes.Load()),
 		BadPacks:      uint64(s.badPacks.Load()),
 		Errors:        uint64(s.failures.Load()),
+		Access:        s.Access(),
 	}
 	if s.writer.Load() != nil { // which implies that Connect has returned
 		backlog := s.node.Hierarchy.UploadBacklog()

@@ -647,5 +647,11 @@ func (s *Store) askLeader(
 	case leader == s.node.ID:
 		return s.ReservePack(ctx, req)
 	}
-	return s.node.Cluster.Node().Peer(leader).ReservePack(ctx, req)
+
+	node := s.node.Cluster.Node()
+	resp, err := node.Peer(leader).ReservePack(ctx, req)
+	if err != nil {
+		return nil, fmt.Errorf("ask the leader, %s (see its status): %w", node.Directory().NodeName(leader), err)
+	}
+	return resp, nil
 }

@@ -26,6 +26,59 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// ObjectStoreAccess says whether a node can use the object store. It ignores brief changes.
+type ObjectStoreAccess int32
+
+const (
+	// Its access has just changed, or it has recently failed as the leader.
+	ObjectStoreAccess_OBJECT_STORE_ACCESS_UNSPECIFIED ObjectStoreAccess = 0
+	// It can.
+	ObjectStoreAccess_OBJECT_STORE_ACCESS_WORKING ObjectStoreAccess = 1
+	// It cannot. If it is the leader, no node can upload.
+	ObjectStoreAccess_OBJECT_STORE_ACCESS_FAILING ObjectStoreAccess = 2
+)
+
+// Enum value maps for ObjectStoreAccess.
+var (
+	ObjectStoreAccess_name = map[int32]string{
+		0: "OBJECT_STORE_ACCESS_UNSPECIFIED",
+		1: "OBJECT_STORE_ACCESS_WORKING",
+		2: "OBJECT_STORE_ACCESS_FAILING",
+	}
+	ObjectStoreAccess_value = map[string]int32{
+		"OBJECT_STORE_ACCESS_UNSPECIFIED": 0,
+		"OBJECT_STORE_ACCESS_WORKING":     1,
+		"OBJECT_STORE_ACCESS_FAILING":     2,
+	}
+)
+
+func (x ObjectStoreAccess) Enum() *ObjectStoreAccess {
+	p := new(ObjectStoreAccess)
+	*p = x
+	return p
+}
+
+func (x ObjectStoreAccess) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ObjectStoreAccess) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvtier_v1_admin_proto_enumTypes[0].Descriptor()
+}
+
+func (ObjectStoreAccess) Type() protoreflect.EnumType {
+	return &file_kvtier_v1_admin_proto_enumTypes[0]
+}
+
+func (x ObjectStoreAccess) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ObjectStoreAccess.Descriptor instead.
+func (ObjectStoreAccess) EnumDescriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{0}
+}
+
 // Verdict classifies a hit or miss.
 type Verdict int32
 
@@ -115,11 +168,11 @@ func (x Verdict) String() string {
 }
 
 func (Verdict) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_admin_proto_enumTypes[0].Descriptor()
+	return file_kvtier_v1_admin_proto_enumTypes[1].Descriptor()
 }
 
 func (Verdict) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_admin_proto_enumTypes[0]
+	return &file_kvtier_v1_admin_proto_enumTypes[1]
 }
 
 func (x Verdict) Number() protoreflect.EnumNumber {
@@ -128,7 +181,7 @@ func (x Verdict) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Verdict.Descriptor instead.
 func (Verdict) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{0}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{1}
 }
 
 // GetStatusRequest is the request for GetStatus.
@@ -434,6 +487,8 @@ type ObjectStoreStatus struct {
 	QueuedBlocks uint64 `protobuf:"varint,13,opt,name=queued_blocks,json=queuedBlocks,proto3" json:"queued_blocks,omitempty"`
 	// Blocks that were not uploaded because they were evicted first, are too large, or kept failing.
 	SkippedBlocks uint64 `protobuf:"varint,14,opt,name=skipped_blocks,json=skippedBlocks,proto3" json:"skipped_blocks,omitempty"`
+	// Whether the node can use the store.
+	Access        ObjectStoreAccess `protobuf:"varint,15,opt,name=access,proto3,enum=kvtier.v1.ObjectStoreAccess" json:"access,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -564,6 +619,13 @@ func (x *ObjectStoreStatus) GetSkippedBlocks() uint64 {
 		return x.SkippedBlocks
 	}
 	return 0
+}
+
+func (x *ObjectStoreStatus) GetAccess() ObjectStoreAccess {
+	if x != nil {
+		return x.Access
+	}
+	return ObjectStoreAccess_OBJECT_STORE_ACCESS_UNSPECIFIED
 }
 
 // ClusterStatus is one node's view of the cluster.
@@ -2139,9 +2201,11 @@ type InitClusterResponse struct {
 	// Whether this call created it.
 	Created bool `protobuf:"varint,2,opt,name=created,proto3" json:"created,omitempty"`
 	// Nodes that were waiting for it, including this one. 0 unless it was created.
-	Nodes         uint32 `protobuf:"varint,3,opt,name=nodes,proto3" json:"nodes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Nodes uint32 `protobuf:"varint,3,opt,name=nodes,proto3" json:"nodes,omitempty"`
+	// One line for each node whose advertised address does not lead to it, by node id in text form.
+	AddressProblems map[string]string `protobuf:"bytes,4,rep,name=address_problems,json=addressProblems,proto3" json:"address_problems,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *InitClusterResponse) Reset() {
@@ -2193,6 +2257,13 @@ func (x *InitClusterResponse) GetNodes() uint32 {
 		return x.Nodes
 	}
 	return 0
+}
+
+func (x *InitClusterResponse) GetAddressProblems() map[string]string {
+	if x != nil {
+		return x.AddressProblems
+	}
+	return nil
 }
 
 // FinalizeUpgradeRequest is the request for FinalizeUpgrade.
@@ -2662,7 +2733,8 @@ type NodeStatus struct {
 	Drained bool `protobuf:"varint,31,opt,name=drained,proto3" json:"drained,omitempty"`
 	// Whether it runs with the never-vote setting.
 	NeverVotes bool `protobuf:"varint,32,opt,name=never_votes,json=neverVotes,proto3" json:"never_votes,omitempty"`
-	// One line per broken link between it and a live node, according to its recent probes.
+	// One line per broken link between it and a live node, according to its recent probes, and per
+	// advertised address that does not lead to its node.
 	BrokenLinks []string `protobuf:"bytes,19,rep,name=broken_links,json=brokenLinks,proto3" json:"broken_links,omitempty"`
 	// Why its view of the cluster may be out of date. Empty: it is current, or did not respond in time.
 	StaleReason string `protobuf:"bytes,20,opt,name=stale_reason,json=staleReason,proto3" json:"stale_reason,omitempty"`
@@ -6774,7 +6846,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05usage\x18\x1f \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\x1a;\n" +
 	"\rCountersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xbe\x03\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xf4\x03\n" +
 	"\x11ObjectStoreStatus\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x18\n" +
@@ -6792,7 +6864,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\tbad_packs\x18\v \x01(\x04R\bbadPacks\x12\x16\n" +
 	"\x06errors\x18\f \x01(\x04R\x06errors\x12#\n" +
 	"\rqueued_blocks\x18\r \x01(\x04R\fqueuedBlocks\x12%\n" +
-	"\x0eskipped_blocks\x18\x0e \x01(\x04R\rskippedBlocks\"\xd6\x04\n" +
+	"\x0eskipped_blocks\x18\x0e \x01(\x04R\rskippedBlocks\x124\n" +
+	"\x06access\x18\x0f \x01(\x0e2\x1c.kvtier.v1.ObjectStoreAccessR\x06access\"\xd6\x04\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -6937,11 +7010,15 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\forphaned_for\x18\v \x01(\v2\x19.google.protobuf.DurationR\vorphanedFor\"B\n" +
 	"\x12InitClusterRequest\x12\x16\n" +
 	"\x06expect\x18\x01 \x01(\rR\x06expect\x12\x14\n" +
-	"\x05force\x18\x02 \x01(\bR\x05force\"_\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"\x83\x02\n" +
 	"\x13InitClusterResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12\x14\n" +
-	"\x05nodes\x18\x03 \x01(\rR\x05nodes\"\x18\n" +
+	"\x05nodes\x18\x03 \x01(\rR\x05nodes\x12^\n" +
+	"\x10address_problems\x18\x04 \x03(\v23.kvtier.v1.InitClusterResponse.AddressProblemsEntryR\x0faddressProblems\x1aB\n" +
+	"\x14AddressProblemsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x18\n" +
 	"\x16FinalizeUpgradeRequest\"^\n" +
 	"\x17FinalizeUpgradeResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12)\n" +
@@ -7279,7 +7356,11 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\roffline_disks\x18\x05 \x03(\tR\fofflineDisks\x12\x14\n" +
 	"\x05error\x18\x06 \x01(\tR\x05error\x12\x14\n" +
 	"\x05state\x18\a \x01(\tR\x05state\x12\x18\n" +
-	"\awarning\x18\b \x01(\tR\awarning*\x92\x03\n" +
+	"\awarning\x18\b \x01(\tR\awarning*z\n" +
+	"\x11ObjectStoreAccess\x12#\n" +
+	"\x1fOBJECT_STORE_ACCESS_UNSPECIFIED\x10\x00\x12\x1f\n" +
+	"\x1bOBJECT_STORE_ACCESS_WORKING\x10\x01\x12\x1f\n" +
+	"\x1bOBJECT_STORE_ACCESS_FAILING\x10\x02*\x92\x03\n" +
 	"\aVerdict\x12\x17\n" +
 	"\x13VERDICT_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10VERDICT_HIT_HERE\x10\x01\x12\x14\n" +
@@ -7345,247 +7426,251 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_admin_proto_rawDescData
 }
 
-var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 86)
+var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 87)
 var file_kvtier_v1_admin_proto_goTypes = []any{
-	(Verdict)(0),                    // 0: kvtier.v1.Verdict
-	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
-	(*GetStatusResponse)(nil),       // 2: kvtier.v1.GetStatusResponse
-	(*ObjectStoreStatus)(nil),       // 3: kvtier.v1.ObjectStoreStatus
-	(*ClusterStatus)(nil),           // 4: kvtier.v1.ClusterStatus
-	(*ConfigValue)(nil),             // 5: kvtier.v1.ConfigValue
-	(*ListTiersRequest)(nil),        // 6: kvtier.v1.ListTiersRequest
-	(*ListTiersResponse)(nil),       // 7: kvtier.v1.ListTiersResponse
-	(*TierStatus)(nil),              // 8: kvtier.v1.TierStatus
-	(*PoolStatus)(nil),              // 9: kvtier.v1.PoolStatus
-	(*DiskStatus)(nil),              // 10: kvtier.v1.DiskStatus
-	(*ListBlocksRequest)(nil),       // 11: kvtier.v1.ListBlocksRequest
-	(*ListBlocksResponse)(nil),      // 12: kvtier.v1.ListBlocksResponse
-	(*GetBlockRequest)(nil),         // 13: kvtier.v1.GetBlockRequest
-	(*GetBlockResponse)(nil),        // 14: kvtier.v1.GetBlockResponse
-	(*BlockInfo)(nil),               // 15: kvtier.v1.BlockInfo
-	(*PageInfo)(nil),                // 16: kvtier.v1.PageInfo
-	(*AttachmentInfo)(nil),          // 17: kvtier.v1.AttachmentInfo
-	(*InitClusterRequest)(nil),      // 18: kvtier.v1.InitClusterRequest
-	(*InitClusterResponse)(nil),     // 19: kvtier.v1.InitClusterResponse
-	(*FinalizeUpgradeRequest)(nil),  // 20: kvtier.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil), // 21: kvtier.v1.FinalizeUpgradeResponse
-	(*RemoveNodeRequest)(nil),       // 22: kvtier.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),      // 23: kvtier.v1.RemoveNodeResponse
-	(*GetHealthRequest)(nil),        // 24: kvtier.v1.GetHealthRequest
-	(*GetHealthResponse)(nil),       // 25: kvtier.v1.GetHealthResponse
-	(*ListNodesRequest)(nil),        // 26: kvtier.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 27: kvtier.v1.ListNodesResponse
-	(*NodeStatus)(nil),              // 28: kvtier.v1.NodeStatus
-	(*NodeTraffic)(nil),             // 29: kvtier.v1.NodeTraffic
-	(*LatencyBucket)(nil),           // 30: kvtier.v1.LatencyBucket
-	(*ModelUsage)(nil),              // 31: kvtier.v1.ModelUsage
-	(*CacheUsage)(nil),              // 32: kvtier.v1.CacheUsage
-	(*WaitTimes)(nil),               // 33: kvtier.v1.WaitTimes
-	(*ExplainRequest)(nil),          // 34: kvtier.v1.ExplainRequest
-	(*ExplainResponse)(nil),         // 35: kvtier.v1.ExplainResponse
-	(*BlockExplanation)(nil),        // 36: kvtier.v1.BlockExplanation
-	(*ListMissesRequest)(nil),       // 37: kvtier.v1.ListMissesRequest
-	(*ListMissesResponse)(nil),      // 38: kvtier.v1.ListMissesResponse
-	(*PromptMiss)(nil),              // 39: kvtier.v1.PromptMiss
-	(*SaveSnapshotRequest)(nil),     // 40: kvtier.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),    // 41: kvtier.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),  // 42: kvtier.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil), // 43: kvtier.v1.RestoreSnapshotResponse
-	(*PlannedStep)(nil),             // 44: kvtier.v1.PlannedStep
-	(*UnplacedData)(nil),            // 45: kvtier.v1.UnplacedData
-	(*PlanProposal)(nil),            // 46: kvtier.v1.PlanProposal
-	(*PlanProgress)(nil),            // 47: kvtier.v1.PlanProgress
-	(*PlanStatus)(nil),              // 48: kvtier.v1.PlanStatus
-	(*DrainNodeRequest)(nil),        // 49: kvtier.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),       // 50: kvtier.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),      // 51: kvtier.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),     // 52: kvtier.v1.UndrainNodeResponse
-	(*PlanRebalanceRequest)(nil),    // 53: kvtier.v1.PlanRebalanceRequest
-	(*PlanRebalanceResponse)(nil),   // 54: kvtier.v1.PlanRebalanceResponse
-	(*ApplyPlanRequest)(nil),        // 55: kvtier.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),       // 56: kvtier.v1.ApplyPlanResponse
-	(*GetPlanRequest)(nil),          // 57: kvtier.v1.GetPlanRequest
-	(*GetPlanResponse)(nil),         // 58: kvtier.v1.GetPlanResponse
-	(*ListPlansRequest)(nil),        // 59: kvtier.v1.ListPlansRequest
-	(*ListPlansResponse)(nil),       // 60: kvtier.v1.ListPlansResponse
-	(*CancelPlanRequest)(nil),       // 61: kvtier.v1.CancelPlanRequest
-	(*CancelPlanResponse)(nil),      // 62: kvtier.v1.CancelPlanResponse
-	(*ListAuditRequest)(nil),        // 63: kvtier.v1.ListAuditRequest
-	(*ListAuditResponse)(nil),       // 64: kvtier.v1.ListAuditResponse
-	(*RecordTraceRequest)(nil),      // 65: kvtier.v1.RecordTraceRequest
-	(*RecordTraceResponse)(nil),     // 66: kvtier.v1.RecordTraceResponse
-	(*TraceRequest)(nil),            // 67: kvtier.v1.TraceRequest
-	(*VerifyClaimsRequest)(nil),     // 68: kvtier.v1.VerifyClaimsRequest
-	(*VerifyClaimsResponse)(nil),    // 69: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesRequest)(nil),       // 70: kvtier.v1.ScrubPagesRequest
-	(*ScrubPagesResponse)(nil),      // 71: kvtier.v1.ScrubPagesResponse
-	(*ListNamespacesRequest)(nil),   // 72: kvtier.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 73: kvtier.v1.ListNamespacesResponse
-	(*StorageUsage)(nil),            // 74: kvtier.v1.StorageUsage
-	(*NamespaceStatus)(nil),         // 75: kvtier.v1.NamespaceStatus
-	(*ListTenantsRequest)(nil),      // 76: kvtier.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),     // 77: kvtier.v1.ListTenantsResponse
-	(*EngineURL)(nil),               // 78: kvtier.v1.EngineURL
-	(*TenantStatus)(nil),            // 79: kvtier.v1.TenantStatus
-	(*PurgeRequest)(nil),            // 80: kvtier.v1.PurgeRequest
-	(*PurgeResponse)(nil),           // 81: kvtier.v1.PurgeResponse
-	(*GetPurgeStatusRequest)(nil),   // 82: kvtier.v1.GetPurgeStatusRequest
-	(*GetPurgeStatusResponse)(nil),  // 83: kvtier.v1.GetPurgeStatusResponse
-	(*NodePurgeStatus)(nil),         // 84: kvtier.v1.NodePurgeStatus
-	nil,                             // 85: kvtier.v1.GetStatusResponse.CountersEntry
-	nil,                             // 86: kvtier.v1.CacheUsage.MissedTokensEntry
-	(*timestamppb.Timestamp)(nil),   // 87: google.protobuf.Timestamp
-	(Tier)(0),                       // 88: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 89: google.protobuf.Duration
-	(*NamespaceSelector)(nil),       // 90: kvtier.v1.NamespaceSelector
-	(Reason)(0),                     // 91: kvtier.v1.Reason
-	(*PlanStep)(nil),                // 92: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 93: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 94: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 95: kvtier.v1.AuditRecord
+	(ObjectStoreAccess)(0),          // 0: kvtier.v1.ObjectStoreAccess
+	(Verdict)(0),                    // 1: kvtier.v1.Verdict
+	(*GetStatusRequest)(nil),        // 2: kvtier.v1.GetStatusRequest
+	(*GetStatusResponse)(nil),       // 3: kvtier.v1.GetStatusResponse
+	(*ObjectStoreStatus)(nil),       // 4: kvtier.v1.ObjectStoreStatus
+	(*ClusterStatus)(nil),           // 5: kvtier.v1.ClusterStatus
+	(*ConfigValue)(nil),             // 6: kvtier.v1.ConfigValue
+	(*ListTiersRequest)(nil),        // 7: kvtier.v1.ListTiersRequest
+	(*ListTiersResponse)(nil),       // 8: kvtier.v1.ListTiersResponse
+	(*TierStatus)(nil),              // 9: kvtier.v1.TierStatus
+	(*PoolStatus)(nil),              // 10: kvtier.v1.PoolStatus
+	(*DiskStatus)(nil),              // 11: kvtier.v1.DiskStatus
+	(*ListBlocksRequest)(nil),       // 12: kvtier.v1.ListBlocksRequest
+	(*ListBlocksResponse)(nil),      // 13: kvtier.v1.ListBlocksResponse
+	(*GetBlockRequest)(nil),         // 14: kvtier.v1.GetBlockRequest
+	(*GetBlockResponse)(nil),        // 15: kvtier.v1.GetBlockResponse
+	(*BlockInfo)(nil),               // 16: kvtier.v1.BlockInfo
+	(*PageInfo)(nil),                // 17: kvtier.v1.PageInfo
+	(*AttachmentInfo)(nil),          // 18: kvtier.v1.AttachmentInfo
+	(*InitClusterRequest)(nil),      // 19: kvtier.v1.InitClusterRequest
+	(*InitClusterResponse)(nil),     // 20: kvtier.v1.InitClusterResponse
+	(*FinalizeUpgradeRequest)(nil),  // 21: kvtier.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil), // 22: kvtier.v1.FinalizeUpgradeResponse
+	(*RemoveNodeRequest)(nil),       // 23: kvtier.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),      // 24: kvtier.v1.RemoveNodeResponse
+	(*GetHealthRequest)(nil),        // 25: kvtier.v1.GetHealthRequest
+	(*GetHealthResponse)(nil),       // 26: kvtier.v1.GetHealthResponse
+	(*ListNodesRequest)(nil),        // 27: kvtier.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 28: kvtier.v1.ListNodesResponse
+	(*NodeStatus)(nil),              // 29: kvtier.v1.NodeStatus
+	(*NodeTraffic)(nil),             // 30: kvtier.v1.NodeTraffic
+	(*LatencyBucket)(nil),           // 31: kvtier.v1.LatencyBucket
+	(*ModelUsage)(nil),              // 32: kvtier.v1.ModelUsage
+	(*CacheUsage)(nil),              // 33: kvtier.v1.CacheUsage
+	(*WaitTimes)(nil),               // 34: kvtier.v1.WaitTimes
+	(*ExplainRequest)(nil),          // 35: kvtier.v1.ExplainRequest
+	(*ExplainResponse)(nil),         // 36: kvtier.v1.ExplainResponse
+	(*BlockExplanation)(nil),        // 37: kvtier.v1.BlockExplanation
+	(*ListMissesRequest)(nil),       // 38: kvtier.v1.ListMissesRequest
+	(*ListMissesResponse)(nil),      // 39: kvtier.v1.ListMissesResponse
+	(*PromptMiss)(nil),              // 40: kvtier.v1.PromptMiss
+	(*SaveSnapshotRequest)(nil),     // 41: kvtier.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),    // 42: kvtier.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),  // 43: kvtier.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil), // 44: kvtier.v1.RestoreSnapshotResponse
+	(*PlannedStep)(nil),             // 45: kvtier.v1.PlannedStep
+	(*UnplacedData)(nil),            // 46: kvtier.v1.UnplacedData
+	(*PlanProposal)(nil),            // 47: kvtier.v1.PlanProposal
+	(*PlanProgress)(nil),            // 48: kvtier.v1.PlanProgress
+	(*PlanStatus)(nil),              // 49: kvtier.v1.PlanStatus
+	(*DrainNodeRequest)(nil),        // 50: kvtier.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),       // 51: kvtier.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),      // 52: kvtier.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),     // 53: kvtier.v1.UndrainNodeResponse
+	(*PlanRebalanceRequest)(nil),    // 54: kvtier.v1.PlanRebalanceRequest
+	(*PlanRebalanceResponse)(nil),   // 55: kvtier.v1.PlanRebalanceResponse
+	(*ApplyPlanRequest)(nil),        // 56: kvtier.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),       // 57: kvtier.v1.ApplyPlanResponse
+	(*GetPlanRequest)(nil),          // 58: kvtier.v1.GetPlanRequest
+	(*GetPlanResponse)(nil),         // 59: kvtier.v1.GetPlanResponse
+	(*ListPlansRequest)(nil),        // 60: kvtier.v1.ListPlansRequest
+	(*ListPlansResponse)(nil),       // 61: kvtier.v1.ListPlansResponse
+	(*CancelPlanRequest)(nil),       // 62: kvtier.v1.CancelPlanRequest
+	(*CancelPlanResponse)(nil),      // 63: kvtier.v1.CancelPlanResponse
+	(*ListAuditRequest)(nil),        // 64: kvtier.v1.ListAuditRequest
+	(*ListAuditResponse)(nil),       // 65: kvtier.v1.ListAuditResponse
+	(*RecordTraceRequest)(nil),      // 66: kvtier.v1.RecordTraceRequest
+	(*RecordTraceResponse)(nil),     // 67: kvtier.v1.RecordTraceResponse
+	(*TraceRequest)(nil),            // 68: kvtier.v1.TraceRequest
+	(*VerifyClaimsRequest)(nil),     // 69: kvtier.v1.VerifyClaimsRequest
+	(*VerifyClaimsResponse)(nil),    // 70: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesRequest)(nil),       // 71: kvtier.v1.ScrubPagesRequest
+	(*ScrubPagesResponse)(nil),      // 72: kvtier.v1.ScrubPagesResponse
+	(*ListNamespacesRequest)(nil),   // 73: kvtier.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 74: kvtier.v1.ListNamespacesResponse
+	(*StorageUsage)(nil),            // 75: kvtier.v1.StorageUsage
+	(*NamespaceStatus)(nil),         // 76: kvtier.v1.NamespaceStatus
+	(*ListTenantsRequest)(nil),      // 77: kvtier.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),     // 78: kvtier.v1.ListTenantsResponse
+	(*EngineURL)(nil),               // 79: kvtier.v1.EngineURL
+	(*TenantStatus)(nil),            // 80: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 81: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 82: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 83: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 84: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 85: kvtier.v1.NodePurgeStatus
+	nil,                             // 86: kvtier.v1.GetStatusResponse.CountersEntry
+	nil,                             // 87: kvtier.v1.InitClusterResponse.AddressProblemsEntry
+	nil,                             // 88: kvtier.v1.CacheUsage.MissedTokensEntry
+	(*timestamppb.Timestamp)(nil),   // 89: google.protobuf.Timestamp
+	(Tier)(0),                       // 90: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 91: google.protobuf.Duration
+	(*NamespaceSelector)(nil),       // 92: kvtier.v1.NamespaceSelector
+	(Reason)(0),                     // 93: kvtier.v1.Reason
+	(*PlanStep)(nil),                // 94: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 95: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 96: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 97: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	87,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	85,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
-	5,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
-	8,   // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
-	4,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
-	17,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
-	3,   // 6: kvtier.v1.GetStatusResponse.object_store:type_name -> kvtier.v1.ObjectStoreStatus
-	32,  // 7: kvtier.v1.GetStatusResponse.usage:type_name -> kvtier.v1.CacheUsage
-	8,   // 8: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	88,  // 9: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
-	10,  // 10: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
-	8,   // 11: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	9,   // 12: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
-	88,  // 13: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	15,  // 14: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
-	15,  // 15: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
-	16,  // 16: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	88,  // 17: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	89,  // 18: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	89,  // 19: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	88,  // 20: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	89,  // 21: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	89,  // 22: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	28,  // 23: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	87,  // 24: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
-	8,   // 25: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	89,  // 26: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
-	29,  // 27: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	3,   // 28: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
-	32,  // 29: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
-	31,  // 30: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
-	30,  // 31: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
-	32,  // 32: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
-	86,  // 33: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
-	33,  // 34: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
-	33,  // 35: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
-	89,  // 36: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
-	89,  // 37: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
-	89,  // 38: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
-	89,  // 39: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
-	87,  // 40: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
-	36,  // 41: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
-	0,   // 42: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	36,  // 43: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
-	90,  // 44: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	39,  // 45: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
-	87,  // 46: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
-	91,  // 47: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
-	92,  // 48: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	44,  // 49: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	45,  // 50: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
-	89,  // 51: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	89,  // 52: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	93,  // 53: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	47,  // 54: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	94,  // 55: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	46,  // 56: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	48,  // 57: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	94,  // 58: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	46,  // 59: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	92,  // 60: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	94,  // 61: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	48,  // 62: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	48,  // 63: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	48,  // 64: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	87,  // 65: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	95,  // 66: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	90,  // 67: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	89,  // 68: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
-	67,  // 69: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	90,  // 70: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	75,  // 71: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	74,  // 72: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	79,  // 73: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	78,  // 74: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
-	87,  // 75: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
-	74,  // 76: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	90,  // 77: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	84,  // 78: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
-	1,   // 79: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	6,   // 80: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	11,  // 81: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	13,  // 82: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	26,  // 83: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	18,  // 84: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	22,  // 85: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	20,  // 86: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
-	24,  // 87: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	34,  // 88: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	37,  // 89: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
-	40,  // 90: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	42,  // 91: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	49,  // 92: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	51,  // 93: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	53,  // 94: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	55,  // 95: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	57,  // 96: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	59,  // 97: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	61,  // 98: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	63,  // 99: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	72,  // 100: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	76,  // 101: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	80,  // 102: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	82,  // 103: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	65,  // 104: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	68,  // 105: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	70,  // 106: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	2,   // 107: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	7,   // 108: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	12,  // 109: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	14,  // 110: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	27,  // 111: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	19,  // 112: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	23,  // 113: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	21,  // 114: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
-	25,  // 115: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	35,  // 116: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	38,  // 117: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
-	41,  // 118: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	43,  // 119: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	50,  // 120: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	52,  // 121: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	54,  // 122: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	56,  // 123: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	58,  // 124: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	60,  // 125: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	62,  // 126: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	64,  // 127: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	73,  // 128: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	77,  // 129: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	81,  // 130: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	83,  // 131: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	66,  // 132: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	69,  // 133: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	71,  // 134: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	107, // [107:135] is the sub-list for method output_type
-	79,  // [79:107] is the sub-list for method input_type
-	79,  // [79:79] is the sub-list for extension type_name
-	79,  // [79:79] is the sub-list for extension extendee
-	0,   // [0:79] is the sub-list for field type_name
+	89,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	86,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	6,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
+	9,   // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
+	5,   // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
+	18,  // 5: kvtier.v1.GetStatusResponse.clients:type_name -> kvtier.v1.AttachmentInfo
+	4,   // 6: kvtier.v1.GetStatusResponse.object_store:type_name -> kvtier.v1.ObjectStoreStatus
+	33,  // 7: kvtier.v1.GetStatusResponse.usage:type_name -> kvtier.v1.CacheUsage
+	0,   // 8: kvtier.v1.ObjectStoreStatus.access:type_name -> kvtier.v1.ObjectStoreAccess
+	9,   // 9: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
+	90,  // 10: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	11,  // 11: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
+	9,   // 12: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
+	10,  // 13: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
+	90,  // 14: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	16,  // 15: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
+	16,  // 16: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
+	17,  // 17: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
+	90,  // 18: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	91,  // 19: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	91,  // 20: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	90,  // 21: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	91,  // 22: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	91,  // 23: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	87,  // 24: kvtier.v1.InitClusterResponse.address_problems:type_name -> kvtier.v1.InitClusterResponse.AddressProblemsEntry
+	29,  // 25: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	89,  // 26: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	9,   // 27: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
+	91,  // 28: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
+	30,  // 29: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	4,   // 30: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
+	33,  // 31: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
+	32,  // 32: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
+	31,  // 33: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
+	33,  // 34: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
+	88,  // 35: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	34,  // 36: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
+	34,  // 37: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
+	91,  // 38: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	91,  // 39: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	91,  // 40: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	91,  // 41: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	89,  // 42: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
+	37,  // 43: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	1,   // 44: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
+	37,  // 45: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
+	92,  // 46: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	40,  // 47: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
+	89,  // 48: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
+	93,  // 49: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
+	94,  // 50: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	45,  // 51: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	46,  // 52: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
+	91,  // 53: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	91,  // 54: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	95,  // 55: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	48,  // 56: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	96,  // 57: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	47,  // 58: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	49,  // 59: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	96,  // 60: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	47,  // 61: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	94,  // 62: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	96,  // 63: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	49,  // 64: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	49,  // 65: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	49,  // 66: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	89,  // 67: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	97,  // 68: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	92,  // 69: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	91,  // 70: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	68,  // 71: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	92,  // 72: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	76,  // 73: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	75,  // 74: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	80,  // 75: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	79,  // 76: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
+	89,  // 77: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
+	75,  // 78: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	92,  // 79: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	85,  // 80: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	2,   // 81: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	7,   // 82: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	12,  // 83: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	14,  // 84: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	27,  // 85: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	19,  // 86: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
+	23,  // 87: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	21,  // 88: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
+	25,  // 89: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	35,  // 90: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	38,  // 91: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
+	41,  // 92: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	43,  // 93: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	50,  // 94: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	52,  // 95: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	54,  // 96: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	56,  // 97: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	58,  // 98: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	60,  // 99: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	62,  // 100: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	64,  // 101: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	73,  // 102: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	77,  // 103: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	81,  // 104: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	83,  // 105: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	66,  // 106: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	69,  // 107: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	71,  // 108: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	3,   // 109: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	8,   // 110: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	13,  // 111: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	15,  // 112: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	28,  // 113: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	20,  // 114: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	24,  // 115: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	22,  // 116: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
+	26,  // 117: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	36,  // 118: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	39,  // 119: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
+	42,  // 120: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	44,  // 121: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	51,  // 122: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	53,  // 123: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	55,  // 124: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	57,  // 125: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	59,  // 126: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	61,  // 127: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	63,  // 128: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	65,  // 129: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	74,  // 130: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	78,  // 131: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	82,  // 132: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	84,  // 133: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	67,  // 134: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	70,  // 135: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	72,  // 136: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	109, // [109:137] is the sub-list for method output_type
+	81,  // [81:109] is the sub-list for method input_type
+	81,  // [81:81] is the sub-list for extension type_name
+	81,  // [81:81] is the sub-list for extension extendee
+	0,   // [0:81] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -7604,8 +7689,8 @@ func file_kvtier_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   86,
+			NumEnums:      2,
+			NumMessages:   87,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -238,7 +238,9 @@ type GetReplicaStatusResponse struct {
 	// The replica takes no part in Raft for now, because its disk hangs or fails.
 	Isolated bool `protobuf:"varint,10,opt,name=isolated,proto3" json:"isolated,omitempty"`
 	// IDs of the nodes to which the receiver's links work in both directions.
-	LinkedNodes   [][]byte `protobuf:"bytes,5,rep,name=linked_nodes,json=linkedNodes,proto3" json:"linked_nodes,omitempty"`
+	LinkedNodes [][]byte `protobuf:"bytes,5,rep,name=linked_nodes,json=linkedNodes,proto3" json:"linked_nodes,omitempty"`
+	// The receiver has been able to use the object store for a while, and could manage it as the leader.
+	CanLeadStore  bool `protobuf:"varint,11,opt,name=can_lead_store,json=canLeadStore,proto3" json:"can_lead_store,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -315,6 +317,105 @@ func (x *GetReplicaStatusResponse) GetLinkedNodes() [][]byte {
 	return nil
 }
 
+func (x *GetReplicaStatusResponse) GetCanLeadStore() bool {
+	if x != nil {
+		return x.CanLeadStore
+	}
+	return false
+}
+
+// AddressCheck is what two nodes send each other three times after discovery, to check that their
+// advertised addresses lead to them. Each message repeats the previous one.
+type AddressCheck struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The sender's name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The sender's advertised peer address.
+	PeerAddress string `protobuf:"bytes,2,opt,name=peer_address,json=peerAddress,proto3" json:"peer_address,omitempty"`
+	// The sender's advertised gossip address. Empty: it has no cluster yet.
+	GossipAddress string `protobuf:"bytes,3,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
+	// Random text that the receiver is to send to gossip_address.
+	GossipToken string `protobuf:"bytes,4,opt,name=gossip_token,json=gossipToken,proto3" json:"gossip_token,omitempty"`
+	// From the second message on: why the receiver's peer address does not lead to it. Empty: it does.
+	PeerFault string `protobuf:"bytes,5,opt,name=peer_fault,json=peerFault,proto3" json:"peer_fault,omitempty"`
+	// In the third message: the sender's gossip_token has not arrived.
+	TokenMissing  bool `protobuf:"varint,6,opt,name=token_missing,json=tokenMissing,proto3" json:"token_missing,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AddressCheck) Reset() {
+	*x = AddressCheck{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AddressCheck) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AddressCheck) ProtoMessage() {}
+
+func (x *AddressCheck) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AddressCheck.ProtoReflect.Descriptor instead.
+func (*AddressCheck) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *AddressCheck) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *AddressCheck) GetPeerAddress() string {
+	if x != nil {
+		return x.PeerAddress
+	}
+	return ""
+}
+
+func (x *AddressCheck) GetGossipAddress() string {
+	if x != nil {
+		return x.GossipAddress
+	}
+	return ""
+}
+
+func (x *AddressCheck) GetGossipToken() string {
+	if x != nil {
+		return x.GossipToken
+	}
+	return ""
+}
+
+func (x *AddressCheck) GetPeerFault() string {
+	if x != nil {
+		return x.PeerFault
+	}
+	return ""
+}
+
+func (x *AddressCheck) GetTokenMissing() bool {
+	if x != nil {
+		return x.TokenMissing
+	}
+	return false
+}
+
 // StateDigest summarizes a replica's state. Two digests are comparable if their indexes and
 // versions are equal.
 type StateDigest struct {
@@ -331,7 +432,7 @@ type StateDigest struct {
 
 func (x *StateDigest) Reset() {
 	*x = StateDigest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[4]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -343,7 +444,7 @@ func (x *StateDigest) String() string {
 func (*StateDigest) ProtoMessage() {}
 
 func (x *StateDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[4]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -356,7 +457,7 @@ func (x *StateDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigest.ProtoReflect.Descriptor instead.
 func (*StateDigest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{4}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *StateDigest) GetIndex() uint64 {
@@ -393,7 +494,7 @@ type GetHeldBlocksRequest struct {
 
 func (x *GetHeldBlocksRequest) Reset() {
 	*x = GetHeldBlocksRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[5]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -405,7 +506,7 @@ func (x *GetHeldBlocksRequest) String() string {
 func (*GetHeldBlocksRequest) ProtoMessage() {}
 
 func (x *GetHeldBlocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[5]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -418,7 +519,7 @@ func (x *GetHeldBlocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHeldBlocksRequest.ProtoReflect.Descriptor instead.
 func (*GetHeldBlocksRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{5}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GetHeldBlocksRequest) GetNamespaceId() []byte {
@@ -448,7 +549,7 @@ type GetHeldBlocksResponse struct {
 
 func (x *GetHeldBlocksResponse) Reset() {
 	*x = GetHeldBlocksResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[6]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -460,7 +561,7 @@ func (x *GetHeldBlocksResponse) String() string {
 func (*GetHeldBlocksResponse) ProtoMessage() {}
 
 func (x *GetHeldBlocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[6]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -473,7 +574,7 @@ func (x *GetHeldBlocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHeldBlocksResponse.ProtoReflect.Descriptor instead.
 func (*GetHeldBlocksResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{6}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetHeldBlocksResponse) GetParts() []uint64 {
@@ -508,7 +609,7 @@ type GetMissingPartsRequest struct {
 
 func (x *GetMissingPartsRequest) Reset() {
 	*x = GetMissingPartsRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[7]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -520,7 +621,7 @@ func (x *GetMissingPartsRequest) String() string {
 func (*GetMissingPartsRequest) ProtoMessage() {}
 
 func (x *GetMissingPartsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[7]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -533,7 +634,7 @@ func (x *GetMissingPartsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMissingPartsRequest.ProtoReflect.Descriptor instead.
 func (*GetMissingPartsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetMissingPartsRequest) GetNamespace() []byte {
@@ -575,7 +676,7 @@ type GetMissingPartsResponse struct {
 
 func (x *GetMissingPartsResponse) Reset() {
 	*x = GetMissingPartsResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[8]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -587,7 +688,7 @@ func (x *GetMissingPartsResponse) String() string {
 func (*GetMissingPartsResponse) ProtoMessage() {}
 
 func (x *GetMissingPartsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[8]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -600,7 +701,7 @@ func (x *GetMissingPartsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMissingPartsResponse.ProtoReflect.Descriptor instead.
 func (*GetMissingPartsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetMissingPartsResponse) GetParts() []uint64 {
@@ -635,7 +736,7 @@ type PullBlocksRequest struct {
 
 func (x *PullBlocksRequest) Reset() {
 	*x = PullBlocksRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[9]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -647,7 +748,7 @@ func (x *PullBlocksRequest) String() string {
 func (*PullBlocksRequest) ProtoMessage() {}
 
 func (x *PullBlocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[9]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -660,7 +761,7 @@ func (x *PullBlocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullBlocksRequest.ProtoReflect.Descriptor instead.
 func (*PullBlocksRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PullBlocksRequest) GetNamespace() []byte {
@@ -732,7 +833,7 @@ type PullBlocksResponse struct {
 
 func (x *PullBlocksResponse) Reset() {
 	*x = PullBlocksResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[10]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -744,7 +845,7 @@ func (x *PullBlocksResponse) String() string {
 func (*PullBlocksResponse) ProtoMessage() {}
 
 func (x *PullBlocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[10]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -757,7 +858,7 @@ func (x *PullBlocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullBlocksResponse.ProtoReflect.Descriptor instead.
 func (*PullBlocksResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PullBlocksResponse) GetBytes() uint64 {
@@ -795,7 +896,7 @@ type OfferBlocksRequest struct {
 
 func (x *OfferBlocksRequest) Reset() {
 	*x = OfferBlocksRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -807,7 +908,7 @@ func (x *OfferBlocksRequest) String() string {
 func (*OfferBlocksRequest) ProtoMessage() {}
 
 func (x *OfferBlocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -820,7 +921,7 @@ func (x *OfferBlocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferBlocksRequest.ProtoReflect.Descriptor instead.
 func (*OfferBlocksRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *OfferBlocksRequest) GetNamespace() []byte {
@@ -886,7 +987,7 @@ type OfferedBlock struct {
 
 func (x *OfferedBlock) Reset() {
 	*x = OfferedBlock{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -898,7 +999,7 @@ func (x *OfferedBlock) String() string {
 func (*OfferedBlock) ProtoMessage() {}
 
 func (x *OfferedBlock) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -911,7 +1012,7 @@ func (x *OfferedBlock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferedBlock.ProtoReflect.Descriptor instead.
 func (*OfferedBlock) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *OfferedBlock) GetBlockHash() []byte {
@@ -970,7 +1071,7 @@ type OfferBlocksResponse struct {
 
 func (x *OfferBlocksResponse) Reset() {
 	*x = OfferBlocksResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -982,7 +1083,7 @@ func (x *OfferBlocksResponse) String() string {
 func (*OfferBlocksResponse) ProtoMessage() {}
 
 func (x *OfferBlocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -995,7 +1096,7 @@ func (x *OfferBlocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferBlocksResponse.ProtoReflect.Descriptor instead.
 func (*OfferBlocksResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *OfferBlocksResponse) GetKept() []bool {
@@ -1039,7 +1140,7 @@ type BlockSettings struct {
 
 func (x *BlockSettings) Reset() {
 	*x = BlockSettings{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1051,7 +1152,7 @@ func (x *BlockSettings) String() string {
 func (*BlockSettings) ProtoMessage() {}
 
 func (x *BlockSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1064,7 +1165,7 @@ func (x *BlockSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockSettings.ProtoReflect.Descriptor instead.
 func (*BlockSettings) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BlockSettings) GetBlockHash() []byte {
@@ -1143,7 +1244,7 @@ type MergeBlockSettingsRequest struct {
 
 func (x *MergeBlockSettingsRequest) Reset() {
 	*x = MergeBlockSettingsRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1155,7 +1256,7 @@ func (x *MergeBlockSettingsRequest) String() string {
 func (*MergeBlockSettingsRequest) ProtoMessage() {}
 
 func (x *MergeBlockSettingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1168,7 +1269,7 @@ func (x *MergeBlockSettingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeBlockSettingsRequest.ProtoReflect.Descriptor instead.
 func (*MergeBlockSettingsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MergeBlockSettingsRequest) GetNamespaceId() []byte {
@@ -1196,7 +1297,7 @@ type MergeBlockSettingsResponse struct {
 
 func (x *MergeBlockSettingsResponse) Reset() {
 	*x = MergeBlockSettingsResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1208,7 +1309,7 @@ func (x *MergeBlockSettingsResponse) String() string {
 func (*MergeBlockSettingsResponse) ProtoMessage() {}
 
 func (x *MergeBlockSettingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1221,7 +1322,7 @@ func (x *MergeBlockSettingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeBlockSettingsResponse.ProtoReflect.Descriptor instead.
 func (*MergeBlockSettingsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MergeBlockSettingsResponse) GetApplied() []bool {
@@ -1242,7 +1343,7 @@ type ProbeBandwidthRequest struct {
 
 func (x *ProbeBandwidthRequest) Reset() {
 	*x = ProbeBandwidthRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1254,7 +1355,7 @@ func (x *ProbeBandwidthRequest) String() string {
 func (*ProbeBandwidthRequest) ProtoMessage() {}
 
 func (x *ProbeBandwidthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1267,7 +1368,7 @@ func (x *ProbeBandwidthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeBandwidthRequest.ProtoReflect.Descriptor instead.
 func (*ProbeBandwidthRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ProbeBandwidthRequest) GetPadding() []byte {
@@ -1288,7 +1389,7 @@ type ProbeBandwidthResponse struct {
 
 func (x *ProbeBandwidthResponse) Reset() {
 	*x = ProbeBandwidthResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1300,7 +1401,7 @@ func (x *ProbeBandwidthResponse) String() string {
 func (*ProbeBandwidthResponse) ProtoMessage() {}
 
 func (x *ProbeBandwidthResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1313,7 +1414,7 @@ func (x *ProbeBandwidthResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeBandwidthResponse.ProtoReflect.Descriptor instead.
 func (*ProbeBandwidthResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ProbeBandwidthResponse) GetBytesPerSecond() float64 {
@@ -1340,7 +1441,7 @@ type PutSessionHashesRequest struct {
 
 func (x *PutSessionHashesRequest) Reset() {
 	*x = PutSessionHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1352,7 +1453,7 @@ func (x *PutSessionHashesRequest) String() string {
 func (*PutSessionHashesRequest) ProtoMessage() {}
 
 func (x *PutSessionHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1365,7 +1466,7 @@ func (x *PutSessionHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutSessionHashesRequest.ProtoReflect.Descriptor instead.
 func (*PutSessionHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PutSessionHashesRequest) GetSession() string {
@@ -1405,7 +1506,7 @@ type PutSessionHashesResponse struct {
 
 func (x *PutSessionHashesResponse) Reset() {
 	*x = PutSessionHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1417,7 +1518,7 @@ func (x *PutSessionHashesResponse) String() string {
 func (*PutSessionHashesResponse) ProtoMessage() {}
 
 func (x *PutSessionHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1430,7 +1531,7 @@ func (x *PutSessionHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutSessionHashesResponse.ProtoReflect.Descriptor instead.
 func (*PutSessionHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{21}
 }
 
 // GetSessionHashesRequest is the request of PeerService.GetSessionHashes.
@@ -1451,7 +1552,7 @@ type GetSessionHashesRequest struct {
 
 func (x *GetSessionHashesRequest) Reset() {
 	*x = GetSessionHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1463,7 +1564,7 @@ func (x *GetSessionHashesRequest) String() string {
 func (*GetSessionHashesRequest) ProtoMessage() {}
 
 func (x *GetSessionHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1476,7 +1577,7 @@ func (x *GetSessionHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionHashesRequest.ProtoReflect.Descriptor instead.
 func (*GetSessionHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetSessionHashesRequest) GetSession() string {
@@ -1518,7 +1619,7 @@ type GetSessionHashesResponse struct {
 
 func (x *GetSessionHashesResponse) Reset() {
 	*x = GetSessionHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1530,7 +1631,7 @@ func (x *GetSessionHashesResponse) String() string {
 func (*GetSessionHashesResponse) ProtoMessage() {}
 
 func (x *GetSessionHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1543,7 +1644,7 @@ func (x *GetSessionHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionHashesResponse.ProtoReflect.Descriptor instead.
 func (*GetSessionHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetSessionHashesResponse) GetBlockHashes() []byte {
@@ -1564,7 +1665,7 @@ type NotifyOwnerRequest struct {
 
 func (x *NotifyOwnerRequest) Reset() {
 	*x = NotifyOwnerRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1677,7 @@ func (x *NotifyOwnerRequest) String() string {
 func (*NotifyOwnerRequest) ProtoMessage() {}
 
 func (x *NotifyOwnerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +1690,7 @@ func (x *NotifyOwnerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotifyOwnerRequest.ProtoReflect.Descriptor instead.
 func (*NotifyOwnerRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *NotifyOwnerRequest) GetRecord() *SessionRecord {
@@ -1608,7 +1709,7 @@ type NotifyOwnerResponse struct {
 
 func (x *NotifyOwnerResponse) Reset() {
 	*x = NotifyOwnerResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1620,7 +1721,7 @@ func (x *NotifyOwnerResponse) String() string {
 func (*NotifyOwnerResponse) ProtoMessage() {}
 
 func (x *NotifyOwnerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1633,7 +1734,7 @@ func (x *NotifyOwnerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotifyOwnerResponse.ProtoReflect.Descriptor instead.
 func (*NotifyOwnerResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{25}
 }
 
 // GetSessionUsageRequest is the request of PeerService.GetSessionUsage.
@@ -1647,7 +1748,7 @@ type GetSessionUsageRequest struct {
 
 func (x *GetSessionUsageRequest) Reset() {
 	*x = GetSessionUsageRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1659,7 +1760,7 @@ func (x *GetSessionUsageRequest) String() string {
 func (*GetSessionUsageRequest) ProtoMessage() {}
 
 func (x *GetSessionUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1672,7 +1773,7 @@ func (x *GetSessionUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionUsageRequest.ProtoReflect.Descriptor instead.
 func (*GetSessionUsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetSessionUsageRequest) GetSessions() []string {
@@ -1693,7 +1794,7 @@ type GetSessionUsageResponse struct {
 
 func (x *GetSessionUsageResponse) Reset() {
 	*x = GetSessionUsageResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1705,7 +1806,7 @@ func (x *GetSessionUsageResponse) String() string {
 func (*GetSessionUsageResponse) ProtoMessage() {}
 
 func (x *GetSessionUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1718,7 +1819,7 @@ func (x *GetSessionUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionUsageResponse.ProtoReflect.Descriptor instead.
 func (*GetSessionUsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *GetSessionUsageResponse) GetSessions() []*SessionUsage {
@@ -1741,7 +1842,7 @@ type GetMigrationRequest struct {
 
 func (x *GetMigrationRequest) Reset() {
 	*x = GetMigrationRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1753,7 +1854,7 @@ func (x *GetMigrationRequest) String() string {
 func (*GetMigrationRequest) ProtoMessage() {}
 
 func (x *GetMigrationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1766,7 +1867,7 @@ func (x *GetMigrationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMigrationRequest.ProtoReflect.Descriptor instead.
 func (*GetMigrationRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetMigrationRequest) GetSession() string {
@@ -1794,7 +1895,7 @@ type GetNodeUsageRequest struct {
 
 func (x *GetNodeUsageRequest) Reset() {
 	*x = GetNodeUsageRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1806,7 +1907,7 @@ func (x *GetNodeUsageRequest) String() string {
 func (*GetNodeUsageRequest) ProtoMessage() {}
 
 func (x *GetNodeUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1819,7 +1920,7 @@ func (x *GetNodeUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeUsageRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeUsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetNodeUsageRequest) GetHotWindowMs() uint64 {
@@ -1850,7 +1951,7 @@ type GetNodeUsageResponse struct {
 
 func (x *GetNodeUsageResponse) Reset() {
 	*x = GetNodeUsageResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1862,7 +1963,7 @@ func (x *GetNodeUsageResponse) String() string {
 func (*GetNodeUsageResponse) ProtoMessage() {}
 
 func (x *GetNodeUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1875,7 +1976,7 @@ func (x *GetNodeUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeUsageResponse.ProtoReflect.Descriptor instead.
 func (*GetNodeUsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *GetNodeUsageResponse) GetTiers() []*TierUse {
@@ -1943,7 +2044,7 @@ type EvacuateRequest struct {
 
 func (x *EvacuateRequest) Reset() {
 	*x = EvacuateRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1955,7 +2056,7 @@ func (x *EvacuateRequest) String() string {
 func (*EvacuateRequest) ProtoMessage() {}
 
 func (x *EvacuateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1968,7 +2069,7 @@ func (x *EvacuateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateRequest.ProtoReflect.Descriptor instead.
 func (*EvacuateRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *EvacuateRequest) GetPlan() []byte {
@@ -2049,7 +2150,7 @@ type EvacuateResponse struct {
 
 func (x *EvacuateResponse) Reset() {
 	*x = EvacuateResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2061,7 +2162,7 @@ func (x *EvacuateResponse) String() string {
 func (*EvacuateResponse) ProtoMessage() {}
 
 func (x *EvacuateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2074,7 +2175,7 @@ func (x *EvacuateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateResponse.ProtoReflect.Descriptor instead.
 func (*EvacuateResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *EvacuateResponse) GetEnded() bool {
@@ -2158,7 +2259,7 @@ type GetPlanProgressRequest struct {
 
 func (x *GetPlanProgressRequest) Reset() {
 	*x = GetPlanProgressRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2170,7 +2271,7 @@ func (x *GetPlanProgressRequest) String() string {
 func (*GetPlanProgressRequest) ProtoMessage() {}
 
 func (x *GetPlanProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2183,7 +2284,7 @@ func (x *GetPlanProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanProgressRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanProgressRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *GetPlanProgressRequest) GetPlan() []byte {
@@ -2202,7 +2303,7 @@ type GetNodeStatusRequest struct {
 
 func (x *GetNodeStatusRequest) Reset() {
 	*x = GetNodeStatusRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2214,7 +2315,7 @@ func (x *GetNodeStatusRequest) String() string {
 func (*GetNodeStatusRequest) ProtoMessage() {}
 
 func (x *GetNodeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2227,7 +2328,7 @@ func (x *GetNodeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{34}
 }
 
 // ListInstancesRequest is the request of PeerService.ListInstances.
@@ -2243,7 +2344,7 @@ type ListInstancesRequest struct {
 
 func (x *ListInstancesRequest) Reset() {
 	*x = ListInstancesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2255,7 +2356,7 @@ func (x *ListInstancesRequest) String() string {
 func (*ListInstancesRequest) ProtoMessage() {}
 
 func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2268,7 +2369,7 @@ func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesRequest.ProtoReflect.Descriptor instead.
 func (*ListInstancesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListInstancesRequest) GetTenant() string {
@@ -2300,7 +2401,7 @@ type ListInstancesResponse struct {
 
 func (x *ListInstancesResponse) Reset() {
 	*x = ListInstancesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2312,7 +2413,7 @@ func (x *ListInstancesResponse) String() string {
 func (*ListInstancesResponse) ProtoMessage() {}
 
 func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2325,7 +2426,7 @@ func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesResponse.ProtoReflect.Descriptor instead.
 func (*ListInstancesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListInstancesResponse) GetInstances() []*EngineInstance {
@@ -2358,7 +2459,7 @@ type ListLocalEnginesRequest struct {
 
 func (x *ListLocalEnginesRequest) Reset() {
 	*x = ListLocalEnginesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2370,7 +2471,7 @@ func (x *ListLocalEnginesRequest) String() string {
 func (*ListLocalEnginesRequest) ProtoMessage() {}
 
 func (x *ListLocalEnginesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2383,7 +2484,7 @@ func (x *ListLocalEnginesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocalEnginesRequest.ProtoReflect.Descriptor instead.
 func (*ListLocalEnginesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{37}
 }
 
 // ListLocalEnginesResponse is the response of PeerService.ListLocalEngines.
@@ -2397,7 +2498,7 @@ type ListLocalEnginesResponse struct {
 
 func (x *ListLocalEnginesResponse) Reset() {
 	*x = ListLocalEnginesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2409,7 +2510,7 @@ func (x *ListLocalEnginesResponse) String() string {
 func (*ListLocalEnginesResponse) ProtoMessage() {}
 
 func (x *ListLocalEnginesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2422,7 +2523,7 @@ func (x *ListLocalEnginesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocalEnginesResponse.ProtoReflect.Descriptor instead.
 func (*ListLocalEnginesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListLocalEnginesResponse) GetEngines() []*EngineNamespaces {
@@ -2443,7 +2544,7 @@ type EngineNamespaces struct {
 
 func (x *EngineNamespaces) Reset() {
 	*x = EngineNamespaces{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2455,7 +2556,7 @@ func (x *EngineNamespaces) String() string {
 func (*EngineNamespaces) ProtoMessage() {}
 
 func (x *EngineNamespaces) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2468,7 +2569,7 @@ func (x *EngineNamespaces) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EngineNamespaces.ProtoReflect.Descriptor instead.
 func (*EngineNamespaces) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *EngineNamespaces) GetNamespaceIds() [][]byte {
@@ -2491,7 +2592,7 @@ type ResolveEventHashesRequest struct {
 
 func (x *ResolveEventHashesRequest) Reset() {
 	*x = ResolveEventHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2503,7 +2604,7 @@ func (x *ResolveEventHashesRequest) String() string {
 func (*ResolveEventHashesRequest) ProtoMessage() {}
 
 func (x *ResolveEventHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2516,7 +2617,7 @@ func (x *ResolveEventHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveEventHashesRequest.ProtoReflect.Descriptor instead.
 func (*ResolveEventHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ResolveEventHashesRequest) GetNamespaceId() []byte {
@@ -2544,7 +2645,7 @@ type ResolveEventHashesResponse struct {
 
 func (x *ResolveEventHashesResponse) Reset() {
 	*x = ResolveEventHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2556,7 +2657,7 @@ func (x *ResolveEventHashesResponse) String() string {
 func (*ResolveEventHashesResponse) ProtoMessage() {}
 
 func (x *ResolveEventHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2569,7 +2670,7 @@ func (x *ResolveEventHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveEventHashesResponse.ProtoReflect.Descriptor instead.
 func (*ResolveEventHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ResolveEventHashesResponse) GetBlockHashes() []byte {
@@ -2598,7 +2699,7 @@ type SessionUsage struct {
 
 func (x *SessionUsage) Reset() {
 	*x = SessionUsage{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2610,7 +2711,7 @@ func (x *SessionUsage) String() string {
 func (*SessionUsage) ProtoMessage() {}
 
 func (x *SessionUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[41]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2623,7 +2724,7 @@ func (x *SessionUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionUsage.ProtoReflect.Descriptor instead.
 func (*SessionUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *SessionUsage) GetTiers() []*TierUsage {
@@ -2684,7 +2785,7 @@ type SharedRun struct {
 
 func (x *SharedRun) Reset() {
 	*x = SharedRun{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2696,7 +2797,7 @@ func (x *SharedRun) String() string {
 func (*SharedRun) ProtoMessage() {}
 
 func (x *SharedRun) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[42]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2709,7 +2810,7 @@ func (x *SharedRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedRun.ProtoReflect.Descriptor instead.
 func (*SharedRun) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *SharedRun) GetBefore() uint32 {
@@ -2778,7 +2879,7 @@ type TierUse struct {
 
 func (x *TierUse) Reset() {
 	*x = TierUse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[43]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2790,7 +2891,7 @@ func (x *TierUse) String() string {
 func (*TierUse) ProtoMessage() {}
 
 func (x *TierUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[43]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2803,7 +2904,7 @@ func (x *TierUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierUse.ProtoReflect.Descriptor instead.
 func (*TierUse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *TierUse) GetTier() Tier {
@@ -2847,7 +2948,7 @@ type EvacuateTarget struct {
 
 func (x *EvacuateTarget) Reset() {
 	*x = EvacuateTarget{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[44]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2859,7 +2960,7 @@ func (x *EvacuateTarget) String() string {
 func (*EvacuateTarget) ProtoMessage() {}
 
 func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[44]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2872,7 +2973,7 @@ func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateTarget.ProtoReflect.Descriptor instead.
 func (*EvacuateTarget) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *EvacuateTarget) GetNode() []byte {
@@ -2900,7 +3001,7 @@ type GetLocalPurgesRequest struct {
 
 func (x *GetLocalPurgesRequest) Reset() {
 	*x = GetLocalPurgesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2912,7 +3013,7 @@ func (x *GetLocalPurgesRequest) String() string {
 func (*GetLocalPurgesRequest) ProtoMessage() {}
 
 func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[45]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2925,7 +3026,7 @@ func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesRequest.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GetLocalPurgesRequest) GetConfirmQuorum() bool {
@@ -2948,7 +3049,7 @@ type GetLocalPurgesResponse struct {
 
 func (x *GetLocalPurgesResponse) Reset() {
 	*x = GetLocalPurgesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2960,7 +3061,7 @@ func (x *GetLocalPurgesResponse) String() string {
 func (*GetLocalPurgesResponse) ProtoMessage() {}
 
 func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[46]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2973,7 +3074,7 @@ func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesResponse.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GetLocalPurgesResponse) GetPurges() []*PurgeRecord {
@@ -3009,7 +3110,7 @@ type HintSessionRequest struct {
 
 func (x *HintSessionRequest) Reset() {
 	*x = HintSessionRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3021,7 +3122,7 @@ func (x *HintSessionRequest) String() string {
 func (*HintSessionRequest) ProtoMessage() {}
 
 func (x *HintSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[47]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3034,7 +3135,7 @@ func (x *HintSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HintSessionRequest.ProtoReflect.Descriptor instead.
 func (*HintSessionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *HintSessionRequest) GetSession() string {
@@ -3085,7 +3186,7 @@ type HintSessionResponse struct {
 
 func (x *HintSessionResponse) Reset() {
 	*x = HintSessionResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3097,7 +3198,7 @@ func (x *HintSessionResponse) String() string {
 func (*HintSessionResponse) ProtoMessage() {}
 
 func (x *HintSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[48]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3110,7 +3211,7 @@ func (x *HintSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HintSessionResponse.ProtoReflect.Descriptor instead.
 func (*HintSessionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *HintSessionResponse) GetBlocks() uint64 {
@@ -3146,7 +3247,7 @@ type ReservePackRequest struct {
 
 func (x *ReservePackRequest) Reset() {
 	*x = ReservePackRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3158,7 +3259,7 @@ func (x *ReservePackRequest) String() string {
 func (*ReservePackRequest) ProtoMessage() {}
 
 func (x *ReservePackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[49]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3171,7 +3272,7 @@ func (x *ReservePackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReservePackRequest.ProtoReflect.Descriptor instead.
 func (*ReservePackRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReservePackRequest) GetNode() []byte {
@@ -3226,7 +3327,7 @@ type ReservePackResponse struct {
 
 func (x *ReservePackResponse) Reset() {
 	*x = ReservePackResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[50]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3238,7 +3339,7 @@ func (x *ReservePackResponse) String() string {
 func (*ReservePackResponse) ProtoMessage() {}
 
 func (x *ReservePackResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[50]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3251,7 +3352,7 @@ func (x *ReservePackResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReservePackResponse.ProtoReflect.Descriptor instead.
 func (*ReservePackResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReservePackResponse) GetDuplicate() bool {
@@ -3291,7 +3392,7 @@ type GetGrantTotalsRequest struct {
 
 func (x *GetGrantTotalsRequest) Reset() {
 	*x = GetGrantTotalsRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[51]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3303,7 +3404,7 @@ func (x *GetGrantTotalsRequest) String() string {
 func (*GetGrantTotalsRequest) ProtoMessage() {}
 
 func (x *GetGrantTotalsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[51]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3316,7 +3417,7 @@ func (x *GetGrantTotalsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetGrantTotalsRequest.ProtoReflect.Descriptor instead.
 func (*GetGrantTotalsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{52}
 }
 
 // GetGrantTotalsResponse is the response of PeerService.GetGrantTotals.
@@ -3330,7 +3431,7 @@ type GetGrantTotalsResponse struct {
 
 func (x *GetGrantTotalsResponse) Reset() {
 	*x = GetGrantTotalsResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3342,7 +3443,7 @@ func (x *GetGrantTotalsResponse) String() string {
 func (*GetGrantTotalsResponse) ProtoMessage() {}
 
 func (x *GetGrantTotalsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[52]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3355,7 +3456,7 @@ func (x *GetGrantTotalsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetGrantTotalsResponse.ProtoReflect.Descriptor instead.
 func (*GetGrantTotalsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *GetGrantTotalsResponse) GetTokensByTenant() map[string]int64 {
@@ -3375,7 +3476,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0fProposeResponse\x12\x16\n" +
 	"\x06result\x18\x01 \x01(\rR\x06result\"@\n" +
 	"\x17GetReplicaStatusRequest\x12%\n" +
-	"\x0econfirm_quorum\x18\x01 \x01(\bR\rconfirmQuorum\"\xec\x01\n" +
+	"\x0econfirm_quorum\x18\x01 \x01(\bR\rconfirmQuorum\"\x92\x02\n" +
 	"\x18GetReplicaStatusResponse\x12\x1a\n" +
 	"\binstance\x18\x01 \x01(\x06R\binstance\x120\n" +
 	"\adigests\x18\x02 \x03(\v2\x16.kvtier.v1.StateDigestR\adigests\x12\x1a\n" +
@@ -3383,7 +3484,16 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0fconfirmed_index\x18\x04 \x01(\x04R\x0econfirmedIndex\x12\x1a\n" +
 	"\bisolated\x18\n" +
 	" \x01(\bR\bisolated\x12!\n" +
-	"\flinked_nodes\x18\x05 \x03(\fR\vlinkedNodes\"Q\n" +
+	"\flinked_nodes\x18\x05 \x03(\fR\vlinkedNodes\x12$\n" +
+	"\x0ecan_lead_store\x18\v \x01(\bR\fcanLeadStore\"\xd3\x01\n" +
+	"\fAddressCheck\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12!\n" +
+	"\fpeer_address\x18\x02 \x01(\tR\vpeerAddress\x12%\n" +
+	"\x0egossip_address\x18\x03 \x01(\tR\rgossipAddress\x12!\n" +
+	"\fgossip_token\x18\x04 \x01(\tR\vgossipToken\x12\x1d\n" +
+	"\n" +
+	"peer_fault\x18\x05 \x01(\tR\tpeerFault\x12#\n" +
+	"\rtoken_missing\x18\x06 \x01(\bR\ftokenMissing\"Q\n" +
 	"\vStateDigest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x12\n" +
@@ -3644,189 +3754,190 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(CopyPurpose)(0),                   // 0: kvtier.v1.CopyPurpose
 	(*ProposeRequest)(nil),             // 1: kvtier.v1.ProposeRequest
 	(*ProposeResponse)(nil),            // 2: kvtier.v1.ProposeResponse
 	(*GetReplicaStatusRequest)(nil),    // 3: kvtier.v1.GetReplicaStatusRequest
 	(*GetReplicaStatusResponse)(nil),   // 4: kvtier.v1.GetReplicaStatusResponse
-	(*StateDigest)(nil),                // 5: kvtier.v1.StateDigest
-	(*GetHeldBlocksRequest)(nil),       // 6: kvtier.v1.GetHeldBlocksRequest
-	(*GetHeldBlocksResponse)(nil),      // 7: kvtier.v1.GetHeldBlocksResponse
-	(*GetMissingPartsRequest)(nil),     // 8: kvtier.v1.GetMissingPartsRequest
-	(*GetMissingPartsResponse)(nil),    // 9: kvtier.v1.GetMissingPartsResponse
-	(*PullBlocksRequest)(nil),          // 10: kvtier.v1.PullBlocksRequest
-	(*PullBlocksResponse)(nil),         // 11: kvtier.v1.PullBlocksResponse
-	(*OfferBlocksRequest)(nil),         // 12: kvtier.v1.OfferBlocksRequest
-	(*OfferedBlock)(nil),               // 13: kvtier.v1.OfferedBlock
-	(*OfferBlocksResponse)(nil),        // 14: kvtier.v1.OfferBlocksResponse
-	(*BlockSettings)(nil),              // 15: kvtier.v1.BlockSettings
-	(*MergeBlockSettingsRequest)(nil),  // 16: kvtier.v1.MergeBlockSettingsRequest
-	(*MergeBlockSettingsResponse)(nil), // 17: kvtier.v1.MergeBlockSettingsResponse
-	(*ProbeBandwidthRequest)(nil),      // 18: kvtier.v1.ProbeBandwidthRequest
-	(*ProbeBandwidthResponse)(nil),     // 19: kvtier.v1.ProbeBandwidthResponse
-	(*PutSessionHashesRequest)(nil),    // 20: kvtier.v1.PutSessionHashesRequest
-	(*PutSessionHashesResponse)(nil),   // 21: kvtier.v1.PutSessionHashesResponse
-	(*GetSessionHashesRequest)(nil),    // 22: kvtier.v1.GetSessionHashesRequest
-	(*GetSessionHashesResponse)(nil),   // 23: kvtier.v1.GetSessionHashesResponse
-	(*NotifyOwnerRequest)(nil),         // 24: kvtier.v1.NotifyOwnerRequest
-	(*NotifyOwnerResponse)(nil),        // 25: kvtier.v1.NotifyOwnerResponse
-	(*GetSessionUsageRequest)(nil),     // 26: kvtier.v1.GetSessionUsageRequest
-	(*GetSessionUsageResponse)(nil),    // 27: kvtier.v1.GetSessionUsageResponse
-	(*GetMigrationRequest)(nil),        // 28: kvtier.v1.GetMigrationRequest
-	(*GetNodeUsageRequest)(nil),        // 29: kvtier.v1.GetNodeUsageRequest
-	(*GetNodeUsageResponse)(nil),       // 30: kvtier.v1.GetNodeUsageResponse
-	(*EvacuateRequest)(nil),            // 31: kvtier.v1.EvacuateRequest
-	(*EvacuateResponse)(nil),           // 32: kvtier.v1.EvacuateResponse
-	(*GetPlanProgressRequest)(nil),     // 33: kvtier.v1.GetPlanProgressRequest
-	(*GetNodeStatusRequest)(nil),       // 34: kvtier.v1.GetNodeStatusRequest
-	(*ListInstancesRequest)(nil),       // 35: kvtier.v1.ListInstancesRequest
-	(*ListInstancesResponse)(nil),      // 36: kvtier.v1.ListInstancesResponse
-	(*ListLocalEnginesRequest)(nil),    // 37: kvtier.v1.ListLocalEnginesRequest
-	(*ListLocalEnginesResponse)(nil),   // 38: kvtier.v1.ListLocalEnginesResponse
-	(*EngineNamespaces)(nil),           // 39: kvtier.v1.EngineNamespaces
-	(*ResolveEventHashesRequest)(nil),  // 40: kvtier.v1.ResolveEventHashesRequest
-	(*ResolveEventHashesResponse)(nil), // 41: kvtier.v1.ResolveEventHashesResponse
-	(*SessionUsage)(nil),               // 42: kvtier.v1.SessionUsage
-	(*SharedRun)(nil),                  // 43: kvtier.v1.SharedRun
-	(*TierUse)(nil),                    // 44: kvtier.v1.TierUse
-	(*EvacuateTarget)(nil),             // 45: kvtier.v1.EvacuateTarget
-	(*GetLocalPurgesRequest)(nil),      // 46: kvtier.v1.GetLocalPurgesRequest
-	(*GetLocalPurgesResponse)(nil),     // 47: kvtier.v1.GetLocalPurgesResponse
-	(*HintSessionRequest)(nil),         // 48: kvtier.v1.HintSessionRequest
-	(*HintSessionResponse)(nil),        // 49: kvtier.v1.HintSessionResponse
-	(*ReservePackRequest)(nil),         // 50: kvtier.v1.ReservePackRequest
-	(*ReservePackResponse)(nil),        // 51: kvtier.v1.ReservePackResponse
-	(*GetGrantTotalsRequest)(nil),      // 52: kvtier.v1.GetGrantTotalsRequest
-	(*GetGrantTotalsResponse)(nil),     // 53: kvtier.v1.GetGrantTotalsResponse
-	nil,                                // 54: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	(Tier)(0),                          // 55: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 56: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 57: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 58: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 59: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 60: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 61: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 62: kvtier.v1.NodePurgeStatus
-	(*durationpb.Duration)(nil),        // 63: google.protobuf.Duration
-	(*GetSessionRequest)(nil),          // 64: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 65: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 66: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 67: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 68: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 69: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 70: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 71: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 72: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 73: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 74: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 75: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 76: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 77: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 78: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 79: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 80: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 81: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 82: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 83: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 84: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 85: kvtier.v1.ScrubPagesResponse
+	(*AddressCheck)(nil),               // 5: kvtier.v1.AddressCheck
+	(*StateDigest)(nil),                // 6: kvtier.v1.StateDigest
+	(*GetHeldBlocksRequest)(nil),       // 7: kvtier.v1.GetHeldBlocksRequest
+	(*GetHeldBlocksResponse)(nil),      // 8: kvtier.v1.GetHeldBlocksResponse
+	(*GetMissingPartsRequest)(nil),     // 9: kvtier.v1.GetMissingPartsRequest
+	(*GetMissingPartsResponse)(nil),    // 10: kvtier.v1.GetMissingPartsResponse
+	(*PullBlocksRequest)(nil),          // 11: kvtier.v1.PullBlocksRequest
+	(*PullBlocksResponse)(nil),         // 12: kvtier.v1.PullBlocksResponse
+	(*OfferBlocksRequest)(nil),         // 13: kvtier.v1.OfferBlocksRequest
+	(*OfferedBlock)(nil),               // 14: kvtier.v1.OfferedBlock
+	(*OfferBlocksResponse)(nil),        // 15: kvtier.v1.OfferBlocksResponse
+	(*BlockSettings)(nil),              // 16: kvtier.v1.BlockSettings
+	(*MergeBlockSettingsRequest)(nil),  // 17: kvtier.v1.MergeBlockSettingsRequest
+	(*MergeBlockSettingsResponse)(nil), // 18: kvtier.v1.MergeBlockSettingsResponse
+	(*ProbeBandwidthRequest)(nil),      // 19: kvtier.v1.ProbeBandwidthRequest
+	(*ProbeBandwidthResponse)(nil),     // 20: kvtier.v1.ProbeBandwidthResponse
+	(*PutSessionHashesRequest)(nil),    // 21: kvtier.v1.PutSessionHashesRequest
+	(*PutSessionHashesResponse)(nil),   // 22: kvtier.v1.PutSessionHashesResponse
+	(*GetSessionHashesRequest)(nil),    // 23: kvtier.v1.GetSessionHashesRequest
+	(*GetSessionHashesResponse)(nil),   // 24: kvtier.v1.GetSessionHashesResponse
+	(*NotifyOwnerRequest)(nil),         // 25: kvtier.v1.NotifyOwnerRequest
+	(*NotifyOwnerResponse)(nil),        // 26: kvtier.v1.NotifyOwnerResponse
+	(*GetSessionUsageRequest)(nil),     // 27: kvtier.v1.GetSessionUsageRequest
+	(*GetSessionUsageResponse)(nil),    // 28: kvtier.v1.GetSessionUsageResponse
+	(*GetMigrationRequest)(nil),        // 29: kvtier.v1.GetMigrationRequest
+	(*GetNodeUsageRequest)(nil),        // 30: kvtier.v1.GetNodeUsageRequest
+	(*GetNodeUsageResponse)(nil),       // 31: kvtier.v1.GetNodeUsageResponse
+	(*EvacuateRequest)(nil),            // 32: kvtier.v1.EvacuateRequest
+	(*EvacuateResponse)(nil),           // 33: kvtier.v1.EvacuateResponse
+	(*GetPlanProgressRequest)(nil),     // 34: kvtier.v1.GetPlanProgressRequest
+	(*GetNodeStatusRequest)(nil),       // 35: kvtier.v1.GetNodeStatusRequest
+	(*ListInstancesRequest)(nil),       // 36: kvtier.v1.ListInstancesRequest
+	(*ListInstancesResponse)(nil),      // 37: kvtier.v1.ListInstancesResponse
+	(*ListLocalEnginesRequest)(nil),    // 38: kvtier.v1.ListLocalEnginesRequest
+	(*ListLocalEnginesResponse)(nil),   // 39: kvtier.v1.ListLocalEnginesResponse
+	(*EngineNamespaces)(nil),           // 40: kvtier.v1.EngineNamespaces
+	(*ResolveEventHashesRequest)(nil),  // 41: kvtier.v1.ResolveEventHashesRequest
+	(*ResolveEventHashesResponse)(nil), // 42: kvtier.v1.ResolveEventHashesResponse
+	(*SessionUsage)(nil),               // 43: kvtier.v1.SessionUsage
+	(*SharedRun)(nil),                  // 44: kvtier.v1.SharedRun
+	(*TierUse)(nil),                    // 45: kvtier.v1.TierUse
+	(*EvacuateTarget)(nil),             // 46: kvtier.v1.EvacuateTarget
+	(*GetLocalPurgesRequest)(nil),      // 47: kvtier.v1.GetLocalPurgesRequest
+	(*GetLocalPurgesResponse)(nil),     // 48: kvtier.v1.GetLocalPurgesResponse
+	(*HintSessionRequest)(nil),         // 49: kvtier.v1.HintSessionRequest
+	(*HintSessionResponse)(nil),        // 50: kvtier.v1.HintSessionResponse
+	(*ReservePackRequest)(nil),         // 51: kvtier.v1.ReservePackRequest
+	(*ReservePackResponse)(nil),        // 52: kvtier.v1.ReservePackResponse
+	(*GetGrantTotalsRequest)(nil),      // 53: kvtier.v1.GetGrantTotalsRequest
+	(*GetGrantTotalsResponse)(nil),     // 54: kvtier.v1.GetGrantTotalsResponse
+	nil,                                // 55: kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	(Tier)(0),                          // 56: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 57: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 58: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 59: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 60: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 61: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 62: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 63: kvtier.v1.NodePurgeStatus
+	(*durationpb.Duration)(nil),        // 64: google.protobuf.Duration
+	(*GetSessionRequest)(nil),          // 65: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 66: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 67: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 68: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 69: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 70: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 71: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 72: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 73: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 74: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 75: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 76: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 77: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 78: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 79: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 80: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 81: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 82: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 83: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 84: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 85: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 86: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
-	5,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	55, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	55, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	55, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	6,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
+	56, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	56, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	56, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	0,  // 4: kvtier.v1.PullBlocksRequest.purpose:type_name -> kvtier.v1.CopyPurpose
-	15, // 5: kvtier.v1.PullBlocksRequest.grants:type_name -> kvtier.v1.BlockSettings
-	13, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
-	15, // 7: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
-	15, // 8: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
-	56, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	57, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	42, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	44, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	43, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	45, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	45, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	58, // 16: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	39, // 17: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
-	59, // 18: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	60, // 19: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	55, // 20: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	61, // 21: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	62, // 22: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	63, // 23: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	54, // 24: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	16, // 5: kvtier.v1.PullBlocksRequest.grants:type_name -> kvtier.v1.BlockSettings
+	14, // 6: kvtier.v1.OfferBlocksRequest.blocks:type_name -> kvtier.v1.OfferedBlock
+	16, // 7: kvtier.v1.OfferedBlock.settings:type_name -> kvtier.v1.BlockSettings
+	16, // 8: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	57, // 9: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	58, // 10: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	43, // 11: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	45, // 12: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	44, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	46, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	46, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	59, // 16: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	40, // 17: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
+	60, // 18: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	61, // 19: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	56, // 20: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	62, // 21: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	63, // 22: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	64, // 23: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	55, // 24: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
 	1,  // 25: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
 	3,  // 26: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	6,  // 27: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	8,  // 28: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	10, // 29: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	12, // 30: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	16, // 31: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	52, // 32: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
-	18, // 33: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	20, // 34: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	22, // 35: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	24, // 36: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	26, // 37: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	64, // 38: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	65, // 39: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	48, // 40: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	66, // 41: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	67, // 42: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	28, // 43: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	29, // 44: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	31, // 45: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	33, // 46: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	68, // 47: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	34, // 48: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	69, // 49: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	70, // 50: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	37, // 51: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
-	71, // 52: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	46, // 53: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	50, // 54: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	72, // 55: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	73, // 56: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	35, // 57: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	40, // 58: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	7,  // 27: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	9,  // 28: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	11, // 29: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	13, // 30: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	17, // 31: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	53, // 32: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
+	19, // 33: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	21, // 34: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	23, // 35: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	25, // 36: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	27, // 37: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	65, // 38: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	66, // 39: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	49, // 40: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	67, // 41: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	68, // 42: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	29, // 43: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	30, // 44: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	32, // 45: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	34, // 46: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	69, // 47: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	35, // 48: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	70, // 49: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	71, // 50: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	38, // 51: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	72, // 52: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	47, // 53: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	51, // 54: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	73, // 55: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	74, // 56: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	36, // 57: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	41, // 58: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
 	2,  // 59: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
 	4,  // 60: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	7,  // 61: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	9,  // 62: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	11, // 63: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	14, // 64: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	17, // 65: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	53, // 66: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
-	19, // 67: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	21, // 68: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	23, // 69: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	25, // 70: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	27, // 71: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	74, // 72: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	75, // 73: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	49, // 74: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	76, // 75: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	77, // 76: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	60, // 77: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	30, // 78: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	32, // 79: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	78, // 80: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	79, // 81: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	80, // 82: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	81, // 83: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	82, // 84: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	38, // 85: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
-	83, // 86: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	47, // 87: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	51, // 88: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	84, // 89: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	85, // 90: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	36, // 91: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	41, // 92: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	8,  // 61: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	10, // 62: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	12, // 63: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	15, // 64: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	18, // 65: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	54, // 66: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
+	20, // 67: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	22, // 68: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	24, // 69: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	26, // 70: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	28, // 71: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	75, // 72: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	76, // 73: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	50, // 74: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	77, // 75: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	78, // 76: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	61, // 77: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	31, // 78: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	33, // 79: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	79, // 80: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	80, // 81: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	81, // 82: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	82, // 83: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	83, // 84: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	39, // 85: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	84, // 86: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	48, // 87: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	52, // 88: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	85, // 89: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	86, // 90: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	37, // 91: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	42, // 92: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
 	59, // [59:93] is the sub-list for method output_type
 	25, // [25:59] is the sub-list for method input_type
 	25, // [25:25] is the sub-list for extension type_name
@@ -3850,7 +3961,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   54,
+			NumMessages:   55,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -24,6 +25,26 @@ func (s *Service) InitCluster(
 	if s.Cluster == nil {
 		return nil, fmt.Errorf("this node is standalone; restart it with --join: %w", paging.ErrIncompatible)
 	}
+
+	addresses := s.Monitor.Addresses
+	addresses.Check(ctx)
+	resp, err := s.findOrCreateCluster(ctx, req)
+	if err != nil {
+		return nil, fmt.Errorf("%s%w", strings.Join(append(addresses.Lines(), ""), "; "), err)
+	}
+
+	resp.AddressProblems = map[string]string{}
+	for node, problem := range addresses.Problems() {
+		resp.AddressProblems[node.String()] = problem
+	}
+	return resp, nil
+}
+
+// findOrCreateCluster is InitCluster without the check of the addresses.
+func (s *Service) findOrCreateCluster(
+	ctx context.Context,
+	req *kvtierv1.InitClusterRequest,
+) (*kvtierv1.InitClusterResponse, error) {
 	if node := s.Cluster.Node(); node != nil {
 		return &kvtierv1.InitClusterResponse{Cluster: node.ID()}, nil
 	}
@@ -86,7 +107,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 	node := s.Cluster.Node()
 	if node == nil {
 		if reason := s.Monitor.NotReady(); reason != "" {
-			return &kvtierv1.GetHealthResponse{Nodes: 1, Problems: []string{reason}}, nil
+			return &kvtierv1.GetHealthResponse{Nodes: 1, Problems: append(s.Monitor.Addresses.Lines(), reason)}, nil
 		}
 		return &kvtierv1.GetHealthResponse{Nodes: 1, ReadyNodes: 1, Healthy: true}, nil
 	}
@@ -109,6 +130,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		Quorum:        quorumErr == nil,
 		Voters:        uint32(voters.Total()),
 		HealthyVoters: uint32(len(voters.Healthy)),
+		Problems:      brokenLinks(nodes), // first, because they may be the cause of the others
 	}
 	if quorumErr != nil {
 		out.Problems = append(out.Problems, "the directory cannot commit: "+quorumErr.Error())
@@ -116,8 +138,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		out.FailureTolerance = uint32(max(0, voters.Tolerance()))
 	}
 
-	// List the other problems: unhealthy voters, nodes that are not ready, broken links, and sessions
-	// without a backup.
+	// List the other problems: unhealthy voters, nodes that are not ready, and sessions without a backup.
 	for _, id := range voters.Unhealthy {
 		out.Problems = append(out.Problems, fmt.Sprintf("voter %s (%s) is not working", dir.NodeName(id), id.Short()))
 	}
@@ -125,7 +146,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		out.Problems = append(out.Problems, change)
 	}
 	addNodeHealth(out, nodes)
-	out.Problems = append(out.Problems, brokenLinks(nodes)...)
+	out.Problems = append(out.Problems, leaderStoreProblems(nodes)...)
 	if n := len(s.Sessions.SingleCopySessions()); n > 0 {
 		out.Problems = append(out.Problems,
 			fmt.Sprintf("the block hashes of %s have only one copy", units.Count(n, "session")))
@@ -176,11 +197,39 @@ func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtier
 	out.Problems = append(out.Problems, problems...)
 }
 
+// leaderStoreProblems reports a leader that cannot use the object store while another node can. An outage of the
+// whole store is no problem of the cluster, and must not hold up a rolling update.
+func leaderStoreProblems(nodes map[ids.NodeID]*kvtierv1.NodeStatus) []string {
+	var leader *kvtierv1.NodeStatus
+	var working []string
+	for _, n := range nodes {
+		if n.GetLeader() {
+			leader = n
+		} else if n.GetObjectStore().GetAccess() == kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_WORKING {
+			working = append(working, n.GetName())
+		}
+	}
+
+	store := leader.GetObjectStore()
+	hasNone := store == nil && leader.GetTraffic() != nil
+	isFailing := hasNone || store.GetAccess() == kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_FAILING
+	if !isFailing || len(working) == 0 {
+		return nil
+	}
+
+	cause := store.GetProblem()
+	if hasNone {
+		cause = "it has no object-store setting"
+	}
+	return []string{fmt.Sprintf("the leader, %s, cannot use the object store although %s can, "+
+		"which stops uploads and deletes on all nodes: %s", leader.GetName(), slices.Min(working), cause)}
+}
+
 // maxReportedLinks limits the broken links that GetHealth lists. A fault of the whole network breaks
 // thousands.
 const maxReportedLinks = 32
 
-// brokenLinks lists the broken links that the nodes have reported.
+// brokenLinks lists the wrong addresses and broken links that the nodes have reported.
 func brokenLinks(nodes map[ids.NodeID]*kvtierv1.NodeStatus) (problems []string) {
 	for _, n := range nodes {
 		for _, link := range n.GetBrokenLinks() {
@@ -189,6 +238,7 @@ func brokenLinks(nodes map[ids.NodeID]*kvtierv1.NodeStatus) (problems []string) 
 	}
 
 	slices.Sort(problems)
+	problems = slices.Compact(problems) // both sides of a check report a wrong address
 	if omitted := len(problems) - maxReportedLinks; omitted > 0 {
 		problems = append(problems[:maxReportedLinks], "network: "+units.Count(omitted, "more broken link"))
 	}

@@ -171,7 +171,7 @@ func (s *Service) FillUsage(status *kvtierv1.NodeStatus) {
 	_, status.Problems = s.Monitor.Health()
 	status.Traffic = s.nodeTraffic(&snapshot)
 	if node := s.Cluster.Node(); node != nil {
-		status.BrokenLinks = node.BrokenLinks()
+		status.BrokenLinks = append(s.Monitor.Addresses.Lines(), node.BrokenLinks()...)
 		status.StaleReason = node.Directory().StaleReason()
 	}
 }

@@ -181,8 +181,14 @@ func (m *Monitor) certificateProblems() (out []string) {
 
 // clusterProblems reports problems with joining, the directory replica, its quorum, links and gossip.
 func (m *Monitor) clusterProblems() (out []string) {
+	// A wrong address comes first, because it causes most of the other problems.
+	for _, line := range m.Addresses.Lines() {
+		out = append(out, "network: "+line)
+	}
+	hasWrongAddress := len(out) > 0
+
 	if reason := m.Cluster.WaitReason(); reason != "" {
-		return []string{"cluster: " + reason}
+		return append(out, "cluster: "+reason)
 	}
 	if m.Cluster.Node() == nil {
 		return nil
@@ -207,11 +213,12 @@ func (m *Monitor) clusterProblems() (out []string) {
 	}
 	out = append(out, m.Sessions.Problems()...)
 
-	// Report only the most serious problem with the quorum.
-	if reason := dir.NoQuorumReason(); reason != "" {
+	// Report only the most serious problem with the quorum. A recovery would not cure a wrong address.
+	if reason := dir.NoQuorumReason(); reason != "" && !hasWrongAddress {
 		out = append(out, "directory: "+reason+"; reads continue, but session ownership cannot change")
-	} else if !status.HasLeader && status.Replicas == 0 && status.StallReason == "" {
-		out = append(out, "directory: no leader has reached this empty replica yet; "+
+	} else if !status.HasLeader && status.Replicas == 0 && status.StallReason == "" && !hasWrongAddress {
+		out = append(out, "directory: no leader has reached this empty replica yet; check that its advertised address "+
+			m.Cluster.Node().PeerAddress()+" leads to it (peer-advertise); "+
 			"if the quorum is permanently lost, "+directory.RecoveryAdvice)
 	} else if !status.HasLeader {
 		out = append(out, "directory: no leader; reads continue, but session ownership cannot change")

@@ -20,6 +20,7 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/auth/admission"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/dialback"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/peer"
@@ -60,6 +61,7 @@ type Monitor struct {
 	Devices     attach.Devices
 	Certs       *auth.CertReloader
 	Cluster     *cluster.Ref
+	Addresses   *dialback.Checker
 	Sessions    *sessions.Service
 	Plans       *plans.Runner
 	ObjectStore *objectstore.Store

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/topology"
 	"github.com/kvtier/kvtier/server/node/config"
@@ -49,6 +50,8 @@ type Config struct {
 	Quarantine func(dir string) (kept string, err error)
 	// Clock is the local wall clock. The default is time.Now.
 	Clock func() time.Time
+	// StoreAccess reports whether this node can use the object store. A leader that cannot hands over.
+	StoreAccess func() kvtierv1.ObjectStoreAccess
 
 	// ElectionTimeout is Raft's heartbeat and election timeout. Failover takes about twice as long.
 	// It is raised while elections keep failing.
@@ -101,6 +104,9 @@ func (c Config) withDefaults() (Config, error) {
 
 	if c.Clock == nil {
 		c.Clock = time.Now
+	}
+	if c.StoreAccess == nil {
+		c.StoreAccess = func() (unspecified kvtierv1.ObjectStoreAccess) { return unspecified }
 	}
 	if c.Quarantine == nil {
 		c.Quarantine = datadir.Quarantine

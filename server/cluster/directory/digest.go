@@ -74,6 +74,7 @@ func (d *Directory) ReplicaStatus(ctx context.Context, confirmQuorum bool) *Repl
 	status := &ReplicaStatus{Instance: r.id.instance, Digests: r.fsm.digests.all(), Disputed: d.dispute.Load() != nil}
 	status.Isolated = d.StallReason() != ""
 	status.LinkedNodes = d.linkedNodes()
+	status.CanLeadStore = d.cfg.StoreAccess() == kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_WORKING
 	if confirmQuorum {
 		// Committing a tick proves that this node leads a quorum. Everything committed before the
 		// call is then applied here.

@@ -277,7 +277,7 @@ func (d *Directory) NoQuorumReason() string {
 
 	slices.Sort(unreachable)
 	return fmt.Sprintf("no quorum: %d of %d voters are unreachable: %s; "+
-		"start them or, if they are permanently lost, %s",
+		"start them, check their peer-advertise or, if they are permanently lost, %s",
 		len(unreachable), voters, strings.Join(unreachable, ", "), RecoveryAdvice)
 }
 

@@ -61,7 +61,7 @@ func (d *Directory) leaderLoop() {
 			continue
 		}
 
-		if d.handOverIfCutOff(r, &leader) {
+		if d.handOverIfImpaired(r, &leader) {
 			continue
 		}
 
@@ -90,7 +90,7 @@ type leaderState struct {
 	previousIndex uint64                  // at the tick before; a follower that has it is caught up
 	caughtUpAt    map[replicaID]time.Time // when each replica was last caught up
 	lastDigest    time.Time
-	cutOffSince   time.Time // since when this node has had a broken link; zero if it has none
+	impairedSince time.Time // since when this node has had a broken link or no object store; else zero
 }
 
 // advance records the log's last index on each tick, and resets the state in a new term.

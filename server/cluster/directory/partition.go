@@ -7,13 +7,15 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvtier/kvtier/internal/ids"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/topology"
 )
 
 // Raft is content with a leader that can dial a majority of the voters. But every node also dials the
 // leader, to forward its proposals, and every node needs the leader's log. This file moves the
-// leadership to the voter that the most nodes can talk to, and keeps it there.
+// leadership to the voter that the most nodes can talk to, and keeps it there. Among equals, it prefers
+// one that can use the object store, because no node can upload unless the leader can.
 
 const (
 	// handoverDelay is how long a leader waits after it finds a broken link. By then the other voters
@@ -25,18 +27,20 @@ const (
 	refusalTimeouts = 20
 )
 
-// handOverIfCutOff transfers the leadership if this leader has broken links and another voter has
-// fewer. It reports whether it did.
-func (d *Directory) handOverIfCutOff(r *replica, leader *leaderState) bool {
+// handOverIfImpaired transfers the leadership if this leader has broken links or cannot use the object
+// store, and another voter would do better. It reports whether it did.
+func (d *Directory) handOverIfImpaired(r *replica, leader *leaderState) bool {
 	members := d.cfg.Peers.Members()
-	if !slices.ContainsFunc(members, func(m topology.Member) bool { return m.Link.Broken() }) {
-		leader.cutOffSince = time.Time{}
+	isCutOff := slices.ContainsFunc(members, func(m topology.Member) bool { return m.Link.Broken() })
+	lacksStore := d.cfg.StoreAccess() == kvtierv1.ObjectStoreAccess_OBJECT_STORE_ACCESS_FAILING
+	if !isCutOff && !lacksStore {
+		leader.impairedSince = time.Time{}
 		return false
 	}
-	if leader.cutOffSince.IsZero() {
-		leader.cutOffSince = time.Now()
+	if leader.impairedSince.IsZero() {
+		leader.impairedSince = time.Now()
 	}
-	if time.Since(leader.cutOffSince) < handoverDelay {
+	if time.Since(leader.impairedSince) < handoverDelay {
 		return false
 	}
 
@@ -61,7 +65,10 @@ func (d *Directory) handOverIfCutOff(r *replica, leader *leaderState) bool {
 	statuses := d.pollReplicas(d.ctx, isEligible, statusOnly, max(d.cfg.ElectionTimeout, leaderInterval/2))
 	var successors []topology.Successor
 	for _, node := range voters {
-		successor := topology.Successor{ID: node}
+		successor := topology.Successor{ID: node, CanLeadStore: statuses[node].GetCanLeadStore()}
+		if !isCutOff && !successor.CanLeadStore {
+			continue
+		}
 		for _, encoded := range statuses[node].GetLinkedNodes() {
 			if id, ok := dirstate.DecodeNodeID(encoded); ok {
 				successor.Linked = append(successor.Linked, id)
@@ -70,18 +77,26 @@ func (d *Directory) handOverIfCutOff(r *replica, leader *leaderState) bool {
 		successors = append(successors, successor)
 	}
 
-	best, found := topology.BetterLeader(successors, members, voters, d.cfg.ID)
+	best, found := topology.BetterLeader(successors, members, voters, d.cfg.ID, lacksStore)
+
+	// Wait again after a failed transfer. Also poll less often for the store, which a cluster may not have at all.
+	if found || !isCutOff {
+		leader.impairedSince = time.Time{}
+	}
 	if !found {
 		return false
 	}
 
-	leader.cutOffSince = time.Time{} // also delays the next attempt if this one fails
+	reason := "more nodes can reach it"
+	if lacksStore && successors[best].CanLeadStore {
+		reason = "it can use the object store, and this node cannot"
+	}
 	to := eligible[successors[best].ID]
 	return d.makeChange(r, index, topology.Change{
 		Kind:     topology.TransferLeadership,
 		Node:     to.node,
 		Instance: to.instance,
-		Reason:   "more nodes can reach it",
+		Reason:   reason,
 	})
 }
 

@@ -243,8 +243,11 @@ func (w *logWriter) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// delegate supplies this node's metadata and ignores user messages.
-type delegate struct{ meta atomic.Pointer[meta] }
+// delegate supplies this node's metadata and receives the tokens of Knock.
+type delegate struct {
+	meta   atomic.Pointer[meta]
+	knocks sync.Map // from each expected token to the channel to close
+}
 
 // NodeMeta implements memberlist.Delegate.
 func (d *delegate) NodeMeta(int) []byte {
@@ -256,7 +259,11 @@ func (d *delegate) NodeMeta(int) []byte {
 }
 
 // NotifyMsg implements memberlist.Delegate.
-func (*delegate) NotifyMsg([]byte) {}
+func (d *delegate) NotifyMsg(token []byte) {
+	if arrived, ok := d.knocks.LoadAndDelete(string(token)); ok {
+		close(arrived.(chan struct{}))
+	}
+}
 
 // GetBroadcasts implements memberlist.Delegate.
 func (*delegate) GetBroadcasts(int, int) [][]byte { return nil }
@@ -509,8 +516,9 @@ func (m *Members) failedPeers() (peers []string, alone bool) {
 // The ways in which Probe can fail. A reply to a ping is addressed to the sender's own gossip port, so
 // a failed ping does not tell which direction is blocked.
 var (
-	errNoPing   = errors.New("its gossip port does not answer over UDP; check the firewalls of both nodes")
-	errNoStream = errors.New("its gossip port accepts no TCP connection; check its firewall")
+	errNoPing = errors.New("its gossip port does not answer over UDP; " +
+		"check the firewalls of both nodes, and their gossip-advertise")
+	errNoStream = errors.New("its gossip port accepts no TCP connection; check its firewall and gossip-advertise")
 )
 
 // Probe tests the direct path to a node's gossip port, which gossip itself replaces silently with one
@@ -537,6 +545,22 @@ func (m *Members) Probe(node topology.NodeInfo) error {
 		return errNoStream
 	}
 	return nil
+}
+
+// Knock sends a token to a gossip address over TCP. It takes at most a few seconds. Only the receiver can
+// tell whether the token has arrived; see ExpectKnock.
+func (m *Members) Knock(address, token string) {
+	if to, err := netip.ParseAddrPort(address); err == nil {
+		_ = m.list.SendReliable(&memberlist.Node{Addr: to.Addr().AsSlice(), Port: to.Port()}, []byte(token))
+	}
+}
+
+// ExpectKnock returns a channel that is closed if token arrives before ctx ends.
+func (m *Members) ExpectKnock(ctx context.Context, token string) <-chan struct{} {
+	arrived := make(chan struct{})
+	m.delegate.knocks.Store(token, arrived)
+	context.AfterFunc(ctx, func() { m.delegate.knocks.Delete(token) })
+	return arrived
 }
 
 // View returns the current view, which is never nil.

@@ -83,6 +83,33 @@ func (m *Mux) serveDiscovery(conn *Conn) {
 		intro.Founder = m.cfg.Reserve(request.Founder)
 	}
 	_, _ = conn.Write(intro.encode()) // the dialer reports any failure
+
+	if next := m.afterDiscovery.Load(); next != nil {
+		_ = conn.SetDeadline(time.Time{})
+		(*next)(conn)
+	}
+}
+
+// AfterDiscovery sets the handler that continues each incoming discovery connection, for dialers that use
+// DiscoverAnd. Others close the connection. The handler must limit its own duration.
+func (m *Mux) AfterDiscovery(handler func(*Conn)) { m.afterDiscovery.Store(&handler) }
+
+// DiscoverAnd discovers the node at address and, unless it belongs to another cluster, calls next with the
+// connection. next must limit its own duration.
+func (m *Mux) DiscoverAnd(ctx context.Context, address string, next func(*Conn)) error {
+	ctx, cancel := context.WithTimeout(ctx, discoverTimeout)
+	defer cancel()
+
+	intro, conn, err := m.requestIntroduction(ctx, address, "")
+	if err != nil {
+		return err
+	}
+	defer closeQuietly(conn)
+
+	if own := m.membership().Cluster; own == "" || intro.Cluster == "" || intro.Cluster == own {
+		next(conn)
+	}
+	return nil
 }
 
 // DiscoverConfig configures Discover.
@@ -127,13 +154,14 @@ func (m *Mux) Discover(ctx context.Context, address, founder string) (Introducti
 	ctx, cancel := context.WithTimeout(ctx, discoverTimeout)
 	defer cancel()
 
-	intro, err := m.requestIntroduction(ctx, address, founder)
+	intro, conn, err := m.requestIntroduction(ctx, address, founder)
 	refused, _ := errors.AsType[*RefusedError](err)
 
 	// A SameNode refusal that carries this process's ID came from its own listener. Another ID
 	// would mean a second process with the same node ID.
 	switch {
 	case err == nil:
+		closeQuietly(conn)
 		return intro, nil
 	case refused != nil && refused.Reason == SameNode && refused.Node == m.processID:
 		return intro, ErrSelf
@@ -154,13 +182,21 @@ func (m *Mux) IsDuplicate(ctx context.Context, address string) bool {
 // discoverTimeout limits a whole discovery exchange.
 const discoverTimeout = 3 * time.Second
 
-// requestIntroduction dials address, performs the handshake and exchanges Introductions.
-func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) (intro Introduction, err error) {
+// requestIntroduction dials address, performs the handshake and exchanges Introductions. The caller must
+// close the connection.
+func (m *Mux) requestIntroduction(
+	ctx context.Context,
+	address, founder string,
+) (intro Introduction, _ *Conn, err error) {
 	raw, err := m.cfg.Network.Dial(ctx, address)
 	if err != nil {
-		return intro, err
+		return intro, nil, err
 	}
-	defer closeQuietly(raw)
+	defer func() {
+		if err != nil {
+			closeQuietly(raw)
+		}
+	}()
 
 	// The exchange uses blocking I/O, so ctx interrupts it by closing the socket.
 	stop := context.AfterFunc(ctx, func() { closeQuietly(raw) })
@@ -170,32 +206,33 @@ func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) 
 	conn := raw
 	if m.cfg.TLS != nil {
 		if conn, err = m.cfg.TLS.dial(ctx, raw, ids.NodeID{}); err != nil {
-			return intro, m.diagnoseHandshake(err)
+			return intro, nil, m.diagnoseHandshake(err)
 		}
 	}
 
 	h := hello{kind: discover, versions: m.cfg.Versions(), from: m.cfg.ID}
 	if _, err := conn.Write(h.encode()); err != nil {
-		return intro, m.diagnoseHandshake(err)
+		return intro, nil, m.diagnoseHandshake(err)
 	}
 
 	reply, err := readWelcome(conn)
 	switch {
 	case err != nil:
-		return intro, m.diagnoseHandshake(err)
+		return intro, nil, m.diagnoseHandshake(err)
 	case reply.refusal != NotRefused:
-		return intro, &RefusedError{Reason: reply.refusal, Node: reply.node, Local: h.versions, Remote: reply.versions}
+		return intro, nil,
+			&RefusedError{Reason: reply.refusal, Node: reply.node, Local: h.versions, Remote: reply.versions}
 	}
 
 	// The handshake succeeded. The node ID comes from the welcome, because an Introduction does not
 	// encode it.
 	if _, err := conn.Write((&Introduction{Founder: founder}).encode()); err != nil {
-		return intro, err
+		return intro, nil, err
 	}
 	if intro, err = readIntroduction(conn); err == nil {
 		intro.Node = reply.node
 	}
-	return intro, err
+	return intro, &Conn{Conn: conn, raw: raw, Node: reply.node}, err
 }
 
 // diagnoseHandshake adds the likely cause to a failed handshake. Usually the two nodes disagree

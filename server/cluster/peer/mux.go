@@ -138,6 +138,8 @@ type Mux struct {
 	raft   chan net.Conn              // waiting for Accept
 	joined atomic.Pointer[Membership] // set by Join
 
+	afterDiscovery atomic.Pointer[func(*Conn)] // see AfterDiscovery
+
 	accepted    atomic.Int64
 	dialed      atomic.Int64
 	dialsFailed atomic.Int64

@@ -37,10 +37,13 @@ func (l Link) Broken() bool { return l.BrokenOutbound() || l.BrokenInbound() }
 type Successor struct {
 	ID     ids.NodeID
 	Linked []ids.NodeID // the nodes to which its links are known to work in both directions
+
+	CanLeadStore bool // it can use the object store
 }
 
 // BetterLeader returns the index of the successor that is linked to the most nodes, if that is more
-// than the leader is linked to and enough to win an election. members is the leader's view.
+// than the leader is linked to and enough to win an election. members is the leader's view. The object
+// store breaks ties, so a leader that lacksStore also yields to an equally linked node that can use it.
 //
 // Every node knows both directions of its own links, so the ranking does not depend on which node
 // leads. A lasting fault therefore cannot pass the leadership back and forth.
@@ -49,10 +52,11 @@ func BetterLeader(
 	members []Member,
 	voters []ids.NodeID,
 	leader ids.NodeID,
+	lacksStore bool,
 ) (best int, ok bool) {
 	// Doubts favor the leader: its links count until they are broken, and nodes that it does not
 	// probe count for nobody.
-	mostLinks := 0
+	mostLinks, hasStore := 0, !lacksStore
 	for _, m := range members {
 		if m.Link.Tested && !m.Link.Broken() {
 			mostLinks++
@@ -71,8 +75,9 @@ func BetterLeader(
 			}
 		}
 
-		if links > mostLinks && votes >= quorum(len(voters)) {
-			best, mostLinks, ok = i, links, true
+		isBetter := links > mostLinks || (links == mostLinks && s.CanLeadStore && !hasStore)
+		if isBetter && votes >= quorum(len(voters)) {
+			best, mostLinks, hasStore, ok = i, links, s.CanLeadStore, true
 		}
 	}
 	return best, ok
