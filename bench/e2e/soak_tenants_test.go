@@ -41,11 +41,14 @@ tenants:
   - {name: default, uids: [%d]}
   - {name: a, ram: 24MiB, nvme: 32MiB, tokens: [{secret: secret-of-tenant-a}]}
   - {name: b, ram: 24MiB, nvme: 32MiB, tokens: [{secret: secret-of-tenant-b}], writable-memory: true}
+  - {name: c, ram: 8MiB, nvme: 12MiB, tokens: [{secret: secret-of-tenant-c}], max-age: %[4]v}
+  - {name: d, ram: 8MiB, tokens: [{secret: secret-of-tenant-d}], max-age: %[4]v, ram-only: true}
 `
 
 // scope is one model of one tenant, which is the least that a purge selects.
 type scope struct {
 	tenant, model string
+	maxAge        time.Duration // 0 for none
 	purgesBegun   atomic.Int64
 	purgesDone    atomic.Int64
 }
@@ -71,10 +74,13 @@ func (s *scope) page(hash paging.BlockHash, part int, purges int64) []byte {
 //   - A tenant cannot find the other's blocks.
 //   - A session has one owner in each epoch, and one block at each position.
 //   - The bucket stays within its budget.
+//
+// It also runs a retentionLoad for one of those tenants, one with a maximum age and one that is RAM-only too.
 type tenantLoad struct {
 	*faultCluster
 	bucket string
 	scopes []*scope
+	drains [faultClusterNodes]atomic.Int64 // raised before and after each drain, so odd during one
 
 	mu     sync.Mutex
 	counts map[string]int
@@ -110,6 +116,13 @@ func startTenantLoad(c *faultCluster, bucket string) *tenantLoad {
 		l.repeat(interval, func() { l.request(random, engines[random.IntN(len(engines))]) })
 	}
 	l.repeat(time.Second/2, l.checkBudget)
+
+	l.startRetentionLoad(l.scopes[0], 10*requestInterval)
+	for _, tenant := range []string{"c", "d"} {
+		s := &scope{tenant: tenant, model: "m0", maxAge: soakMaxAge}
+		l.scopes = append(l.scopes, s)
+		l.startRetentionLoad(s, 10*requestInterval)
+	}
 	return l
 }
 
@@ -220,6 +233,15 @@ func (l *tenantLoad) prefill(ctx context.Context, e *soakEngine, hashes []paging
 }
 
 func (e *soakEngine) write(ctx context.Context, r client.ReserveRequest, retention *paging.Retention) error {
+	_, err := e.writeBlocks(ctx, r, retention)
+	return err
+}
+
+func (e *soakEngine) writeBlocks(
+	ctx context.Context,
+	r client.ReserveRequest,
+	retention *paging.Retention,
+) ([]client.Outcome, error) {
 	// The count is read after the first reservation, so a purge that it omits must fence the write.
 	purges := sync.OnceValue(e.purgesBegun.Load)
 	fill := func(row, part int, dst []byte) error {
@@ -228,17 +250,26 @@ func (e *soakEngine) write(ctx context.Context, r client.ReserveRequest, retenti
 	}
 
 	r.Namespace = e.namespace
-	_, err := e.client.WriteBlocks(ctx, r, client.CommitOptions{Retention: retention}, fill)
-	return err
+	return e.client.WriteBlocks(ctx, r, client.CommitOptions{Retention: retention, Durable: r.Durable}, fill)
 }
 
 // read fetches and verifies blocks, and returns how many hit.
 func (l *tenantLoad) read(ctx context.Context, e *soakEngine, hashes []paging.BlockHash, m client.Mode) (int, error) {
+	hits, _, err := l.readWithMisses(ctx, e, hashes, m)
+	return hits, err
+}
+
+func (l *tenantLoad) readWithMisses(
+	ctx context.Context,
+	e *soakEngine,
+	hashes []paging.BlockHash,
+	m client.Mode,
+) (int, []client.MissRange, error) {
 	purgesDone := e.purgesDone.Load()
 	lease, err := e.client.Fetch(ctx,
 		client.FetchRequest{Namespace: e.namespace, Hashes: hashes, Mode: m, Timeout: soakCallTimeout})
 	if err != nil {
-		return 0, err
+		return 0, nil, err
 	}
 	defer lease.ReleaseAsync()
 
@@ -250,7 +281,7 @@ func (l *tenantLoad) read(ctx context.Context, e *soakEngine, hashes []paging.Bl
 		}
 		page := slices.Clone(view.Bytes())
 		if err := view.Close(); err != nil {
-			return 0, err
+			return 0, nil, err
 		}
 
 		var purges int64
@@ -264,7 +295,7 @@ func (l *tenantLoad) read(ctx context.Context, e *soakEngine, hashes []paging.Bl
 		}
 		l.count("pages verified", 1)
 	}
-	return lease.UsableBlocks, nil
+	return lease.UsableBlocks, lease.Misses, nil
 }
 
 // probe looks for blocks that only the other tenant has written.
@@ -437,8 +468,13 @@ func (l *tenantLoad) warmHitRate() (rate float64) {
 }
 
 // checkFeaturesWereUsed fails the test if an invariant held only because nothing tested it.
-func (l *tenantLoad) checkFeaturesWereUsed() {
+func (l *tenantLoad) checkFeaturesWereUsed(isLongRun bool) {
 	used := []string{"pages verified", "isolation probes", "appends of a/m0", "purges"}
+	if isLongRun {
+		// In a short run, one fault or purge may excuse all of a tenant's prompts.
+		used = append(used, "granted hits of a", "granted hits of c", "granted hits of d", "expired misses of c",
+			"expired misses of d", "appends of d/m0", "packs with pages of c", "disk files with pages of c")
+	}
 	for _, counter := range []string{
 		"kvtier_pool_spilled_bytes_total",
 		"kvtier_object_store_uploaded_bytes_total",

@@ -106,7 +106,9 @@ func (l *tenantLoad) disturb(random *rand.Rand, victim int) string {
 
 	case 2:
 		// The drain may fail, since the other nodes may be full.
-		output, ok := l.command(victim, "drain --deadline 25s "+name)
+		l.drains[victim].Add(1)
+		defer l.drains[victim].Add(1)
+		output, ok := l.command(victim, fmt.Sprintf("drain --deadline %v %s", soakDrainDeadline, name))
 		if !ok {
 			l.t.Log(output)
 		}
@@ -162,7 +164,7 @@ func (c *faultCluster) soakRound(random *rand.Rand, round int, tenants *tenantLo
 
 // The cluster runs under load and random faults for $KVTIER_SOAK, such as "20m". It must serve
 // correct pages, keep every acknowledged append, and not leak memory, goroutines or descriptors.
-// The invariants of tenantLoad must hold throughout, and its hit rate must recover.
+// The invariants of tenantLoad and retentionLoad must hold throughout, and the hit rate must recover.
 func TestSoak(t *testing.T) {
 	testutil.SkipIfShort(t)
 	duration := 30 * time.Second
@@ -182,14 +184,14 @@ func TestSoak(t *testing.T) {
 	}()
 
 	bucket, config := t.TempDir(), filepath.Join(t.TempDir(), "kvtier.yaml")
-	settings := fmt.Appendf(nil, soakConfig, bucket, soakBucketBytes, os.Getuid())
+	settings := fmt.Appendf(nil, soakConfig, bucket, soakBucketBytes, os.Getuid(), soakMaxAge)
 	if err := os.WriteFile(config, settings, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	cluster := startFaultCluster(t, func(cfg *harness.NodeConfig) {
-		cfg.RAM, cfg.NVMe = 80<<20, 256<<20
+		cfg.RAM, cfg.NVMe = 96<<20, 268<<20
 		if filepath.Base(cfg.Dir) == harness.NodeName(disklessNode) {
-			cfg.RAM, cfg.NVMe = 160<<20, 0
+			cfg.RAM, cfg.NVMe = 176<<20, 0
 		}
 		cfg.SetFlags("--config", config)
 	})
@@ -209,6 +211,7 @@ func TestSoak(t *testing.T) {
 	var samples []resourceUse
 	for round, start := 0, time.Now(); time.Since(start) < duration && !t.Failed(); round++ {
 		fault := cluster.soakRound(random, round, tenants)
+		tenants.checkRAMOnly()
 
 		elapsed := time.Since(start).Round(time.Second)
 		fmt.Fprintf(report, "%v\t%s\t%d", elapsed, fault, cluster.Stats.ServedRequests.Load())
@@ -229,7 +232,7 @@ func TestSoak(t *testing.T) {
 			t.Error("the hit rate has not recovered")
 		}
 	}
-	tenants.checkFeaturesWereUsed()
+	tenants.checkFeaturesWereUsed(os.Getenv("KVTIER_SOAK") != "")
 
 	failed, wrong := cluster.Stats.FailedRequests.Load(), cluster.Stats.WrongPages.Load()
 	if failed != 0 || wrong != 0 {
