@@ -79,10 +79,18 @@ func (c *catalog) adopt(b *block) {
 }
 
 // Adopt makes the borrowed blocks of a chain this node's own, because a session relies on them. It does not wait for
-// those that have to be read again. It returns the errors of Lookup.
-func (h *Hierarchy) Adopt(ns paging.NamespaceID, hashes []paging.BlockHash) error {
-	h.refetchBorrowed(ns, hashes)
-	return h.forEachBlock(ns, hashes, func(_ int, b *block) { h.catalog.adopt(b) })
+// those that have to be read again. With mirrored, it also marks the blocks as one of a mirror's two copies. It returns
+// the errors of Lookup.
+func (h *Hierarchy) Adopt(ns paging.NamespaceID, hashes []paging.BlockHash, mirrored bool) error {
+	h.refetchBorrowed(ns, hashes, mirrored)
+
+	now := nowSeconds()
+	return h.forEachBlock(ns, hashes, func(_ int, b *block) {
+		h.catalog.adopt(b)
+		if mirrored {
+			h.catalog.markMirrored(b, now)
+		}
+	})
 }
 
 // BorrowedBlocks returns how many blocks the node has borrowed since it started. While that number stays the same,

@@ -110,7 +110,7 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 		"engine hit":     {func(c *testCache) { _ = c.Touch(c.nsID, hashes) }, true},
 		"write":          {func(c *testCache) { c.putPrefix(hashes) }, true},
 		"durable commit": {func(c *testCache) { c.putDurable(hashes) }, true},
-		"session":        {func(c *testCache) { _ = c.Adopt(c.nsID, hashes) }, true},
+		"session":        {func(c *testCache) { _ = c.Adopt(c.nsID, hashes, false) }, true},
 		"handover":       {read(tier.FetchRequest{Handover: true, SkipHitStats: true}), true},
 		"grant":          {func(c *testCache) { _, _ = c.Grant(c.nsID, hashes, time.Hour) }, true},
 		"priority": {
@@ -358,7 +358,7 @@ func TestBorrowedBlocksMakeRoomForSpills(t *testing.T) {
 func TestEvictedBorrowedBlocksAreReadAgain(t *testing.T) {
 	hashes, retention := promptHashes(1, 32), paging.Retention{Priority: 10}
 	retain := func(c *testCache) { c.retain(hashes, retention, tier.RetainReplace) }
-	adopt := func(c *testCache) { _ = c.Adopt(c.nsID, hashes) }
+	adopt := func(c *testCache) { _ = c.Adopt(c.nsID, hashes, false) }
 	for name, test := range map[string]struct {
 		then                  func(*testCache)
 		wantOwned, wantRanked int
@@ -367,7 +367,7 @@ func TestEvictedBorrowedBlocksAreReadAgain(t *testing.T) {
 		"session":             {adopt, len(hashes), 0},
 		"session, a priority": {func(c *testCache) { adopt(c); retain(c) }, len(hashes), len(hashes)},
 		"release":             {func(c *testCache) { c.retain(hashes, retention, tier.RetainRelease) }, 0, 0},
-		"never read":          {func(c *testCache) { _ = c.Adopt(c.nsID, promptHashes(2, 8)) }, 0, 0},
+		"never read":          {func(c *testCache) { _ = c.Adopt(c.nsID, promptHashes(2, 8), false) }, 0, 0},
 	} {
 		withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
 			peer.putPrefix(hashes)
@@ -415,6 +415,44 @@ func TestRefetchNeedsNoPrefetchBudget(t *testing.T) {
 			t.Errorf("of %d blocks, %d are owned and %d have the priority", len(hashes), owned, len(settings))
 		}
 	})
+}
+
+// A mirrored session gets back every page that it needs, with the hold that keeps the pool from giving it up.
+func TestRefetchForAMirror(t *testing.T) {
+	for name, ns := range map[string]func() *paging.Namespace{
+		"full attention": func() *paging.Namespace { return singlePartNamespace(4096) },
+		"hybrid":         slidingWindowNamespace,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			peer := &fakePeer{testCache: openCache(t, ns(), 16*mib, tier.Config{})}
+			ramBytes := int64(borrowerBlocks * 4096)
+			if name == "hybrid" {
+				ramBytes *= 6 // a hold counts a block with all its parts
+			}
+			cache := openCache(t, ns(), ramBytes, tier.Config{Peers: peer, TrackChanges: true})
+			hashes := promptHashes(1, borrowerBlocks/3)
+			peer.putPrefix(hashes)
+			cache.fetchPrefixLen(hashes)
+			for prompt := range 200 {
+				cache.putPrefix(promptHashes(100+prompt, 10))
+			}
+
+			read := peer.fetchedPages.Load()
+			_ = cache.Adopt(cache.nsID, hashes, true /* mirrored */)
+			time.Sleep(time.Second)
+			if held := cache.HeldBlocks(); held != len(hashes) {
+				t.Errorf("%s: %d of %d blocks are held", name, held, len(hashes))
+			}
+			before := peer.fetchedPages.Load()
+			if before != 2*read {
+				t.Errorf("%s: %d of %d pages were read again", name, before-read, read)
+			}
+			if got := cache.fetchPrefixLen(hashes); got != len(hashes) || peer.fetchedPages.Load() > before {
+				t.Errorf("%s: %d of %d blocks hit, with %d pages from the peer",
+					name, got, len(hashes), peer.fetchedPages.Load()-before)
+			}
+		})
+	}
 }
 
 // The ranks of an engine make one request, in any order, even if the copy is evicted between them.

@@ -108,7 +108,7 @@ func (h *Hierarchy) Retain(
 	mode RetainMode,
 ) ([]paging.ItemOutcome, error) {
 	if r.Priority > 0 && mode != RetainRelease && len(hashes) <= paging.MaxCallBlocks {
-		h.refetchBorrowed(ns, hashes)
+		h.refetchBorrowed(ns, hashes, false /* mirrored */)
 	}
 	accepted := paging.ItemAccepted
 	if r.Priority > MaxPriority {

@@ -320,3 +320,13 @@ func (h *Hierarchy) StepClock(d time.Duration) {
 		c.grants.due[g.reviewAt] = append(c.grants.due[g.reviewAt], b.ref())
 	}
 }
+
+// HeldBlocks returns how many blocks have a mirror's hold.
+func (h *Hierarchy) HeldBlocks() (count int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, t := range h.namespaces.tenants {
+		count += len(t.mirrorHolds.entries)
+	}
+	return count
+}

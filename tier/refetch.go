@@ -20,13 +20,19 @@ const refetchTimeout = time.Minute
 
 // refetchQueue holds a tenant's refetches. Guarded by the indexLock.
 type refetchQueue struct {
-	chains  []FetchRequest              // the first one is running
-	blocks  int                         // in all chains; at most maxBorrowRecords, plus one chain
-	waiting map[uint64]paging.Retention // by policyKey, what each block gets when it arrives
+	chains  []FetchRequest       // the first one is running
+	blocks  int                  // in all chains; at most maxBorrowRecords, plus one chain
+	waiting map[uint64]onArrival // by policyKey
+}
+
+// onArrival is what a block gets once it has been read again.
+type onArrival struct {
+	retention paging.Retention
+	mirrored  bool // it needs a hold, because the policy would take it first, and the pool would rely on its source
 }
 
 // refetchBorrowed queues the blocks of a chain that the tenant remembers having borrowed, and no longer has.
-func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.BlockHash) {
+func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.BlockHash, mirrored bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -38,12 +44,15 @@ func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.Block
 
 	queue := &n.tenant.refetches
 	if queue.waiting == nil {
-		queue.waiting = map[uint64]paging.Retention{}
+		queue.waiting = map[uint64]onArrival{}
 	}
 	first, end, position := 0, 0, 0
 	for i := range hashes {
 		h.mu.maybeYield(2 * lookupCost)
 		key := policyKey(n, &hashes[i])
+		if earlier, isWaiting := queue.waiting[key]; isWaiting && mirrored {
+			queue.waiting[key] = onArrival{earlier.retention, true}
+		}
 		read, found := n.tenant.borrows.find(key)
 		if !found {
 			continue
@@ -59,7 +68,7 @@ func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.Block
 		}
 		end = i + 1
 		n.tenant.borrows.forget(key)
-		queue.waiting[key] = paging.Retention{}
+		queue.waiting[key] = onArrival{mirrored: mirrored}
 	}
 
 	// The lock was released above, so the hierarchy may have closed.
@@ -95,8 +104,8 @@ func (h *Hierarchy) retainRefetched(
 		key := policyKey(n, &hashes[i])
 		if have, isWaiting := n.tenant.refetches.waiting[key]; isWaiting {
 			accepted = append(accepted, i)
-			if next, changes := mode.apply(r, have); changes {
-				n.tenant.refetches.waiting[key] = next
+			if next, changes := mode.apply(r, have.retention); changes {
+				n.tenant.refetches.waiting[key] = onArrival{next, have.mirrored}
 			}
 		}
 	}
@@ -141,7 +150,7 @@ func (h *Hierarchy) refetchLocked(n *namespace, chain FetchRequest) {
 	}
 }
 
-// refetchWindowLocked fetches blocks without the lock, and gives them their retention before it unpins them. It
+// refetchWindowLocked fetches blocks without the lock, and gives them their settings before it unpins them. It
 // returns how many have arrived.
 //
 //nolint:contextcheck,nolintlint // a refetch outlives the call that has queued it
@@ -159,11 +168,17 @@ func (h *Hierarchy) refetchWindowLocked(n *namespace, req FetchRequest) int {
 	defer pinned.Release()
 
 	now := nowSeconds()
+	var mirrored []paging.BlockHash
 	_ = h.forEachBlock(req.Namespace, req.Hashes[:pinned.UsableBlocks], func(_ int, b *block) {
 		have, _ := h.retention.settingsOf(b, now)
-		if r := n.tenant.refetches.waiting[policyKey(n, &b.hash)]; r.Priority > 0 && outranks(r, have.Retention) {
-			h.retention.retain(b, r, now)
+		want := n.tenant.refetches.waiting[policyKey(n, &b.hash)]
+		if want.retention.Priority > 0 && outranks(want.retention, have.Retention) {
+			h.retention.retain(b, want.retention, now)
+		}
+		if want.mirrored {
+			mirrored = append(mirrored, b.hash)
 		}
 	})
+	_ = h.HoldMirrored(req.Namespace, mirrored, true /* displace */)
 	return pinned.UsableBlocks
 }

@@ -84,7 +84,7 @@ func decodeRetention(r *kvtierv1.RetainSession) *kvtierv1.Retention {
 // adoptBlocks makes the copies of a session's blocks that this node has borrowed from peers its own.
 func (e *env) adoptBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 	for _, ns := range e.familyIDs(rec) {
-		_ = e.tier.Adopt(ns, hashes) // fails only if no block is here
+		_ = e.tier.Adopt(ns, hashes, rec.GetMirror()) // fails only if no block is here
 	}
 }
 
