@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import urllib.error
 import uuid
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import anthropic
 import openai
@@ -17,13 +19,16 @@ from engine_vllm_child import transfer_config
 from engine_vllm_serve import Server
 from servers import metric_total
 
+from kvtier.vllm import apis, breakpoints
+
 TOKENS = 300
 GRANTED = 256  # two blocks
 DECLINED = {"prompt_cache_options": {"mode": "explicit"}}
 HOUR = {"cache_control": {"type": "ephemeral", "ttl": "1h"}}
-TEMPLATE = (
+TEMPLATE = (  # like Qwen's, it renders the tools after the system prompt
+    "{% for message in messages if message.role == 'system' %}{{ message.content }}{% endfor %}"
     "{% for tool in tools or [] %}{{ tool | tojson }}{% endfor %}"
-    "{% for message in messages %}{{ message.content or '' }}{% endfor %}"
+    "{% for message in messages if message.role != 'system' %}{{ message.content or '' }}{% endfor %}"
 )
 
 streamed_or_not = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
@@ -40,7 +45,9 @@ def server(shared_node: Node, tmp_path_factory: pytest.TempPathFactory) -> Itera
     flags += ["--chat-template", TEMPLATE, "--enable-auto-tool-choice", "--tool-call-parser=pythonic"]
     config = transfer_config(shared_node.socket, default_lifetime=200, max_lifetime=3600)
     flags += ["--kv-transfer-config", json.dumps(config)]
-    with contextlib.closing(Server(shared_node, str(directory / "model"), directory, flags)) as server:
+    with mock.patch.dict(os.environ, VLLM_ENABLE_RESPONSES_API_STORE="1"):
+        started = Server(shared_node, str(directory / "model"), directory, flags)
+    with contextlib.closing(started) as server:
         eventually("vLLM to be ready", server.ready, 900)
         yield server
         assert "reporting usage failed" not in server.log()
@@ -134,6 +141,28 @@ def test_grant_ends_at_the_breakpoint(server: Server, api: str, stream: bool) ->
         server.reset_prefix_cache()
 
 
+def test_system_message_covers_the_tools(server: Server) -> None:
+    block = {"type": "text", "text": new_text(), "prompt_cache_breakpoint": {"mode": "explicit"}}
+    tools = [{"type": "function", "function": {"name": "a", "description": new_text()[:200]}}]
+    fields = DECLINED | {"history": [{"role": "system", "content": [block]}], "tools": tools}
+    assert call(server, "chat", new_text(), False, **fields)[2] == 2 * GRANTED
+
+
+def test_breakpoint_with_extended_thinking() -> None:
+    body = {"model": "m", "max_tokens": 1025, "thinking": {"type": "enabled", "budget_tokens": 1024}}
+    body |= {"system": [{"type": "text", "text": "s"} | HOUR], "messages": [{"role": "user", "content": "q"}]}
+    end = apis.read_cache_fields(apis.MESSAGES, body).end
+    assert end._marked_request(breakpoints._APIS[apis.MESSAGES]).max_tokens == 1
+
+
+def test_background_response_has_its_grant(server: Server) -> None:
+    with openai.OpenAI(base_url=server.url + "/v1", api_key="none", max_retries=0) as client:
+        queued = client.responses.create(model="m", input=new_text(), max_output_tokens=1, background=True)
+        eventually("the response", lambda: client.responses.retrieve(queued.id).usage, 300)
+        used = client.responses.retrieve(queued.id).usage
+    assert (used.kvtier_granted_tokens, used.kvtier_granted_seconds) == (GRANTED, 200)
+
+
 def test_breakpoints_on_other_blocks(server: Server) -> None:
     def granted(text: Any, **fields: Any) -> int:
         return call_with_grant(server, "messages", text, False, **fields)[3]
@@ -142,6 +171,9 @@ def test_breakpoints_on_other_blocks(server: Server) -> None:
         return {"name": name, "description": new_text()[:200], "input_schema": {"type": "object"}}
 
     assert granted(new_text(), tools=[tool("a") | HOUR, tool("b")]) == GRANTED
+    system = [{"type": "text", "text": new_text()} | HOUR]
+    assert granted(new_text(), system=system, tools=[tool("a")]) == 2 * GRANTED
+    assert granted(new_text(), system=[*system, {"type": "text", "text": "date"}], tools=[tool("a")]) == GRANTED
     assert granted([{"type": "text", "text": new_text()} | HOUR, {"type": "text", "text": new_text()}]) == GRANTED
 
     use = {"type": "tool_use", "id": "1", "name": "a", "input": {}}

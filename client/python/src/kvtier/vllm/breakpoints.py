@@ -78,14 +78,38 @@ class Breakpoint:
         return await asyncio.to_thread(_first_difference, tokens, self._marked_tokens)
 
     def _marked_request(self, api: _Api) -> Any:
-        add_marker(self.siblings, self.index, api.text_type)
+        # The hosted APIs cache the tools before the system prompt, but many templates render them after it. So
+        # keep both, and replace the conversation.
+        section = "input" if "input" in self.body else "messages"
+        kept = self._messages_up_to_system_end(self.body[section]) if self.body.get("tools") else None
+        if kept is None:
+            add_marker(self.siblings, self.index, api.text_type)
+        else:
+            self.body[section] = [*kept, {"role": "user", "content": _MARKER}]
 
-        # The marker must not push the prompt and its reply beyond the context, and vLLM renders no beam search.
-        limits = {name: 1 for name in ("max_tokens", "max_completion_tokens", "max_output_tokens") if name in self.body}
-        body = self.body | limits
-        for name in ("min_tokens", "thinking_token_budget", "use_beam_search"):
-            body.pop(name, None)
-        return getattr(importlib.import_module(api.protocol), api.request).model_validate(body)
+        # vLLM renders no beam search. A validation error would put the prompt into the log.
+        body = {name: value for name, value in self.body.items() if name not in ("min_tokens", "use_beam_search")}
+        try:
+            request = getattr(importlib.import_module(api.protocol), api.request).model_validate(body)
+        except ValueError:
+            raise NotFoundError("vLLM rejects the request with a marker at the breakpoint") from None
+
+        # The marker must not push the prompt and its reply beyond the context.
+        limits = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+        return request.model_copy(update={name: 1 for name in limits if name in body})
+
+    def _messages_up_to_system_end(self, messages: Any) -> list[Any] | None:
+        """Return the messages before the breakpoint if it ends the system prompt, and otherwise None."""
+        is_last = self.index == len(self.siblings) - 1
+        if self.siblings is self.body.get("system"):
+            return [] if is_last else None
+
+        for count, message in enumerate(messages, 1):
+            if not isinstance(message, dict) or message.get("role") not in ("system", "developer"):
+                break
+            if message is self.siblings[self.index] or (is_last and message.get("content") is self.siblings):
+                return list(messages[:count])
+        return None
 
 
 def add_marker(siblings: list[Any], index: int, text_type: str) -> None:

@@ -16,6 +16,7 @@ import functools
 import json
 import re
 import uuid
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import asdict, replace
@@ -35,6 +36,8 @@ Send = Callable[[Message], Awaitable[None]]
 _USAGE_TIMEOUT = 30.0  # seconds; the engine answers between steps, and its calls to the node have their own limits
 _RENDER_TIMEOUT = 30.0  # seconds
 _HAS_USAGE = re.compile(rb'"usage":\s*\{')
+_ID = re.compile(rb'"id":\s*"([\w-]{1,200})"')
+_MAX_RESPONSES = 16_384  # whose usage is remembered
 
 _exchange: ContextVar[_Exchange | None] = ContextVar("kvtier_exchange", default=None)
 
@@ -45,10 +48,18 @@ class PromptCaching:
     def __init__(self, app: Callable[[Message, Receive, Send], Awaitable[None]]) -> None:
         self._app = app
         self._is_enabled: bool | None = None  # decided at the first request, when the engine exists
+        self._responses: OrderedDict[str, dict[str, apis.Prompt]] = OrderedDict()  # the prompts of each, by its ID
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         is_post = scope["type"] == "http" and scope["method"] == "POST"
         path = next((path for path in apis.PATHS if is_post and scope["path"].endswith(path)), "")
+
+        # A background response has its usage only when it is retrieved.
+        endpoint, _, name = scope.get("path", "").rpartition("/")
+        stored = self._responses.get(name) if endpoint.endswith(apis.RESPONSES) else None
+        if stored is not None:
+            path = apis.RESPONSES
+
         if path and self._is_enabled is None:
             self._is_enabled = _wrap_engine(scope["app"])
         if not (path and self._is_enabled):
@@ -56,11 +67,17 @@ class PromptCaching:
             return
 
         exchange = _Exchange(path, receive, send)
+        if stored is not None:
+            exchange.prompts = stored
         token = _exchange.set(exchange)
         try:
             await self._app(scope, exchange.receive, exchange.send)
         finally:
             _exchange.reset(token)
+            if exchange.response_id:
+                self._responses[exchange.response_id] = exchange.prompts
+                if len(self._responses) > _MAX_RESPONSES:
+                    self._responses.popitem(last=False)
 
 
 def _wrap_engine(app: Any) -> bool:
@@ -91,6 +108,7 @@ class _Exchange:
         self.asked = apis.CacheRequest()
         self.is_beam_search = False
         self.has_generated = False
+        self.response_id = ""  # only in the Responses API
         self.prompts: dict[str, apis.Prompt] = {}  # by ticket
         self._receive = receive
         self._send = send
@@ -152,6 +170,8 @@ class _Exchange:
 
     def _correct(self, data: bytes) -> bytes:
         """Correct a JSON document, or a line of a stream."""
+        if self.path == apis.RESPONSES and not self.response_id and (match := _ID.search(data)):
+            self.response_id = match[1].decode()
         if not _HAS_USAGE.search(data):
             return data
         try:

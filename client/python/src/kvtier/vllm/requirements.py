@@ -226,9 +226,9 @@ MIDDLEWARE: Requirements = {
     "vllm.entrypoints.scale_out.token_in_token_out.protocol:GenerateRequest": ("token_ids",),
     "vllm.entrypoints.serve.engine.protocol:ErrorResponse": ("error",),
     "vllm.entrypoints.serve.engine.protocol:ErrorInfo": ("message",),
-    "vllm.entrypoints.anthropic.protocol:AnthropicMessagesRequest": ("model_validate",),
-    "vllm.entrypoints.openai.chat_completion.protocol:ChatCompletionRequest": ("model_validate",),
-    "vllm.entrypoints.openai.responses.protocol:ResponsesRequest": ("model_validate",),
+    "vllm.entrypoints.anthropic.protocol:AnthropicMessagesRequest": ("model_validate", "model_copy"),
+    "vllm.entrypoints.openai.chat_completion.protocol:ChatCompletionRequest": ("model_validate", "model_copy"),
+    "vllm.entrypoints.openai.responses.protocol:ResponsesRequest": ("model_validate", "model_copy"),
     "vllm.sampling_params:SamplingParams": ("n", "extra_args"),
     "vllm.outputs:RequestOutput": (
         *("finished", "prompt_token_ids", "num_cached_tokens", "num_cache_creation_tokens", "kv_transfer_params"),
