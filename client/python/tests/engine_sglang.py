@@ -641,6 +641,23 @@ def test_flush_before_a_write_counts_only_if_all_ranks_know_of_it(
     assert storage.batch_set_v1(keys(1, seed=60), indices([0])) == [is_announced]
 
 
+@pytest.mark.parametrize("mode", ["null", "prefill", "decode", "no scheduler"])
+def test_flush_before_an_update_does_not_count_if_the_cache_can_fill_unseen(
+    backend: Any, engine: Any, model: Any, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    if mode == "no scheduler":
+        monkeypatch.setattr(callers, "scheduler", lambda: None)
+    engine(disaggregation_mode="null" if mode == "no scheduler" else mode)
+    host = pool("page_first")
+    storage = backend(host, model_name=f"unseen/{mode}")
+    host.clear()
+    update_weights("disk")
+    PauseState().resume()
+    assert storage.batch_set_v1(keys(1, seed=61), indices([0])) == [mode in ("null", "prefill")]
+    host.clear()
+    assert storage.batch_set_v1(keys(1, seed=62), indices([0])) == [True]
+
+
 def test_step_during_an_open_update_needs_a_flush(backend: Any, engine: Any, model: Any) -> None:
     engine()
     host = pool("page_first")
@@ -728,9 +745,10 @@ def identity_of(engine: Any, started_later: None, tmp_path: Path, monkeypatch: A
     Path("models--org--model/refs").mkdir()
     Path("models--org--model/refs/main").write_text("0" * 40)
 
-    def identify(path: str, served: str = "", adapter: str = "") -> tuple[str, str]:
+    def identify(path: str, served: str = "", adapter: str = "", revision: str | None = None) -> tuple[str, str]:
         adapters = [LoRARef(LoRARef.deterministic_id("a", adapter), "a", adapter)]
         settings = {"enable_lora": True, "lora_paths": adapters} if adapter else {}
+        settings["revision"] = revision
         engine(model_path=path, served_model_name=served or path, download_dir=str(tmp_path), **settings)
         found = sglang_keys.identify("", f"{served or path}-dtype_float16")
         assert path in (found.model, *found.aliases)
@@ -751,8 +769,17 @@ def test_plain_engines_keep_their_identity(identity_of: Any) -> None:
 
 def test_spelling_of_a_path_is_not_in_the_namespace(identity_of: Any) -> None:
     assert identity_of("model/.//", adapter="model/") == identity_of("model", adapter="model")
-    main, other = (identity_of(os.path.abspath(f"models--org--model/snapshots/{digit * 40}")) for digit in "01")
-    assert identity_of("org/model") == main != other
+
+
+def test_snapshot_keeps_its_commit_and_shares_with_the_pinned_hub_name(identity_of: Any) -> None:
+    found = {identity_of("org/model")}
+    for commit in ("0" * 40, "1" * 40):
+        Path("models--org--model/refs/main").write_text(commit)
+        path = os.path.abspath(f"models--org--model/snapshots/{commit}")
+        assert identity_of(path) == identity_of(path, revision=commit) == identity_of("org/model", revision=commit)
+        found |= {identity_of(path, revision=revision) for revision in (None, "v1", "v2")}
+    assert len(found) == 7
+    assert identity_of("model", revision="0" * 40) == identity_of("model")
 
 
 def test_hub_weights_are_read_from_hub_cache(engine_hits: Any, tmp_path: Path, monkeypatch: Any) -> None:

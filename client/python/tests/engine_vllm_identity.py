@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import subprocess
 import sys
 import urllib.error
 import urllib.request
@@ -19,6 +20,7 @@ from conftest import Node
 from engine_vllm_parallel import CBOR, explain, layout_of, query, run_kvtier, tp
 from engine_vllm_scheduling import MODELS, Start, node, prompt, start, vllm_log, weights  # noqa: F401
 from engine_vllm_sim import SimulatedEngine, _Backend
+from test_checkpoint import clock_tick
 from vllm.config import LoadConfig, ModelConfig
 
 import kvtier
@@ -61,23 +63,44 @@ def test_offline_model_has_all_its_names(
     assert engine.run(prompt(100)) == [0]
 
 
-def test_snapshot_has_the_identity_of_its_hub_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    snapshot = tmp_path / "models--acme--tiny/snapshots" / ("ab" * 20)
+@pytest.mark.parametrize(
+    ("command", "is_untouched"),
+    [
+        ("true", True),
+        ("mv ../../blobs/0 $TUNED.shared; ln -s $TUNED.shared ../../blobs/0; ln -sf ../../blobs/0 model.bin", True),
+        ("cp $TUNED model.bin", False),
+        ("cp -p $TUNED model.bin", False),
+        ("cp $TUNED model.bin; chown -h $(id -u) model.bin", False),
+        ("ln -sf $TUNED model.bin", False),
+        ("rm -r model.bin ../../blobs; cp $TUNED model.bin", False),
+        ("echo {} > preprocessor_config.json", False),
+    ],
+)
+def test_snapshot_has_the_identity_of_its_hub_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, is_untouched: bool
+) -> None:
+    repository, tuned = tmp_path / "models--acme--tiny", tmp_path / "tuned"
+    snapshot = repository / "snapshots" / ("ab" * 20)
     hf.LlamaConfig(architectures=["LlamaForCausalLM"]).save_pretrained(snapshot)
-    (snapshot / "model.bin").write_text("weights")
-    (snapshot.parents[1] / "refs").mkdir()
-    (snapshot.parents[1] / "refs/main").write_text(snapshot.name)
+    for file, text in ((tuned, "tuned"), (repository / "blobs/0", "base"), (repository / "refs/main", snapshot.name)):
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(text)
+    (snapshot / "model.bin").symlink_to("../../blobs/0")
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path))
 
-    # Unlike EngineArgs, ModelConfig keeps a hub name when it is offline.
-    found = []
-    for name in ("acme/tiny", f"{snapshot}/"):
-        model = ModelConfig(name, skip_tokenizer_init=True)
-        assert model.model == name
+    def identify(name: str, revision: str | None = None) -> tuple[str, str]:
+        model = ModelConfig(name, revision=revision, skip_tokenizer_init=True)
+        assert model.model == name, "unlike EngineArgs, ModelConfig keeps a hub name when it is offline"
         config = SimpleNamespace(model_config=model, load_config=LoadConfig(), speculative_config=None)
-        found.append((identity.model_name(model), identity.content_revision(config)))
-    assert found[0] == found[1]
+        return identity.model_name(model), identity.content_revision(config)
+
+    original, path = identify("acme/tiny"), f"{snapshot}/"
+    clock_tick(tmp_path)
+    subprocess.run(["sh", "-ec", f"TUNED={tuned}; {command}"], cwd=snapshot, check=True)
+    assert identify("acme/tiny") == identify(path) == identify(path, "main") == identify(path, snapshot.name)
+    assert (identify(path) == original) == is_untouched
+    assert len({identify(path, revision) for revision in (None, "v1", "v2")}) == 3
 
 
 def test_path_is_shared_and_known_in_any_spelling(start: Start, node: Node, weights: str) -> None:

@@ -128,7 +128,7 @@ def lmcache_hub(path: str = "org/model") -> Layout:
     return lmcache(path, "org/model")
 
 
-def transformers(path: str = "m") -> Layout:
+def transformers(path: str = "m", revision: str = "r") -> Layout:
     import numpy as np
 
     from kvtier.transformers import cache
@@ -137,7 +137,7 @@ def transformers(path: str = "m") -> Layout:
     layer = Fields(window=40, key=(4, 8), value=(4, 8))
     shape = Fields(layers=[layer], dtype=np.dtype("float16"), parts=[("kv", 40, 2048)])
     with mock.patch.object(cache, "fingerprint", return_value="weights"):
-        return cache._build_layout(Fields(config=config, dtype="torch.float16"), shape, 16, "", "r", "0")
+        return cache._build_layout(Fields(config=config, dtype="torch.float16"), shape, 16, "", revision, "0")
 
 
 if __name__ == "__main__":

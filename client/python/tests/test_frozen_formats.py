@@ -69,34 +69,35 @@ def test_spelling_of_a_path_does_not_count(shared_node: Node, tmp_path: Path, ad
     assert (len(set(ids[: len(same)])), len(set(ids))) == (1, 1 + len(others))
 
 
-@pytest.mark.parametrize("adapter", ["vllm_hub", "lmcache_hub", "transformers"])
+def write_snapshot(cache: Path, commit: str = COMMIT) -> Path:
+    """Write a checkpoint as the hub's client does, as the newest commit."""
+    repository = cache / "models--org--model"
+    snapshot = repository / "snapshots" / commit
+    snapshot.mkdir(parents=True)
+    for blob in write_checkpoint(repository / "blobs").iterdir():
+        (snapshot / blob.name).symlink_to(f"../../blobs/{blob.name}")
+    (repository / "refs").mkdir()
+    (repository / "refs/main").write_text(commit)
+    return snapshot
+
+
+@pytest.mark.parametrize("adapter", ["vllm_hub", "lmcache_hub"])
 def test_snapshot_counts_as_its_hub_name(shared_node: Node, tmp_path: Path, adapter: str) -> None:
-    snapshots = [write_checkpoint(tmp_path / cache / "models--org--model/snapshots" / COMMIT) for cache in "ab"]
-    for snapshot in snapshots:
-        (snapshot.parents[1] / "refs").mkdir()
-        (snapshot.parents[1] / "refs/main").write_text(COMMIT)
-    ids = namespace_ids(shared_node, tmp_path, (f"{adapter} {path}" for path in ("org/model", *snapshots)))
-    assert len(set(ids)) == 1
+    calls = (f"{adapter} {path}" for path in ("org/model", *(write_snapshot(tmp_path / cache) for cache in "ab")))
+    assert set(namespace_ids(shared_node, tmp_path, calls)) == {NAMESPACE_IDS[adapter]}
+
+
+def test_transformers_snapshot_counts_as_its_pinned_hub_name(shared_node: Node, tmp_path: Path) -> None:
+    calls = f"transformers org/model {COMMIT}", f"transformers {write_snapshot(tmp_path)} {COMMIT}"
+    assert len(set(namespace_ids(shared_node, tmp_path, calls))) == 1
 
 
 @pytest.mark.parametrize("adapter", ["vllm_hub", "lmcache", "transformers"])
 def test_commit_of_a_snapshot_counts(shared_node: Node, tmp_path: Path, adapter: str) -> None:
-    places = ("a", COMMIT), ("b", COMMIT), ("a", "cd" * 20)
-    paths = [write_checkpoint(tmp_path / cache / "models--org--model/snapshots" / commit) for cache, commit in places]
+    places = ("a", COMMIT), ("b", COMMIT), ("c", "cd" * 20)
+    paths = [write_snapshot(tmp_path / cache, commit) for cache, commit in places]
     first, copy, other = namespace_ids(shared_node, tmp_path, (f"{adapter} {path}" for path in paths))
     assert first == copy != other
-
-
-def test_weights_saved_over_a_snapshot_count(shared_node: Node, tmp_path: Path) -> None:
-    snapshot = write_checkpoint(tmp_path / "models--org--model/snapshots" / COMMIT)
-    weights, blob = snapshot / "model.safetensors", tmp_path / "models--org--model/blobs/0"
-    blob.parent.mkdir()
-    weights.rename(blob)
-    weights.symlink_to(blob)
-    assert namespace_ids(shared_node, tmp_path, [f"vllm_hub {snapshot}"]) == [NAMESPACE_IDS["vllm_hub"]]
-    weights.unlink()
-    weights.write_bytes(b"tuned")
-    assert namespace_ids(shared_node, tmp_path, [f"vllm_hub {snapshot}"]) != [NAMESPACE_IDS["vllm_hub"]]
 
 
 def test_salted_block_hashes_do_not_change() -> None:

@@ -61,27 +61,43 @@ def canonical_name(path: str) -> str:
     return snapshot["name"].replace("--", "/") + (snapshot["rest"] or "") if snapshot else _tidy(path)
 
 
-def snapshot_commit(path: str, unless_main: bool = False) -> str:
+def snapshot_commit(path: str, revision: str | None = None) -> str:
     """Return the commit of a hub snapshot, or "" for any other path.
 
     Args:
-        unless_main: Also return "" for the snapshot that the bare hub name loads. This is for adapters
-            that record no commit for a hub name.
+        revision: The engine's setting. It is appended unless it names that commit, as it does when an
+            offline engine has replaced a hub name with the path.
     """
     if (snapshot := _match_snapshot(path)) is None:
         return ""
-    with contextlib.suppress(OSError):
-        if unless_main and Path(snapshot["repository"], "refs/main").read_text().strip() == snapshot["commit"]:
-            return ""
-    return snapshot["commit"]
+    commit = snapshot["commit"]
+    with contextlib.suppress(OSError, ValueError):
+        if revision and Path(snapshot["repository"], "refs", revision).read_text().strip() == commit:
+            return commit
+    return f"{commit}+{revision}" if revision and revision != commit else commit
 
 
 def is_hub_content(path: str) -> bool:
-    """Return whether a path is a hub snapshot, and no weights have been saved over its links to the hub's files."""
+    """Return whether a path is a hub snapshot whose files are as downloaded, so that its commit identifies them.
+
+    config.json is exempt, because the caller hashes the config that the engine has loaded.
+    """
     if (snapshot := _match_snapshot(path)) is None:
         return False
-    uses_links = any(Path(snapshot["repository"]).glob("blobs/*"))
-    return not uses_links or all(file.is_symlink() for file in _weight_files(Path(path)))
+    root, blobs = Path(path).expanduser(), Path(snapshot["repository"], "blobs").expanduser().resolve()
+    configs = [root / name for name in _CONFIG_FILES if name != "config.json" and (root / name).is_file()]
+    return all(_is_untouched_link(file, blobs) for file in (*_weight_files(root), *configs))
+
+
+def _is_untouched_link(file: Path, blobs: Path) -> bool:
+    """Return whether file links to an entry of blobs that has not changed since the link was made."""
+    # Follow only one link, because the entry may itself link to a store that repositories share.
+    if not file.is_symlink() or (file.parent / file.readlink()).parent.resolve() != blobs:
+        return False
+
+    # Neither time is enough: `cp -p` sets an old mtime on the blob, and `chown -R` a new ctime on the link.
+    link, blob = file.lstat(), file.stat()
+    return blob.st_mtime_ns <= link.st_mtime_ns and blob.st_ctime_ns <= link.st_ctime_ns
 
 
 def _match_snapshot(path: str) -> re.Match[str] | None:

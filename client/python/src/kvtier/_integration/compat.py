@@ -27,7 +27,7 @@ log = logging.getLogger("kvtier")
 Requirements = dict[str, tuple[str, ...]]
 
 SGLANG: Requirements = {
-    "sglang.srt.runtime_context:": ("get_context", "get_parallel", "get_exec"),
+    "sglang.srt.runtime_context:": ("get_context", "get_parallel", "get_exec", "get_disagg"),
     "sglang.srt.runtime_context:ParallelContext": ("dp_rank",),
     "sglang.srt.runtime_context:RuntimeContext": ("overrides_log", "resolved_server_args_dict", "server_args"),
     "sglang.srt.speculative.spec_info:SpeculativeAlgorithm": ("from_string", "is_eagle"),
@@ -36,7 +36,7 @@ SGLANG: Requirements = {
         *("dtype", "quantization", "modelopt_quant", "quantization_param_path", "kv_cache_dtype"),
         *("json_model_override_args", "enable_lora", "lora_paths", "mamba_ssm_dtype", "mm_process_config"),
         *("served_model_name", "model_impl", "speculative_algorithm", "device", "tp_size", "dp_size"),
-        *("elastic_ep_backend", "enable_memory_saver", "enable_weights_cpu_backup"),
+        *("elastic_ep_backend", "enable_memory_saver", "enable_weights_cpu_backup", "disaggregation_mode"),
         *("speculative_draft_model_path", "speculative_draft_model_revision"),
         *("speculative_draft_kv_cache_dtype", "speculative_draft_model_quantization"),
         *("speculative_draft_load_format", "model_loader_extra_config", "modelexpress_config", "weight_cache_mode"),

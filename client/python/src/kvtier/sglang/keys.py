@@ -175,12 +175,15 @@ def identify(revision: str, storage_name: str = "") -> Engine:
     # SGLang replaces the name on its command line with a path for ModelScope and GGUF models.
     path = args["model_path"]
     model = canonical_name(path)
+
+    # A hub name shares with a snapshot's path only if it is pinned to the commit. Otherwise it keeps the ID of 0.1.
+    commit = snapshot_commit(path, args["revision"])
+    if not commit and args["revision"] == snapshot_commit(_resolve_path(path, args["revision"], args["download_dir"])):
+        commit = args["revision"]
     return Engine(
         model=model,
         aliases=model_aliases(model, path, _context().server_args.model_path, args["served_model_name"]),
-        revision="+".join(
-            filter(None, (revision, snapshot_commit(path, unless_main=True), _fingerprint(args, storage_name)))
-        ),
+        revision="+".join(filter(None, (revision, commit, _fingerprint(args, storage_name)))),
         hashes_bigrams=SpeculativeAlgorithm.from_string(args["speculative_algorithm"]).is_eagle(),
         hash_algorithm=algorithm + media_suffix(_config_text(args).decode(errors="replace")),
     )

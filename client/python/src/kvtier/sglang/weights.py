@@ -154,14 +154,22 @@ def record_flush() -> None:
     _report(_state.flushed_at)
 
 
-def _step() -> int:
-    """Return the number of batches that SGLang has launched. It does not tell an adapter of each request."""
+def _step() -> int | None:
+    """Return the number of batches that SGLang has launched, or None if its cache may fill without that rising.
+
+    SGLang does not tell an adapter of each request. A decode engine caches the KV that it receives from a
+    prefill engine, without a batch or a lookup.
+    """
+    from sglang.srt.runtime_context import get_disagg
+
+    if _state.scheduler is None or get_disagg().disaggregation_mode == "decode":
+        return None
     return int(getattr(_state.scheduler, "forward_ct", 0))
 
 
 def _is_empty() -> bool:
-    """Return whether SGLang has neither computed nor looked up anything since its last flush."""
-    return _state.empty_at_step == _step()
+    """Return whether SGLang is known to have computed, received and looked up nothing since its last flush."""
+    return _state.empty_at_step is not None and _state.empty_at_step == _step()
 
 
 def _renew_flush() -> None:
@@ -240,7 +248,8 @@ def _on_begin(*_: Any, **__: Any) -> None:
 
 def _on_end(*_: Any, **__: Any) -> None:
     _state.is_open = False
-    _state.flushed_at = _count() if _is_empty() else None  # any request so far ran on old or unfinished weights
+    if _state.scheduler is not None:  # any request so far ran on old or unfinished weights
+        _state.flushed_at = _count() if _is_empty() else None
     if _are_readable():  # the update may have flushed already, and no other flush need follow
         _state.digest, _state.digested_at = _digest(), _count()
 

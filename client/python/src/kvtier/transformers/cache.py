@@ -630,7 +630,7 @@ def _build_layout(model: Any, shape: _Shape, block_tokens: int, model_id: str, r
     element_bytes = shape.dtype.itemsize
     path = model_id or config.name_or_path or type(model).__name__
     name = canonical_name(path)
-    revisions = revision or getattr(config, "_commit_hash", None), snapshot_commit(path, unless_main=True)
+    revisions = revision or getattr(config, "_commit_hash", None), snapshot_commit(path)
     return Layout(
         model=name,
         aliases=model_aliases(name, path, config.name_or_path, *model_aliases(config.name_or_path)),

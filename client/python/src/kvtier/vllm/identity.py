@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import logging
 import os
@@ -160,7 +161,24 @@ def model_name(model: Any) -> str:
 def _revision(model: Any) -> str | None:
     """Return the resolved hub commit if known, otherwise the revision name, such as "main"."""
     commit = getattr(model.revision, "resolved", None) or getattr(model.hf_config, "_commit_hash", None)
-    return checkpoint.snapshot_commit(checkpoint_name(model)) or (str(commit) if commit else model.revision)
+    revision = str(commit) if commit else model.revision
+    return checkpoint.snapshot_commit(checkpoint_name(model), model.revision) or revision
+
+
+def _local_path(vllm_config: Any, model: Any) -> str:
+    """Return the snapshot that a hub name has loaded, or else `checkpoint_name`."""
+    name = checkpoint_name(model)
+    if os.path.exists(name):
+        return name
+    draft_loader = getattr(vllm_config.speculative_config, "draft_load_config", None)
+    loader = draft_loader if draft_loader and model is not vllm_config.model_config else vllm_config.load_config
+    with contextlib.suppress(ImportError, OSError, ValueError):
+        from huggingface_hub import snapshot_download
+
+        # vLLM downloads only some files, so the pattern keeps the hub from requiring any.
+        options = {"revision": _revision(model), "cache_dir": getattr(loader, "download_dir", None)}
+        return str(snapshot_download(name, local_files_only=True, ignore_patterns="*", **options))
+    return name
 
 
 def hash_settings(algorithm: str) -> tuple[str, str]:
@@ -196,8 +214,8 @@ def _fingerprint(vllm_config: Any, model: Any) -> str:
     overrides = [model.quantization_config, model.model_class_overrides, _media_settings(model)]
     overrides += _loader_settings(vllm_config)
 
-    # The commit identifies a snapshot's files, as it does for an engine that was given the hub name.
-    name = checkpoint_name(model)
+    # The commit identifies an untouched snapshot, whether the engine was given its path or the hub name.
+    name = _local_path(vllm_config, model)
     is_local = not checkpoint.is_hub_content(name)
     if is_local and vllm_config.load_config.load_format == "auto" and any(Path(name).glob("consolidated*.safetensors")):
         overrides.append("mistral")  # the other default loaders read other files

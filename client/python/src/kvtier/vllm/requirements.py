@@ -23,7 +23,7 @@ _CONFIG: Requirements = {
     ),
     "vllm.config:CacheConfig": ("enable_prefix_caching", "enable_extensible_kv_cache>=0.34"),
     "vllm.config:ParallelConfig": ("data_parallel_index", "data_parallel_size", "enable_eplb"),
-    "vllm.config:LoadConfig": ("load_format", "model_loader_extra_config"),
+    "vllm.config:LoadConfig": ("load_format", "model_loader_extra_config", "download_dir"),
     "vllm.config:OffloadConfig": ("prefetch",),
     "vllm.config:PrefetchOffloadConfig": ("offload_group_size",),
     "vllm.config:DeviceConfig": ("device_type",),
