@@ -1,8 +1,10 @@
 package objectstore
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -15,7 +17,7 @@ const (
 	accessInterval = time.Second
 
 	// A change of access counts after minSettleTime and two polls. By then every node has noticed the start or
-	// the end of an outage of the whole store, which therefore causes no election.
+	// the end of an outage that fails all polls, which therefore causes no election.
 	minSettleTime = 10 * time.Second
 
 	// A node that has failed as the leader rests before it offers to lead again, twice as long each time.
@@ -29,10 +31,10 @@ const (
 type accessSample struct {
 	isLeader  bool
 	pollFails bool
-	dutyFails bool // it is the leader, and cannot record grants or delete packs
+	dutyErr   error // why it cannot record grants or delete packs, which counts only on the leader
 }
 
-func (s accessSample) fails() bool { return s.pollFails || s.dutyFails }
+func (s accessSample) fails() bool { return s.pollFails || (s.isLeader && s.dutyErr != nil) }
 
 // accessTracker turns samples into a steady verdict.
 type accessTracker struct {
@@ -42,6 +44,7 @@ type accessTracker struct {
 	since     time.Time // when last.fails changed
 	rest      time.Duration
 	restUntil time.Time
+	restErr   error // the cause of the current rest, if a follower's polls cannot find it
 }
 
 // observe adds a sample and returns the verdict.
@@ -50,8 +53,13 @@ func (t *accessTracker) observe(sample accessSample, now time.Time) kvtierv1.Obj
 		t.rest = min(max(2*t.rest, minRest), maxRest)
 		if !t.last.pollFails {
 			t.rest = max(t.rest, minDutyRest)
+			t.restErr = fmt.Errorf("this node failed as the leader, and is passed over for %v or until it restarts: %w",
+				t.rest, t.last.dutyErr)
 		}
 		t.restUntil = now.Add(t.rest)
+	}
+	if !now.Before(t.restUntil) {
+		t.restErr = nil
 	}
 
 	if t.since.IsZero() || sample.fails() != t.last.fails() {
@@ -71,21 +79,18 @@ func (t *accessTracker) observe(sample accessSample, now time.Time) kvtierv1.Obj
 
 // accessLoop updates the result of Access. It is apart from the polls, which may hang.
 func (s *Store) accessLoop(ctx context.Context) {
-	tracker := accessTracker{settleTime: minSettleTime + 2*s.cfg.PollInterval}
 	for sleep(ctx, accessInterval) {
 		leader, known := s.leader()
 		sample := accessSample{isLeader: known && leader == s.node.ID, pollFails: s.watchdog.problem() != nil}
 
 		// A follower that waits for the leader to start the epoch can read the store, and could start it.
 		s.mu.Lock()
-		hasPolled := s.listed || s.pollErr != nil
 		sample.pollFails = sample.pollFails || (s.pollErr != nil && !errors.Is(s.pollErr, errNotReady))
-		sample.dutyFails = sample.isLeader && (s.holdsErr != nil || s.deleteErr != nil)
-		s.mu.Unlock()
-
-		if hasPolled || sample.fails() {
-			s.access.Store(int32(tracker.observe(sample, time.Now())))
+		sample.dutyErr = cmp.Or(s.holdsErr, s.deleteErr)
+		if s.listed || s.pollErr != nil || sample.fails() {
+			s.access.Store(int32(s.tracker.observe(sample, time.Now())))
 		}
+		s.mu.Unlock()
 	}
 }
 

@@ -124,6 +124,7 @@ type Store struct {
 	readErr   error  // set while no pack is readable
 	holdsErr  error  // result of the latest syncHolds
 	listErr   error  // see listing.skipped
+	tracker   accessTracker
 
 	listedAt     time.Time     // start of the latest complete listing
 	listedLag    time.Duration // its erasureLag
@@ -142,6 +143,7 @@ func New(cfg Config) *Store {
 		signal:   make(chan struct{}, 1),
 		toDelete: make(chan []bucket.Object, 1),
 		polling:  make(chan struct{}, 1),
+		tracker:  accessTracker{settleTime: minSettleTime + 2*cfg.PollInterval},
 		purges:   purgeLog{bucket: cfg.Bucket, records: map[string]paging.Purge{}},
 	}
 	s.index.unreadable = map[*pack]*byteRange{}
@@ -591,7 +593,7 @@ func (s *Store) Status() *kvtierv1.ObjectStoreStatus {
 		status.Epoch = s.epoch.Load()
 	}
 	err := cmp.Or(s.pollErr, s.carrier.Problem(), s.readErr, s.listErr, s.deleteErr, uploadErr, s.watchdog.problem())
-	if err = cmp.Or(err, s.holdsErr); err != nil {
+	if err = cmp.Or(err, s.holdsErr, s.tracker.restErr); err != nil {
 		status.Problem = err.Error()
 	}
 	return status
