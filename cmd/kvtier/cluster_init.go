@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/dialback"
 )
 
 // newClusterInit returns "cluster init", which retries until the cluster exists or the timeout
@@ -58,15 +58,16 @@ A DNS name may list only some nodes at first, so also set --expect to the number
 			if !cmd.Flags().Changed("expect") {
 				want = max(want, int(result.Nodes))
 			}
+			var problems []string
 			err = target.RunUntil(ctx, io.Discard, func(ctx context.Context, a *admin.Client) (err error) {
-				result.AddressProblems, err = checkMembers(ctx, a, want)
+				problems, err = checkMembers(ctx, a, want)
 				return err
 			})
 			if err != nil {
 				return fmt.Errorf("cluster %s exists, but is incomplete: %w", result.Cluster, err)
 			}
 
-			for _, problem := range slices.Sorted(maps.Values(result.AddressProblems)) {
+			for _, problem := range problems {
 				fmt.Fprintln(stderr, "warning:", problem)
 			}
 			return printInit(out, result)
@@ -83,8 +84,8 @@ A DNS name may list only some nodes at first, so also set --expect to the number
 }
 
 // checkMembers fails unless at least want nodes are in the directory and respond at their advertised addresses.
-// It returns InitClusterResponse.AddressProblems.
-func checkMembers(ctx context.Context, a *admin.Client, want int) (map[string]string, error) {
+// It returns the wrong addresses that any of them knows of.
+func checkMembers(ctx context.Context, a *admin.Client, want int) ([]string, error) {
 	nodes, err := a.Nodes(ctx)
 	if err != nil {
 		return nil, err
@@ -96,11 +97,23 @@ func checkMembers(ctx context.Context, a *admin.Client, want int) (map[string]st
 		return nil, err
 	}
 
-	reachable, problems := 0, checked.GetAddressProblems()
+	// Only the nodes at its join addresses have checked a node that joined later.
+	problems := checked.GetAddressProblems()
 	for _, n := range nodes {
-		id, _ := dirstate.DecodeNodeID(n.GetNode())
+		problems = append(problems, n.GetBrokenLinks()...)
+	}
+	byName := map[string]string{}
+	for _, line := range problems {
+		if name, ok := dialback.Owner(line); ok {
+			byName[name] = line
+		}
+	}
+	problems = slices.Sorted(maps.Values(byName))
+
+	reachable := 0
+	for _, n := range nodes {
 		isMember := n.GetState() == "up" || n.GetState() == "draining" || n.GetDrained()
-		if isMember && n.GetTraffic() != nil && problems[id.String()] == "" {
+		if isMember && n.GetTraffic() != nil && byName[n.GetName()] == "" {
 			reachable++
 		}
 	}
@@ -108,9 +121,8 @@ func checkMembers(ctx context.Context, a *admin.Client, want int) (map[string]st
 		return problems, nil
 	}
 
-	causes := strings.Join(slices.Sorted(maps.Values(problems)), "; ")
 	return nil, fmt.Errorf("%d of %d expected nodes are reachable members; %s", reachable, want,
-		cmp.Or(causes, "see kvtier status on the others, and check their peer-advertise"))
+		cmp.Or(strings.Join(problems, "; "), "see kvtier status on the others, and check their peer-advertise"))
 }
 
 func printInit(out *cli.Output, r *kvtierv1.InitClusterResponse) (err error) {

@@ -2202,8 +2202,8 @@ type InitClusterResponse struct {
 	Created bool `protobuf:"varint,2,opt,name=created,proto3" json:"created,omitempty"`
 	// Nodes that were waiting for it, including this one. 0 unless it was created.
 	Nodes uint32 `protobuf:"varint,3,opt,name=nodes,proto3" json:"nodes,omitempty"`
-	// One line for each node whose advertised address does not lead to it, by node id in text form.
-	AddressProblems map[string]string `protobuf:"bytes,4,rep,name=address_problems,json=addressProblems,proto3" json:"address_problems,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// One line for each node whose advertised address does not lead to it.
+	AddressProblems []string `protobuf:"bytes,4,rep,name=address_problems,json=addressProblems,proto3" json:"address_problems,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2259,7 +2259,7 @@ func (x *InitClusterResponse) GetNodes() uint32 {
 	return 0
 }
 
-func (x *InitClusterResponse) GetAddressProblems() map[string]string {
+func (x *InitClusterResponse) GetAddressProblems() []string {
 	if x != nil {
 		return x.AddressProblems
 	}
@@ -7010,15 +7010,12 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\forphaned_for\x18\v \x01(\v2\x19.google.protobuf.DurationR\vorphanedFor\"B\n" +
 	"\x12InitClusterRequest\x12\x16\n" +
 	"\x06expect\x18\x01 \x01(\rR\x06expect\x12\x14\n" +
-	"\x05force\x18\x02 \x01(\bR\x05force\"\x83\x02\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"\x8a\x01\n" +
 	"\x13InitClusterResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12\x14\n" +
-	"\x05nodes\x18\x03 \x01(\rR\x05nodes\x12^\n" +
-	"\x10address_problems\x18\x04 \x03(\v23.kvtier.v1.InitClusterResponse.AddressProblemsEntryR\x0faddressProblems\x1aB\n" +
-	"\x14AddressProblemsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x18\n" +
+	"\x05nodes\x18\x03 \x01(\rR\x05nodes\x12)\n" +
+	"\x10address_problems\x18\x04 \x03(\tR\x0faddressProblems\"\x18\n" +
 	"\x16FinalizeUpgradeRequest\"^\n" +
 	"\x17FinalizeUpgradeResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12)\n" +
@@ -7427,7 +7424,7 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 87)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 86)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(ObjectStoreAccess)(0),          // 0: kvtier.v1.ObjectStoreAccess
 	(Verdict)(0),                    // 1: kvtier.v1.Verdict
@@ -7516,20 +7513,19 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*GetPurgeStatusResponse)(nil),  // 84: kvtier.v1.GetPurgeStatusResponse
 	(*NodePurgeStatus)(nil),         // 85: kvtier.v1.NodePurgeStatus
 	nil,                             // 86: kvtier.v1.GetStatusResponse.CountersEntry
-	nil,                             // 87: kvtier.v1.InitClusterResponse.AddressProblemsEntry
-	nil,                             // 88: kvtier.v1.CacheUsage.MissedTokensEntry
-	(*timestamppb.Timestamp)(nil),   // 89: google.protobuf.Timestamp
-	(Tier)(0),                       // 90: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 91: google.protobuf.Duration
-	(*NamespaceSelector)(nil),       // 92: kvtier.v1.NamespaceSelector
-	(Reason)(0),                     // 93: kvtier.v1.Reason
-	(*PlanStep)(nil),                // 94: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 95: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 96: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 97: kvtier.v1.AuditRecord
+	nil,                             // 87: kvtier.v1.CacheUsage.MissedTokensEntry
+	(*timestamppb.Timestamp)(nil),   // 88: google.protobuf.Timestamp
+	(Tier)(0),                       // 89: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 90: google.protobuf.Duration
+	(*NamespaceSelector)(nil),       // 91: kvtier.v1.NamespaceSelector
+	(Reason)(0),                     // 92: kvtier.v1.Reason
+	(*PlanStep)(nil),                // 93: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 94: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 95: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 96: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	89,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	88,  // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
 	86,  // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
 	6,   // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
 	9,   // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
@@ -7539,138 +7535,137 @@ var file_kvtier_v1_admin_proto_depIdxs = []int32{
 	33,  // 7: kvtier.v1.GetStatusResponse.usage:type_name -> kvtier.v1.CacheUsage
 	0,   // 8: kvtier.v1.ObjectStoreStatus.access:type_name -> kvtier.v1.ObjectStoreAccess
 	9,   // 9: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	90,  // 10: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	89,  // 10: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
 	11,  // 11: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
 	9,   // 12: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
 	10,  // 13: kvtier.v1.TierStatus.pool:type_name -> kvtier.v1.PoolStatus
-	90,  // 14: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	89,  // 14: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	16,  // 15: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
 	16,  // 16: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
 	17,  // 17: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	90,  // 18: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	91,  // 19: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	91,  // 20: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	90,  // 21: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	91,  // 22: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	91,  // 23: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	87,  // 24: kvtier.v1.InitClusterResponse.address_problems:type_name -> kvtier.v1.InitClusterResponse.AddressProblemsEntry
-	29,  // 25: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	89,  // 26: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
-	9,   // 27: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	91,  // 28: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
-	30,  // 29: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	4,   // 30: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
-	33,  // 31: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
-	32,  // 32: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
-	31,  // 33: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
-	33,  // 34: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
-	88,  // 35: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
-	34,  // 36: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
-	34,  // 37: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
-	91,  // 38: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
-	91,  // 39: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
-	91,  // 40: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
-	91,  // 41: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
-	89,  // 42: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
-	37,  // 43: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
-	1,   // 44: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	37,  // 45: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
-	92,  // 46: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	40,  // 47: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
-	89,  // 48: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
-	93,  // 49: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
-	94,  // 50: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	45,  // 51: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	46,  // 52: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
-	91,  // 53: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	91,  // 54: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	95,  // 55: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	48,  // 56: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	96,  // 57: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	47,  // 58: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	49,  // 59: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	96,  // 60: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	47,  // 61: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	94,  // 62: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	96,  // 63: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	49,  // 64: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	49,  // 65: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	49,  // 66: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	89,  // 67: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	97,  // 68: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	92,  // 69: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	91,  // 70: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
-	68,  // 71: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	92,  // 72: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	76,  // 73: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	75,  // 74: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	80,  // 75: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	79,  // 76: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
-	89,  // 77: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
-	75,  // 78: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	92,  // 79: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	85,  // 80: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
-	2,   // 81: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	7,   // 82: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	12,  // 83: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	14,  // 84: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	27,  // 85: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	19,  // 86: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	23,  // 87: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	21,  // 88: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
-	25,  // 89: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	35,  // 90: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	38,  // 91: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
-	41,  // 92: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	43,  // 93: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	50,  // 94: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	52,  // 95: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	54,  // 96: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	56,  // 97: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	58,  // 98: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	60,  // 99: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	62,  // 100: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	64,  // 101: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	73,  // 102: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	77,  // 103: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	81,  // 104: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	83,  // 105: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	66,  // 106: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	69,  // 107: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	71,  // 108: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	3,   // 109: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	8,   // 110: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	13,  // 111: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	15,  // 112: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	28,  // 113: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	20,  // 114: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	24,  // 115: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	22,  // 116: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
-	26,  // 117: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	36,  // 118: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	39,  // 119: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
-	42,  // 120: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	44,  // 121: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	51,  // 122: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	53,  // 123: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	55,  // 124: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	57,  // 125: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	59,  // 126: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	61,  // 127: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	63,  // 128: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	65,  // 129: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	74,  // 130: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	78,  // 131: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	82,  // 132: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	84,  // 133: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	67,  // 134: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	70,  // 135: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	72,  // 136: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	109, // [109:137] is the sub-list for method output_type
-	81,  // [81:109] is the sub-list for method input_type
-	81,  // [81:81] is the sub-list for extension type_name
-	81,  // [81:81] is the sub-list for extension extendee
-	0,   // [0:81] is the sub-list for field type_name
+	89,  // 18: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	90,  // 19: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	90,  // 20: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	89,  // 21: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	90,  // 22: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	90,  // 23: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	29,  // 24: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	88,  // 25: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	9,   // 26: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
+	90,  // 27: kvtier.v1.NodeStatus.round_trip:type_name -> google.protobuf.Duration
+	30,  // 28: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	4,   // 29: kvtier.v1.NodeStatus.object_store:type_name -> kvtier.v1.ObjectStoreStatus
+	33,  // 30: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
+	32,  // 31: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
+	31,  // 32: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
+	33,  // 33: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
+	87,  // 34: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	34,  // 35: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
+	34,  // 36: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
+	90,  // 37: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	90,  // 38: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	90,  // 39: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	90,  // 40: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	88,  // 41: kvtier.v1.ExplainRequest.missed_at:type_name -> google.protobuf.Timestamp
+	37,  // 42: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	1,   // 43: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
+	37,  // 44: kvtier.v1.BlockExplanation.at_miss:type_name -> kvtier.v1.BlockExplanation
+	91,  // 45: kvtier.v1.ListMissesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	40,  // 46: kvtier.v1.ListMissesResponse.misses:type_name -> kvtier.v1.PromptMiss
+	88,  // 47: kvtier.v1.PromptMiss.at:type_name -> google.protobuf.Timestamp
+	92,  // 48: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
+	93,  // 49: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	45,  // 50: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	46,  // 51: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
+	90,  // 52: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	90,  // 53: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	94,  // 54: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	48,  // 55: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	95,  // 56: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	47,  // 57: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	49,  // 58: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	95,  // 59: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	47,  // 60: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	93,  // 61: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	95,  // 62: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	49,  // 63: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	49,  // 64: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	49,  // 65: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	88,  // 66: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	96,  // 67: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	91,  // 68: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	90,  // 69: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	68,  // 70: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	91,  // 71: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	76,  // 72: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	75,  // 73: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	80,  // 74: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	79,  // 75: kvtier.v1.ListTenantsResponse.engine_urls:type_name -> kvtier.v1.EngineURL
+	88,  // 76: kvtier.v1.EngineURL.expires:type_name -> google.protobuf.Timestamp
+	75,  // 77: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	91,  // 78: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	85,  // 79: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	2,   // 80: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	7,   // 81: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	12,  // 82: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	14,  // 83: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	27,  // 84: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	19,  // 85: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
+	23,  // 86: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	21,  // 87: kvtier.v1.AdminService.FinalizeUpgrade:input_type -> kvtier.v1.FinalizeUpgradeRequest
+	25,  // 88: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	35,  // 89: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	38,  // 90: kvtier.v1.AdminService.ListMisses:input_type -> kvtier.v1.ListMissesRequest
+	41,  // 91: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	43,  // 92: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	50,  // 93: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	52,  // 94: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	54,  // 95: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	56,  // 96: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	58,  // 97: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	60,  // 98: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	62,  // 99: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	64,  // 100: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	73,  // 101: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	77,  // 102: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	81,  // 103: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	83,  // 104: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	66,  // 105: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	69,  // 106: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	71,  // 107: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	3,   // 108: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	8,   // 109: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	13,  // 110: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	15,  // 111: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	28,  // 112: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	20,  // 113: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	24,  // 114: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	22,  // 115: kvtier.v1.AdminService.FinalizeUpgrade:output_type -> kvtier.v1.FinalizeUpgradeResponse
+	26,  // 116: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	36,  // 117: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	39,  // 118: kvtier.v1.AdminService.ListMisses:output_type -> kvtier.v1.ListMissesResponse
+	42,  // 119: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	44,  // 120: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	51,  // 121: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	53,  // 122: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	55,  // 123: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	57,  // 124: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	59,  // 125: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	61,  // 126: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	63,  // 127: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	65,  // 128: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	74,  // 129: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	78,  // 130: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	82,  // 131: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	84,  // 132: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	67,  // 133: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	70,  // 134: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	72,  // 135: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	108, // [108:136] is the sub-list for method output_type
+	80,  // [80:108] is the sub-list for method input_type
+	80,  // [80:80] is the sub-list for extension type_name
+	80,  // [80:80] is the sub-list for extension extendee
+	0,   // [0:80] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -7690,7 +7685,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   87,
+			NumMessages:   86,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -339,7 +339,9 @@ type AddressCheck struct {
 	// From the second message on: why the receiver's peer address does not lead to it. Empty: it does.
 	PeerFault string `protobuf:"bytes,5,opt,name=peer_fault,json=peerFault,proto3" json:"peer_fault,omitempty"`
 	// In the third message: the sender's gossip_token has not arrived.
-	TokenMissing  bool `protobuf:"varint,6,opt,name=token_missing,json=tokenMissing,proto3" json:"token_missing,omitempty"`
+	TokenMissing bool `protobuf:"varint,6,opt,name=token_missing,json=tokenMissing,proto3" json:"token_missing,omitempty"`
+	// In the third message: some node has reached the sender at peer_address since the sender started.
+	Verified      bool `protobuf:"varint,7,opt,name=verified,proto3" json:"verified,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -412,6 +414,13 @@ func (x *AddressCheck) GetPeerFault() string {
 func (x *AddressCheck) GetTokenMissing() bool {
 	if x != nil {
 		return x.TokenMissing
+	}
+	return false
+}
+
+func (x *AddressCheck) GetVerified() bool {
+	if x != nil {
+		return x.Verified
 	}
 	return false
 }
@@ -3485,7 +3494,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\bisolated\x18\n" +
 	" \x01(\bR\bisolated\x12!\n" +
 	"\flinked_nodes\x18\x05 \x03(\fR\vlinkedNodes\x12$\n" +
-	"\x0ecan_lead_store\x18\v \x01(\bR\fcanLeadStore\"\xd3\x01\n" +
+	"\x0ecan_lead_store\x18\v \x01(\bR\fcanLeadStore\"\xef\x01\n" +
 	"\fAddressCheck\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12!\n" +
 	"\fpeer_address\x18\x02 \x01(\tR\vpeerAddress\x12%\n" +
@@ -3493,7 +3502,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\fgossip_token\x18\x04 \x01(\tR\vgossipToken\x12\x1d\n" +
 	"\n" +
 	"peer_fault\x18\x05 \x01(\tR\tpeerFault\x12#\n" +
-	"\rtoken_missing\x18\x06 \x01(\bR\ftokenMissing\"Q\n" +
+	"\rtoken_missing\x18\x06 \x01(\bR\ftokenMissing\x12\x1a\n" +
+	"\bverified\x18\a \x01(\bR\bverified\"Q\n" +
 	"\vStateDigest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x12\n" +

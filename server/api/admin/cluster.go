@@ -32,11 +32,7 @@ func (s *Service) InitCluster(
 	if err != nil {
 		return nil, fmt.Errorf("%s%w", strings.Join(append(addresses.Lines(), ""), "; "), err)
 	}
-
-	resp.AddressProblems = map[string]string{}
-	for node, problem := range addresses.Problems() {
-		resp.AddressProblems[node.String()] = problem
-	}
+	resp.AddressProblems = addresses.Lines()
 	return resp, nil
 }
 

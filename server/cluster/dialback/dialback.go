@@ -5,7 +5,7 @@
 // nodes dial each other's advertised addresses and exchange the results. That works before either has a cluster.
 //
 // The results are only reported. A pair that has passed is not checked again until one of them restarts, so a
-// later partition is left to the link monitor of package cluster.
+// later partition is left to the link monitor of package cluster. So is an address that only some nodes can reach.
 package dialback
 
 import (
@@ -18,6 +18,7 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -44,6 +45,8 @@ const (
 	maxConcurrentChecks = 64
 	maxMessageBytes     = 4 << 10
 	maxResults          = 1024
+
+	cannotConnect = "cannot connect" // begins the only peer fault that a partition can cause
 )
 
 // Local describes the local node.
@@ -65,6 +68,8 @@ type Checker struct {
 	log   *slog.Logger
 	local atomic.Pointer[Local]
 	wake  chan struct{}
+
+	verified sync.Map // this node's addresses at which another node has reached it
 
 	mu      sync.Mutex
 	results map[ids.NodeID]result // of the latest check with each node, if it failed
@@ -180,11 +185,17 @@ func (c *Checker) exchange(ctx context.Context, local *Local, conn *peer.Conn, i
 	if swap(); err == nil && checksGossip && theirs.GetPeerFault() == "" {
 		select {
 		case <-knocked:
+			c.verified.Store(ours.GetGossipAddress(), true)
 		case <-ctx.Done():
 		case <-time.After(knockTimeout):
-			ours.TokenMissing = true
+			_, isVerified := c.verified.Load(ours.GetGossipAddress())
+			ours.TokenMissing = !isVerified
 		}
 	}
+	if err == nil && theirs.GetPeerFault() == "" {
+		c.verified.Store(ours.GetPeerAddress(), true)
+	}
+	_, ours.Verified = c.verified.Load(ours.GetPeerAddress())
 	if swap(); err != nil || ctx.Err() != nil {
 		return false
 	}
@@ -206,7 +217,7 @@ func dialPeerPort(ctx context.Context, port *peer.Mux, node ids.NodeID, address 
 	case errors.Is(err, peer.ErrSelf):
 		return "reaches itself there"
 	case err != nil:
-		return fmt.Sprintf("cannot connect (%v)", err)
+		return fmt.Sprintf("%s (%v)", cannotConnect, err)
 	case intro.Node != node:
 		return fmt.Sprintf("reaches node %s there", intro.Node.Short())
 	}
@@ -216,6 +227,7 @@ func dialPeerPort(ctx context.Context, port *peer.Mux, node ids.NodeID, address 
 // describe returns the problem with the addresses of owner, or "". Both sides of a check get the same text.
 func describe(owner, prober *kvtierv1.AddressCheck) string {
 	switch {
+	case owner.GetVerified() && strings.HasPrefix(prober.GetPeerFault(), cannotConnect):
 	case prober.GetPeerFault() != "":
 		return fmt.Sprintf("advertised address %s does not lead to %s: %s %s; set peer-advertise on %[2]s to the "+
 			"host and port at which other nodes reach it, or check the firewalls",
@@ -226,6 +238,13 @@ func describe(owner, prober *kvtierv1.AddressCheck) string {
 			"or check the firewalls and gossip-key", owner.GetGossipAddress(), owner.GetName(), prober.GetName())
 	}
 	return ""
+}
+
+// Owner returns the name of the node that a line of Problems is about, and false for any other text.
+func Owner(line string) (name string, ok bool) {
+	_, rest, ok := strings.Cut(line, " does not lead to ")
+	name, _, _ = strings.Cut(rest, ": ")
+	return name, ok
 }
 
 // record replaces the result of the previous check with a node, and logs the problems that are new.
