@@ -273,9 +273,12 @@ func TestLostReplicaDoesNotBootstrap(t *testing.T) {
 	cfg := first.Config
 	cfg.Bootstrap = true
 	cfg.Join = ""
+
+	// The peer has taken the vote if it had caught up by the stop, and then the node may already have rejoined it.
+	// Only a new group has the node as its only voter.
 	s, err := startNode(t, cfg).adminClient(t).Status(t.Context())
-	if err != nil || s.Cluster.Voters != 0 {
-		t.Errorf("got cluster status %+v, %v; want no voters", s.Cluster, err)
+	if err != nil || (s.Cluster.Voter && s.Cluster.Voters == 1) {
+		t.Errorf("got cluster status %+v, %v; want the node not to be the only voter", s.Cluster, err)
 	}
 }
 

@@ -40,11 +40,14 @@ func TestEveryNodeSupportsTheClusterVersion(t *testing.T) {
 
 	spot := joinWith(5, 1, 0)
 	spot.GetJoinNode().NeverVotes = true
-	spotIsDown := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{
-		SetNodeState: &kvtierv1.SetNodeState{
-			Node: spot.GetJoinNode().GetNode(), Incarnation: 1, State: kvtierv1.NodeState_NODE_STATE_DOWN,
-		},
-	}}
+	markDown := func(node int) *kvtierv1.DirectoryCommand {
+		id := statetest.NodeID(node)
+		return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{
+			SetNodeState: &kvtierv1.SetNodeState{
+				Node: id[:], Incarnation: 1, State: kvtierv1.NodeState_NODE_STATE_DOWN,
+			},
+		}}
+	}
 
 	s := replicaOf(2)
 	for i, step := range []struct {
@@ -61,10 +64,12 @@ func TestEveryNodeSupportsTheClusterVersion(t *testing.T) {
 		{joinWith(2, 2, 1), "", 1},
 		{joinWith(2, 1, 1), "", 1}, // rolled back
 		{finalize(2), "n2 runs 0.1", 1},
+		{markDown(2), "", 1},
+		{finalize(2), "n2 runs 0.1", 1}, // a stopped voter could not return
 		{remove, "", 1},
 		{spot, "", 1},
 		{finalize(2), "n5 runs 0.1", 1},
-		{spotIsDown, "", 1},
+		{markDown(5), "", 1},
 		{finalize(2), "", 2},
 		{finalize(1), "", 2},
 		{joinWith(2, 1, 1), "version 0.2, which kvtier 0.1 cannot use", 2},
