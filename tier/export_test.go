@@ -281,6 +281,16 @@ func (h *Hierarchy) Hits(ns paging.NamespaceID, hash paging.BlockHash) (hits int
 	return hits
 }
 
+// SaltBytes returns the granted bytes that are charged to a salt.
+func (h *Hierarchy) SaltBytes(salt SaltHash) (bytes int64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, t := range h.namespaces.tenants {
+		bytes += t.grants.bySalt[salt].bytes
+	}
+	return bytes
+}
+
 // LockCost returns the estimated cost of all work under the lock so far.
 func (h *Hierarchy) LockCost() int {
 	h.mu.Lock()

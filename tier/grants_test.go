@@ -325,7 +325,22 @@ func TestGrantsWaitForTheFinalization(t *testing.T) {
 	if _, err := cache.Grant(cache.nsID, promptHashes(1, 1), time.Hour); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("Grant = %v, want ErrIncompatible", err)
 	}
+
+	// A peer that has already seen the finalization may send a grant.
+	moved := promptHashes(2, 1)
+	cache.putPrefix(moved)
+	expectMerge := func(want bool) {
+		t.Helper()
+		settings := []tier.BlockSettings{{Hash: moved[0], Grant: time.Hour, GrantRemaining: time.Hour}}
+		applied, err := cache.MergeSettings(cache.nsID, settings)
+		if isGranted := len(cache.GrantedBlocks()) > 0; err != nil || applied[0] != want || isGranted != want {
+			t.Errorf("MergeSettings = %v, %v, and granted = %v; want %v", applied, err, isGranted, want)
+		}
+	}
+	expectMerge(false)
+
 	gate.Raise(release.PromptCaching)
+	expectMerge(true)
 	cache.ask(promptHashes(1, 1), tier.NotRefused)
 }
 

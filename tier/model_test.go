@@ -54,6 +54,14 @@ type modelTest struct {
 	heldFetches    []heldFetch
 	reservations   []openReservation
 	prefetches     []*tier.PrefetchHandle
+
+	limits        tier.Quota
+	disks         []tier.Durable
+	mayFailDisk   bool
+	diskHasFailed bool // which may break grants
+	stepStart     time.Time
+	usedBefore    map[paging.BlockHash]time.Time // no use was later
+	promises      map[paging.BlockHash]promise
 }
 
 // heldFetch is a fetch whose pages have not been released yet.
@@ -85,70 +93,82 @@ const smallBudget, largeBudget = 1 << 20, 16 << 20
 // TestRandomOperations runs the model test for each layout on several combinations of tiers.
 func TestRandomOperations(t *testing.T) {
 	openFakeDisk := func(*testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*smallBudget/2) }
-	for name, ns := range testNamespaces() {
-		t.Run("ram/"+name, func(t *testing.T) { runRandomOps(t, ns, smallBudget, nil) })
-		t.Run("device/"+name, func(t *testing.T) { runRandomOpsWithHBM(t, ns, smallBudget, smallBudget/2, nil) })
-		t.Run("device-large/"+name, func(t *testing.T) { runRandomOpsWithHBM(t, ns, smallBudget, largeBudget, nil) })
-		t.Run("device-fake-disk/"+name, func(t *testing.T) {
-			runRandomOpsWithHBM(t, ns, smallBudget, smallBudget/2, openFakeDisk)
-		})
+	openNVMe := func(t *testing.T) tier.Durable {
+		d, err := nvme.Open(t.Context(),
+			nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 * smallBudget, SegmentBytes: smallBudget / 4})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return d
+	}
 
-		t.Run("ram-large/"+name, func(t *testing.T) { runRandomOps(t, ns, largeBudget, nil) })
-		t.Run("fake-disk/"+name, func(t *testing.T) {
-			runRandomOps(t, ns, smallBudget, openFakeDisk)
-		})
-
-		t.Run("nvme/"+name, func(t *testing.T) {
-			runRandomOps(t, ns, smallBudget, func(t *testing.T) tier.Durable {
-				d, err := nvme.Open(t.Context(),
-					nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 * smallBudget, SegmentBytes: smallBudget / 4})
-				if err != nil {
-					t.Fatal(err)
-				}
-				return d
-			})
-		})
+	aged := tier.Quota{MaxAge: 3 * time.Second}
+	for setupName, setup := range map[string]modelSetup{
+		"ram":              {ramBytes: smallBudget},
+		"ram-large":        {ramBytes: largeBudget},
+		"device":           {ramBytes: smallBudget, hbmBytes: smallBudget / 2},
+		"device-large":     {ramBytes: smallBudget, hbmBytes: largeBudget},
+		"device-fake-disk": {ramBytes: smallBudget, hbmBytes: smallBudget / 2, disk: openFakeDisk},
+		"fake-disk":        {ramBytes: smallBudget, disk: openFakeDisk},
+		"nvme":             {ramBytes: smallBudget, disk: openNVMe},
+		"max-age":          {ramBytes: smallBudget, disk: openNVMe, limits: aged},
+		"max-age-device":   {ramBytes: smallBudget, hbmBytes: smallBudget / 2, disk: openFakeDisk, limits: aged},
+		"ram-only":         {ramBytes: smallBudget, disk: openFakeDisk, limits: tier.Quota{RAMOnly: true}},
+		"ram-only-max-age": {
+			ramBytes: smallBudget, disk: openFakeDisk, limits: tier.Quota{MaxAge: aged.MaxAge, RAMOnly: true},
+		},
+	} {
+		for name, ns := range testNamespaces() {
+			t.Run(setupName+"/"+name, func(t *testing.T) { runRandomOps(t, ns, setup) })
+		}
 	}
 }
 
-// runRandomOps runs the model test with budget bytes of RAM. disk, if not nil, opens a disk tier.
-func runRandomOps(t *testing.T, ns *paging.Namespace, budget int64, disk func(*testing.T) tier.Durable) {
-	runRandomOpsWithHBM(t, ns, budget, 0, disk)
+// modelSetup describes the cache of one run of the model test.
+type modelSetup struct {
+	ramBytes int64
+	hbmBytes int64                         // of each of two devices, or 0 for none
+	disk     func(*testing.T) tier.Durable // nil for none
+	limits   tier.Quota
 }
 
-// runRandomOpsWithHBM is runRandomOps with two devices of hbmBytes each, or none if hbmBytes is 0.
-func runRandomOpsWithHBM(
-	t *testing.T,
-	ns *paging.Namespace,
-	budget, hbmBytes int64,
-	disk func(*testing.T) tier.Durable,
-) {
+// runRandomOps runs the model test once.
+func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 	seed := testutil.Seed(t)
 	synctest.Test(t, func(t *testing.T) {
 		m := &modelTest{
 			rng:            rand.New(rand.NewPCG(seed, 3)),
-			everythingFits: budget == largeBudget,
+			everythingFits: setup.ramBytes == largeBudget,
 			stored:         map[paging.BlockHash]paging.PartSet{},
+			limits:         setup.limits,
+			usedBefore:     map[paging.BlockHash]time.Time{},
+			promises:       map[paging.BlockHash]promise{},
 		}
 
 		cfg := tier.Config{IncompleteTimeout: time.Hour, FlushDelay: time.Second}
-		var disks []tier.Durable
-		if disk != nil {
-			d := disk(t)
+		if setup.disk != nil {
+			d := setup.disk(t)
 			t.Cleanup(func() { d.Close() })
 			m.faultyDisk = &tiertest.Faulty{Durable: d}
-			disks = append(disks, m.faultyDisk, tiertest.NewMap(paging.TierNVMe, smallBudget/4))
+			m.disks = append(m.disks, m.faultyDisk, tiertest.NewMap(paging.TierNVMe, smallBudget/4))
 		}
-		if hbmBytes > 0 {
-			m.device = openDevice(t, hbmBytes)
-			cfg.Devices = []tier.Device{m.device, openDevice(t, hbmBytes)}
+		if setup.hbmBytes > 0 {
+			m.device = openDevice(t, setup.hbmBytes)
+			cfg.Devices = []tier.Device{m.device, openDevice(t, setup.hbmBytes)}
 		}
 
-		m.testCache = openCache(t, ns, budget, cfg, disks...)
-		for range testutil.Rounds(100, 400) {
+		m.testCache = openCache(t, ns, setup.ramBytes, cfg, m.disks...)
+		m.setLimits(setup.limits)
+		rounds := testutil.Rounds(120, 480)
+		for i := range rounds {
+			// A failed disk excuses broken grants, so some runs start without faults.
+			m.mayFailDisk = setup.limits.MaxAge == 0 || i > rounds/2
+			m.stepStart = time.Now()
+			m.forgetExpired(false /* hasTicked */)
 			m.step()
 			synctest.Wait()
 			m.CheckInvariants()
+			m.checkPromises()
 		}
 
 		// Release everything and check that nothing leaked.
@@ -182,7 +202,7 @@ func runRandomOpsWithHBM(
 
 // step performs one random operation.
 func (m *modelTest) step() {
-	switch op := m.rng.IntN(100); {
+	switch op := m.rng.IntN(120); {
 	case op < 25:
 		m.randomPut()
 	case op < 50:
@@ -199,9 +219,15 @@ func (m *modelTest) step() {
 		m.randomPrefetch()
 	case op < 95:
 		m.randomFault()
+	case op < 110:
+		m.randomGrant()
+	case op < 114:
+		// Without a Tick, the next request must notice what has expired.
+		time.Sleep(time.Duration(m.rng.IntN(5000)) * time.Millisecond)
 	default:
 		time.Sleep(time.Duration(m.rng.IntN(3000)) * time.Millisecond)
 		m.Tick()
+		m.forgetExpired(true /* hasTicked */)
 	}
 }
 
@@ -231,6 +257,7 @@ func (m *modelTest) randomPut() {
 	for i, o := range out {
 		m.applyOutcome(hashes[i], first+i, parts, o)
 	}
+	m.recordUse(hashes)
 }
 
 // applyOutcome checks a write outcome and updates the model.
@@ -287,6 +314,10 @@ func (m *modelTest) randomFetch() {
 
 	pinned := m.fetch(ctx, req)
 	m.checkFetchResult(pinned, req)
+	m.recordUse(hashes)
+	if req.Mode == tier.ModePrefix && req.Parts == m.ns.Layout.AllParts() {
+		m.renewPromises(hashes[:pinned.UsableBlocks])
+	}
 	m.heldFetches = append(m.heldFetches, heldFetch{pinned, hashes})
 	if len(m.heldFetches) > 8 || m.rng.IntN(2) == 0 {
 		m.releaseFetch(0)
@@ -385,6 +416,7 @@ func (m *modelTest) randomReserve() {
 		m.t.Fatal(err)
 	}
 
+	m.recordUse(hashes)
 	if reservation != nil {
 		pending := openReservation{reservation, hashes, out, parts, map[paging.BlockHash]bool{}}
 		m.reservations = append(m.reservations, pending)
@@ -413,6 +445,7 @@ func (m *modelTest) randomCommit(i int) {
 		m.t.Fatal(err)
 	}
 
+	m.recordUse(pending.hashes)
 	for j, o := range got {
 		switch hash := pending.hashes[rows[j].Row]; o {
 		case paging.OutcomeCommitted:
@@ -448,8 +481,11 @@ func (m *modelTest) randomBlockOp() {
 		out, err = m.Demote(m.nsID, hashes, []paging.Tier{paging.TierRAM, paging.TierHBM}[m.rng.IntN(2)])
 	case 2:
 		if first == 0 {
-			_, err = m.Grant(m.nsID, hashes, time.Duration(1+m.rng.IntN(4))*time.Second)
+			m.grant(hashes, 0)
 		} else {
+			for _, hash := range hashes {
+				delete(m.promises, hash)
+			}
 			err = m.WithdrawGrant(m.nsID, hashes)
 		}
 	case 3:
@@ -462,6 +498,7 @@ func (m *modelTest) randomBlockOp() {
 		_, err = m.Lookup(tier.FetchRequest{Namespace: m.nsID, Hashes: hashes})
 	case 5:
 		m.readAsPeer(hashes)
+		m.recordUse(hashes)
 	case 6:
 		m.offerToPeers()
 		err = m.Keep(m.nsID, hashes)
@@ -492,6 +529,7 @@ func (m *modelTest) offerToPeers() {
 // recordDrop removes a block from the model and from open reservations.
 func (m *modelTest) recordDrop(hash paging.BlockHash, o paging.ItemOutcome) {
 	delete(m.stored, hash)
+	delete(m.promises, hash)
 	for _, pending := range m.reservations {
 		pending.droppedHashes[hash] = pending.droppedHashes[hash] || o != paging.ItemMissing
 	}
@@ -536,10 +574,11 @@ var errDisk = errors.New("test: the disk fails")
 
 // randomFault injects or clears a disk fault.
 func (m *modelTest) randomFault() {
-	if m.faultyDisk == nil {
+	if m.faultyDisk == nil || !m.mayFailDisk {
 		return
 	}
 
+	m.diskHasFailed = true
 	m.clearFaults()
 	var calls atomic.Int64
 	failEveryThirdCall := func(err error) error {

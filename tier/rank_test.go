@@ -72,19 +72,30 @@ type rankedLevel struct {
 	holds func(cache *testCache, id paging.BlockID) bool
 	// A disk may empty a range of slots while lower-ranked pages remain that are too small to serve.
 	mayKeepSmaller bool
+	ramOnly        bool // the tenant's setting
 }
 
 // Blocks of random sizes and ranks pass through a full tier, one at a time. Whatever a write evicts, no block of a
-// lower rank may be left in its place.
+// lower rank may be left in its place. A second run adds grants and a maximum age, which must hold too.
 func TestHigherRankProtects(t *testing.T) {
 	const budget = 4 * mib
+	isInRAM := func(cache *testCache, id paging.BlockID) bool {
+		inRAM, _ := cache.Resident(id)
+		return !inRAM.IsEmpty()
+	}
 	for name, level := range map[string]rankedLevel{
 		"ram": {
-			open: func(t *testing.T, ns *paging.Namespace) *testCache { return openCache(t, ns, budget, tier.Config{}) },
-			holds: func(cache *testCache, id paging.BlockID) bool {
-				inRAM, _ := cache.Resident(id)
-				return !inRAM.IsEmpty()
+			open: func(t *testing.T, ns *paging.Namespace) *testCache {
+				return openCache(t, ns, budget, tier.Config{})
 			},
+			holds: isInRAM,
+		},
+		"ram-only": {
+			open: func(t *testing.T, ns *paging.Namespace) *testCache {
+				return openCache(t, ns, budget, tier.Config{}, newFakeDisk(budget))
+			},
+			holds:   isInRAM,
+			ramOnly: true,
 		},
 		"hbm": {
 			open: func(t *testing.T, ns *paging.Namespace) *testCache {
@@ -109,15 +120,17 @@ func TestHigherRankProtects(t *testing.T) {
 			mayKeepSmaller: true,
 		},
 	} {
-		t.Run(name, func(t *testing.T) {
-			rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
-			synctest.Test(t, func(t *testing.T) { level.check(t, rng, name) })
-		})
+		for suffix, maxAge := range map[string]time.Duration{"": 0, "-with-grants": time.Minute} {
+			t.Run(name+suffix, func(t *testing.T) {
+				rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
+				synctest.Test(t, func(t *testing.T) { level.check(t, rng, name, maxAge) })
+			})
+		}
 	}
 }
 
-// check implements TestHigherRankProtects.
-func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string) {
+// check implements TestHigherRankProtects. With a maximum age, it also grants lifetimes.
+func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string, maxAge time.Duration) {
 	var models []*testCache
 	pageBytes := map[paging.NamespaceID]uint64{}
 	for i, size := range []uint64{16 * kib, 44 * kib, 160 * kib} {
@@ -130,8 +143,10 @@ func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string) {
 		}
 		pageBytes[ns.ID()] = size
 	}
+	models[0].setLimits(tier.Quota{MaxAge: maxAge, RAMOnly: level.ramOnly})
 
 	evictions := 0
+	writtenAt, grantedUntil := map[paging.BlockID]time.Time{}, map[paging.BlockID]time.Time{}
 	for i := range testutil.Rounds(240, 1500) {
 		time.Sleep(time.Duration(rng.IntN(1000)) * time.Millisecond)
 		models[0].Tick()
@@ -142,6 +157,20 @@ func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string) {
 			if level.holds(models[0], b.ID) {
 				ranks[b.ID] = b.Rank
 			}
+			if age := time.Since(writtenAt[b.ID]); maxAge > 0 && age >= maxAge+ageSlack {
+				t.Fatalf("a block of rank %d is still stored after %v", b.Rank, age)
+			}
+			if _, onDisk := models[0].Resident(b.ID); level.ramOnly && !onDisk.IsEmpty() {
+				t.Fatalf("a RAM-only block of rank %d is on the disk", b.Rank)
+			}
+			if name == "hbm" && ranks[b.ID] == tier.RankGranted {
+				ranks[b.ID] = 0 // a grant counts only in the last tier
+			}
+		}
+		for id, until := range grantedUntil {
+			if rank := models[0].BlockState(id).Rank; time.Now().Before(until) && rank != tier.RankGranted {
+				t.Fatalf("a block that is granted for another %v has rank %d", time.Until(until), rank)
+			}
 		}
 
 		// One page size dominates at a time, so that space has to move between the sizes.
@@ -150,13 +179,22 @@ func (level rankedLevel) check(t *testing.T, rng *rand.Rand, name string) {
 			{}, {}, {}, lowValue, {Priority: 1}, {Priority: 30, TTL: time.Minute}, {Priority: 70, TTL: 20 * time.Second},
 		}[rng.IntN(7)]
 		cache.write.Handover = rng.IntN(8) == 0
-		start := time.Now()
+		start, id := time.Now(), paging.BlockID{Namespace: cache.nsID, Hash: block[0]}
+		if maxAge > 0 && retention == (paging.Retention{}) && !cache.write.Handover && rng.IntN(4) == 0 {
+			lifetime := time.Duration(1+rng.IntN(90)) * time.Second
+			result, err := cache.GrantSalted(cache.nsID, block, lifetime, tier.SaltHash(rng.IntN(3)))
+			if err != nil {
+				t.Fatal(err)
+			}
+			grantedUntil[id] = start.Add(result.Lifetime)
+		}
 		cache.put(block, 0, allParts, tier.CommitOptions{Durable: name == "disk", Retention: &retention})
 		if name == "hbm" {
 			promote := tier.FetchRequest{Hashes: block, Target: paging.TierHBM, Migration: true}
 			cache.fetch(t.Context(), promote).Release()
 		}
 		synctest.Wait()
+		writtenAt[id] = time.Now()
 		if time.Now().Unix() != start.Unix() {
 			continue // a rank may have expired during the write
 		}

@@ -18,57 +18,145 @@ import (
 )
 
 // Concurrent callers with a working set far larger than the cache never see a wrong byte, and the
-// accounting stays consistent.
+// accounting stays consistent. Grants, the maximum age and the RAM-only setting hold meanwhile.
 func TestConcurrentUse(t *testing.T) {
 	seed := testutil.Seed(t)
 	for name, ns := range testNamespaces() {
-		t.Run(name, func(t *testing.T) {
-			disk, err := nvme.Open(t.Context(),
-				nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 << 20, SegmentBytes: 256 << 10})
-			if err != nil {
-				t.Fatal(err)
-			}
+		t.Run(name, func(t *testing.T) { runConcurrently(t, ns, seed, tier.Quota{}) })
 
-			t.Cleanup(func() { disk.Close() })
-			cfg := tier.Config{FlushDelay: 10 * time.Millisecond, Uploads: tier.UploadWritten}
-			cache := openCache(t, ns, 2*mib, cfg, disk)
-			var wg sync.WaitGroup
-			for g := range 8 {
-				wg.Go(func() {
-					worker := stressWorker{testCache: cache, rng: rand.New(rand.NewPCG(seed, uint64(g)))}
-					for range testutil.Rounds(15, 60) {
-						worker.step()
-					}
-				})
-			}
-
-			// Run maintenance and admin calls concurrently until the workers are done.
-			stop := make(chan struct{})
-			var maintenance sync.WaitGroup
-			maintenance.Go(func() {
-				for {
-					select {
-					case <-stop:
-						return
-					default:
-						cache.Tick()
-						cache.Metrics()
-						cache.Blocks(tier.BlockQuery{Limit: 10})
-					}
-				}
+		// Blocks take seconds to expire, so these run in fake time.
+		for limitsName, limits := range map[string]tier.Quota{
+			"max-age":  {MaxAge: 3 * time.Second},
+			"ram-only": {MaxAge: 3 * time.Second, RAMOnly: true},
+		} {
+			t.Run(name+"-"+limitsName, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) { runConcurrently(t, ns, seed, limits) })
 			})
+		}
+	}
+}
 
-			wg.Wait()
-			close(stop)
-			maintenance.Wait()
+// runConcurrently implements TestConcurrentUse.
+func runConcurrently(t *testing.T, ns *paging.Namespace, seed uint64, limits tier.Quota) {
+	disk, err := nvme.Open(t.Context(), nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 << 20, SegmentBytes: 256 << 10})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	t.Cleanup(func() { disk.Close() })
+	cfg := tier.Config{FlushDelay: 10 * time.Millisecond, Uploads: tier.UploadWritten}
+	countedDisk := &tiertest.Faulty{Durable: disk}
+	cache := openCache(t, ns, 2*mib, cfg, countedDisk)
+	cache.setLimits(limits)
+
+	// In fake time, all goroutines wake at the same instants, so that their calls still overlap.
+	pause := func() {
+		if limits.MaxAge > 0 {
+			const period = time.Second / 2
+			time.Sleep(time.Until(time.Now().Truncate(period).Add(period)))
+		}
+	}
+
+	// The first grants precede the load, which may take all the space for grants.
+	workers := make([]*stressWorker, 8)
+	for g := range workers {
+		rng := rand.New(rand.NewPCG(seed, uint64(g)))
+		workers[g] = &stressWorker{testCache: cache, rng: rng, maxAge: limits.MaxAge, salt: tier.SaltHash(1 + g)}
+		if workers[g].grantOwnPrompt(); workers[g].own == nil {
+			t.Fatal("an empty cache has not taken a granted prompt")
+		}
+	}
+
+	var wg sync.WaitGroup
+	for _, worker := range workers {
+		wg.Go(func() {
+			for range testutil.Rounds(16, 66) {
+				pause()
+				worker.step()
+				worker.checkOwnPrompt()
+			}
 		})
+	}
+
+	// Run maintenance and admin calls concurrently until the workers are done.
+	stop := make(chan struct{})
+	var maintenance sync.WaitGroup
+	maintenance.Go(func() {
+		for {
+			select {
+			case <-stop:
+				return
+			default:
+				pause()
+				cache.Tick()
+				cache.Metrics()
+				cache.Blocks(tier.BlockQuery{Limit: 10})
+			}
+		}
+	})
+
+	wg.Wait()
+	close(stop)
+	maintenance.Wait()
+	if stores := countedDisk.Stores.Load(); limits.RAMOnly && stores > 0 {
+		t.Errorf("the disk got %d writes of a RAM-only tenant", stores)
 	}
 }
 
 // stressWorker is one of the callers of TestConcurrentUse.
 type stressWorker struct {
 	*testCache
-	rng *rand.Rand
+	rng    *rand.Rand
+	maxAge time.Duration
+	salt   tier.SaltHash
+
+	// A granted prompt that no other worker uses, or nil, and the bounds of its last use.
+	own                   []paging.BlockHash
+	lifetime              time.Duration
+	usedAfter, usedBefore time.Time
+}
+
+// grantOwnPrompt asks for a lifetime for a new prompt, and writes it.
+func (worker *stressWorker) grantOwnPrompt() {
+	hashes := promptHashes(100+worker.rng.IntN(1<<30), 2)
+	worker.own, worker.usedAfter = nil, time.Now()
+	result, err := worker.GrantSalted(worker.nsID, hashes, time.Hour, worker.salt)
+	if err != nil {
+		worker.t.Error(err)
+	}
+	if result.Lifetime > 0 && allOutcomesAre(worker.putPrefix(hashes), paging.OutcomeCommitted) {
+		worker.own, worker.lifetime, worker.usedBefore = hashes, result.Lifetime, time.Now()
+	}
+}
+
+// checkOwnPrompt checks that the worker's prompt stays for its lifetime, and is not served after the maximum age.
+func (worker *stressWorker) checkOwnPrompt() {
+	if worker.own == nil {
+		worker.grantOwnPrompt()
+		return
+	}
+	if idle := time.Since(worker.usedBefore); worker.maxAge > 0 && idle >= worker.maxAge+ageSlack {
+		if worker.fetchPrefixLen(worker.own) > 0 {
+			worker.t.Errorf("a prompt was served after %v without a use", idle)
+		}
+		worker.grantOwnPrompt()
+		return
+	}
+
+	isGranted := func() bool { return time.Since(worker.usedAfter) < worker.lifetime }
+	for i, hash := range worker.own {
+		want := worker.ns.Layout.PagesAt(i, worker.ns.Layout.AllParts())
+		if got := worker.residentParts(hash); !got.Contains(want) && isGranted() {
+			worker.t.Errorf("a granted block has only parts %v of %v", got, want)
+		}
+	}
+
+	if start := time.Now(); worker.rng.IntN(8) == 0 && isGranted() {
+		if err := worker.RenewGrant(worker.nsID, worker.own); err != nil {
+			worker.t.Error(err)
+		}
+		worker.usedAfter, worker.usedBefore = start, time.Now()
+	}
 }
 
 // step performs one random operation with a short random timeout.
@@ -82,7 +170,7 @@ func (worker *stressWorker) step() {
 	ctx, cancel := context.WithTimeout(worker.t.Context(), time.Duration(worker.rng.IntN(50))*time.Millisecond)
 	defer cancel()
 
-	switch worker.rng.IntN(10) {
+	switch worker.rng.IntN(11) {
 	case 0, 1, 2:
 		worker.write(ctx, hashes, first)
 	case 3:
@@ -108,6 +196,8 @@ func (worker *stressWorker) step() {
 		if _, err := worker.Demote(worker.nsID, hashes, paging.TierRAM); err != nil {
 			worker.t.Error(err)
 		}
+	case 6:
+		worker.grantSharedPrompt(ctx)
 	default:
 		pinned, err := worker.Fetch(ctx,
 			tier.FetchRequest{
@@ -127,6 +217,20 @@ func (worker *stressWorker) step() {
 		if !pinned.Release() {
 			worker.t.Error("a slot was reused while it was held")
 		}
+	}
+}
+
+// grantSharedPrompt asks for a lifetime for a prompt that all workers use. It then writes it, or withdraws the grant.
+func (worker *stressWorker) grantSharedPrompt(ctx context.Context) {
+	hashes := promptHashes(worker.rng.IntN(8), 1+worker.rng.IntN(6))
+	result, err := worker.GrantSalted(worker.nsID, hashes, time.Second, tier.SaltHash(worker.rng.IntN(3)))
+	if result.Lifetime > 0 && worker.rng.IntN(3) == 0 {
+		err = worker.WithdrawGrant(worker.nsID, hashes)
+	} else {
+		worker.write(ctx, hashes, 0)
+	}
+	if err != nil {
+		worker.t.Error(err)
 	}
 }
 

@@ -131,7 +131,8 @@ func (r *retentionLoad) addPrompt(ctx context.Context) error {
 	}
 
 	outcomes, err := r.writeBlocks(ctx, client.ReserveRequest{Hashes: p.hashes}, nil)
-	if err != nil || slices.ContainsFunc(outcomes, func(o client.Outcome) bool { return o != client.OutcomeCommitted }) {
+	isNotStored := func(o client.Outcome) bool { return o != client.OutcomeCommitted }
+	if err != nil || slices.ContainsFunc(outcomes, isNotStored) {
 		r.count("prompts not stored", 1)
 		_, err = r.client.Grant(ctx, r.namespace, p.hashes, 0)
 		return err
