@@ -260,6 +260,11 @@ func (s *Service) reopen(
 		if _, err := s.records.propose(ctx, fullName, s.cfg.Self, rec.GetEpoch(), mirror); err != nil {
 			return nil, err
 		}
+
+		// The first append follows at once, and protects its blocks only if it sees the flag.
+		lagCtx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
+		defer cancel()
+		_, _ = s.records.await(lagCtx, fullName, func(rec *dirstate.Session) bool { return rec == nil || rec.GetMirror() })
 	}
 
 	out := &kvtierv1.OpenSessionResponse{Session: s.sessionInfo(rec)}
