@@ -424,11 +424,11 @@ func TestOneSaltHoldsOnlyItsShare(t *testing.T) {
 
 				// The share returns once the grants have ended.
 				for range 2 {
-					first := prompts + 1
+					first := promptHashes(prompts+1, 5)
 					if got, refusal := fill(1); got != c.want || refusal != tier.RefusedSaltShare {
 						t.Fatalf("a salt got %d blocks and then %q, want %d and its share", got, refusal, c.want)
 					}
-					if got, _ := cache.GrantSalted(cache.nsID, promptHashes(first, 5), time.Hour, 1); got.Lifetime == 0 {
+					if got, _ := cache.GrantSalted(cache.nsID, first, time.Hour, 1); got.Lifetime == 0 {
 						t.Errorf("a salt at its share cannot repeat a prompt: %+v", got)
 					}
 					if got, _ := fill(2); got != c.want {

@@ -264,7 +264,8 @@ func (s *Service) reopen(
 		// The first append follows at once, and protects its blocks only if it sees the flag.
 		lagCtx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
 		defer cancel()
-		_, _ = s.records.await(lagCtx, fullName, func(rec *dirstate.Session) bool { return rec == nil || rec.GetMirror() })
+		hasFlag := func(latest *dirstate.Session) bool { return latest == nil || latest.GetMirror() }
+		_, _ = s.records.await(lagCtx, fullName, hasFlag)
 	}
 
 	out := &kvtierv1.OpenSessionResponse{Session: s.sessionInfo(rec)}
