@@ -13,6 +13,9 @@ import (
 // ageSlack is the extra second that a granted block outlives its maximum age.
 const ageSlack = time.Second
 
+// sameRequest is how long after another rank's read a read may count as part of it: two seconds, and their rounding.
+const sameRequest = 3 * time.Second
+
 // promise is the least that a grant must do for a block.
 type promise struct {
 	lifetime time.Duration
@@ -34,7 +37,7 @@ func (m *modelTest) randomGrant() {
 			m.t.Fatal(err)
 		}
 		m.recordUse(hashes)
-		m.renewPromises(hashes)
+		m.renewPromises(hashes, m.stepStart)
 		return
 	}
 
@@ -74,7 +77,7 @@ func (m *modelTest) grant(hashes []paging.BlockHash, salt tier.SaltHash) bool {
 		m.promises[hash] = p
 	}
 	m.recordUse(hashes)
-	m.renewPromises(hashes)
+	m.renewPromises(hashes, m.stepStart)
 	return true
 }
 
@@ -85,11 +88,11 @@ func (m *modelTest) recordUse(hashes []paging.BlockHash) {
 	}
 }
 
-// renewPromises is called after an operation of the current step that has certainly used the blocks.
-func (m *modelTest) renewPromises(hashes []paging.BlockHash) {
+// renewPromises is called after an operation that has certainly used the blocks, at usedAt or later.
+func (m *modelTest) renewPromises(hashes []paging.BlockHash, usedAt time.Time) {
 	for _, hash := range hashes {
-		if p, ok := m.promises[hash]; ok {
-			p.until = m.stepStart.Add(p.lifetime)
+		if p, ok := m.promises[hash]; ok && usedAt.Add(p.lifetime).After(p.until) {
+			p.until = usedAt.Add(p.lifetime)
 			m.promises[hash] = p
 		}
 	}
