@@ -526,6 +526,7 @@ func (c *catalog) recordHit(h hit) {
 	}
 	c.uploads.blockReused(c.index, b)
 	if !isNewUse(h) {
+		c.extendGrant(b, h.now)
 		return
 	}
 

@@ -202,6 +202,17 @@ func (c *catalog) grant(b *block, seconds, usedAt uint32) {
 	}
 }
 
+// extendGrant restarts the lifetime of b, if it has one, for a read that does not change its last use.
+func (c *catalog) extendGrant(b *block, readAt uint32) {
+	if !b.has(granted) {
+		return
+	}
+	if g := c.index.grants[b.id]; readAt+g.seconds+1 > g.end(b) {
+		g.until = readAt + g.seconds + 1
+		c.updateGrant(b, g)
+	}
+}
+
 // outdatesGrant reports whether the disks must record a use of b, so that its grant survives a crash.
 func (idx *index) outdatesGrant(b *block, usedAt uint32) bool {
 	if !b.has(granted) {

@@ -13,9 +13,6 @@ import (
 // ageSlack is the extra second that a granted block outlives its maximum age.
 const ageSlack = time.Second
 
-// sameRequest is how long after another rank's read a read may count as part of it: two seconds, and their rounding.
-const sameRequest = 3 * time.Second
-
 // promise is the least that a grant must do for a block.
 type promise struct {
 	lifetime time.Duration
@@ -37,7 +34,7 @@ func (m *modelTest) randomGrant() {
 			m.t.Fatal(err)
 		}
 		m.recordUse(hashes)
-		m.renewPromises(hashes, m.stepStart)
+		m.renewPromises(hashes)
 		return
 	}
 
@@ -77,7 +74,7 @@ func (m *modelTest) grant(hashes []paging.BlockHash, salt tier.SaltHash) bool {
 		m.promises[hash] = p
 	}
 	m.recordUse(hashes)
-	m.renewPromises(hashes, m.stepStart)
+	m.renewPromises(hashes)
 	return true
 }
 
@@ -88,11 +85,11 @@ func (m *modelTest) recordUse(hashes []paging.BlockHash) {
 	}
 }
 
-// renewPromises is called after an operation that has certainly used the blocks, at usedAt or later.
-func (m *modelTest) renewPromises(hashes []paging.BlockHash, usedAt time.Time) {
+// renewPromises is called after an operation of the current step that has certainly used the blocks.
+func (m *modelTest) renewPromises(hashes []paging.BlockHash) {
 	for _, hash := range hashes {
-		if p, ok := m.promises[hash]; ok && usedAt.Add(p.lifetime).After(p.until) {
-			p.until = usedAt.Add(p.lifetime)
+		if p, ok := m.promises[hash]; ok {
+			p.until = m.stepStart.Add(p.lifetime)
 			m.promises[hash] = p
 		}
 	}

@@ -316,7 +316,7 @@ func (m *modelTest) randomFetch() {
 	m.checkFetchResult(pinned, req)
 	m.recordUse(hashes)
 	if req.Mode == tier.ModePrefix && req.Parts == m.ns.Layout.AllParts() {
-		m.renewPromises(hashes[:pinned.UsableBlocks], m.stepStart.Add(-sameRequest))
+		m.renewPromises(hashes[:pinned.UsableBlocks])
 	}
 	m.heldFetches = append(m.heldFetches, heldFetch{pinned, hashes})
 	if len(m.heldFetches) > 8 || m.rng.IntN(2) == 0 {
