@@ -5,7 +5,7 @@
 
 The requests come from agent_trace.jsonl.gz in KVTIER_TRACES, or else from the generated agent workload.
 Runs are added to the result file, so an interrupted command continues where it stopped. A case starts over
-if its scenario has changed or, for kvtier, the build has.
+if its scenario, its peer's release or, for kvtier, the build has changed. Use --again after uncommitted changes.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import importlib.metadata
 import json
 import multiprocessing
 import os
+import signal
 import sys
 import tempfile
 import time
@@ -49,13 +50,19 @@ def prepare_child(log: Path) -> None:
         os.dup2(out.fileno(), sys.stderr.fileno())
 
 
+def peer_release(case: str) -> str | None:
+    """Return the package and version that a case measures, or None for kvtier."""
+    package = PACKAGES.get(case.partition("/")[2].partition("-")[0])
+    return package and f"{package} {importlib.metadata.version(package)}"
+
+
 def measure(case: str, scenario: Scenario, trace: list[dict[str, Any]], kvtier: str) -> dict[str, Any]:
     """Run a case in a forked process, and return its counts and conditions."""
     system = case.partition("/")[2]
     requests = workload.build(trace, scenario.copies, scenario.requests)
     conditions, started = results.conditions(kvtier), time.monotonic()
-    if package := PACKAGES.get(system.partition("-")[0]):
-        conditions["peer"] = f"{package} {importlib.metadata.version(package)}"
+    if peer := peer_release(case):
+        conditions["peer"] = peer
 
     # The disks are in memory too, so that their speed does not matter.
     with tempfile.TemporaryDirectory(prefix="kvt", dir="/dev/shm") as directory:
@@ -88,10 +95,13 @@ def record(cases: list[str], runs: int | None, again: bool, kvtier: str, path: P
     """Measure each case until the result file has that many runs of it, or the case's default."""
     public = Path(os.environ.get("KVTIER_TRACES", ""), TRACE)
     source = str(public) if "KVTIER_TRACES" in os.environ and public.is_file() else "agent"
+    if not public.parent.is_dir():
+        sys.exit(f"KVTIER_TRACES names {public.parent}, which is not a directory")
     name = "the generated agent workload" if source == "agent" else "the public agent trace"
     result = json.loads(path.read_text()) if path.exists() else {"workload": name, "cases": {}}
     if result["workload"] != name:
         sys.exit(f"{path} has results for {result['workload']}, not {name}; check KVTIER_TRACES, or remove the file")
+    results.write(path, result)  # fails before the first run if the file cannot be written
     print(f"replaying {name}")
     trace, build = workload.read_trace(kvtier, source), results.conditions(kvtier)["kvtier"]
 
@@ -101,7 +111,8 @@ def record(cases: list[str], runs: int | None, again: bool, kvtier: str, path: P
             scenario = dataclasses.replace(scenario, blocks=round(scenario.blocks * GENERATED_SIZE_FACTOR))
         settings = dataclasses.asdict(scenario)
         old = result["cases"].get(case)
-        is_outdated = old and "/kvtier" in case and old["runs"][0]["conditions"]["kvtier"] != build
+        measured, current = ("kvtier", build) if "/kvtier" in case else ("peer", peer_release(case))
+        is_outdated = old and old["runs"][0]["conditions"].get(measured) != current
         kept = [] if again or not old or is_outdated or old["scenario"] != settings else old["runs"]
         while len(kept) < (runs or default_runs(case)):
             kept.append(measure(case, scenario, trace, kvtier))
@@ -123,7 +134,10 @@ def main() -> None:
     for pattern in args.patterns:
         if not fnmatch.filter(CASES, pattern):
             parser.error(f"no case matches {pattern}; --help lists them")
+    if args.runs is not None and args.runs < 1:
+        parser.error("--runs must be at least 1")
 
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that a run's files leave /dev/shm
     sys.stdout.reconfigure(line_buffering=True)
     if args.check:
         check(args.kvtier)
