@@ -3,6 +3,7 @@ package harness
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -17,7 +18,10 @@ const stableTimeout = 30 * time.Second
 
 const pollInterval = 5 * time.Millisecond
 
-// Status returns a node's status. It fails if the node is standalone.
+// errJoining is the error of a member that has restarted. It serves its engines before it has loaded the directory.
+var errJoining = errors.New("it is still joining its cluster")
+
+// Status returns a node's status. It fails if the node is standalone or still joining.
 func (f *Fleet) Status(ctx context.Context, node int) (*kvtierv1.GetStatusResponse, error) {
 	adminClient, err := admin.Open(client.Config{Socket: SocketIn(f.Nodes[node].Config.Dir)})
 	if err != nil {
@@ -28,6 +32,9 @@ func (f *Fleet) Status(ctx context.Context, node int) (*kvtierv1.GetStatusRespon
 	s, err := adminClient.Status(ctx)
 	if err != nil {
 		return nil, err
+	}
+	if s.Cluster == nil && s.State == "joining" {
+		return nil, fmt.Errorf("node %d: %w", node+1, errJoining)
 	}
 	if s.Cluster == nil {
 		return nil, fmt.Errorf("node %d is not in a cluster: %w", node+1, paging.ErrInvalid)
@@ -40,6 +47,9 @@ func (f *Fleet) Leader(ctx context.Context) (leader int, err error) {
 	err = Poll(ctx, func() (bool, error) {
 		for i := range f.Nodes {
 			s, err := f.Status(ctx, i)
+			if errors.Is(err, errJoining) {
+				continue
+			}
 			if err != nil {
 				return false, err
 			}
