@@ -30,6 +30,7 @@ nav:
   - Overview: index.md
   - Quick start: quickstart.md
   - Guides:
+      - guides/run.md
       - guides/engines.md
       - guides/vllm.md
       - guides/sglang.md

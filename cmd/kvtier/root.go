@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/admincmd"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/runcmd"
 )
 
 // newRoot returns the "kvtier" command with all its subcommands.
@@ -23,6 +24,7 @@ func newRoot(stdout, stderr io.Writer) *cobra.Command {
 same machine read them without copying, and the nodes of a cluster share them.
 
   kvtier demo      replay agent traffic through a crash and a restart
+  kvtier run       run vLLM or SGLang with a cache
   kvtier serve     run a node
   kvtier doctor    check this machine and suggest fixes`,
 		Version: version,
@@ -31,6 +33,7 @@ same machine read them without copying, and the nodes of a cluster share them.
 
 	root.AddCommand(
 		newServe(out, stderr),
+		runcmd.Command(out, stderr),
 		doctor.Command(out),
 		newCluster(out, stderr),
 		cli.ContextCommand(out),
@@ -44,7 +47,7 @@ same machine read them without copying, and the nodes of a cluster share them.
 
 // commandGroups are the sections of the help. Other commands appear under "Additional Commands".
 var commandGroups = []struct{ title, commands string }{
-	{"Set up:", "serve doctor cert cluster"},
+	{"Set up:", "run serve doctor cert cluster"},
 	{"Inspect:", "status health top nodes tiers tenants namespaces blocks sessions explain audit"},
 	{"Operate:", "drain undrain migrate rebalance purge verify snapshot"},
 	{"Evaluate:", "demo capacity trace"},

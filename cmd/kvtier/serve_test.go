@@ -270,7 +270,6 @@ func TestPrintConfigShowsOrigins(t *testing.T) {
 
 func TestServeHelpListsCommonFlagsFirst(t *testing.T) {
 	_, help, _ := kvtier(t, "serve", "--help")
-	help = strings.ReplaceAll(help, "[=true|false]", "")
 	for _, s := range new(config.Config).Settings() {
 		if n := strings.Count(help, "\n      --"+s.FlagName()+" "); n != 1 {
 			t.Errorf("--%s is listed %d times", s.FlagName(), n)

@@ -22,12 +22,31 @@ const (
 	ExitUsage  = 2
 )
 
+// ExitError sets the exit code of the program. Err is printed unless it is nil.
+type ExitError struct {
+	Code int
+	Err  error
+}
+
+func (e *ExitError) Error() string {
+	if e.Err == nil {
+		return fmt.Sprintf("exit code %d", e.Code)
+	}
+	return e.Err.Error()
+}
+
 // InitRoot gives a program's root command its output streams and the --output flag.
 func InitRoot(root *cobra.Command, out *Output, stderr io.Writer) {
 	root.Args, root.RunE = NoArgs, ShowHelp
 	root.SilenceUsage, root.SilenceErrors = true, true
 	root.SetOut(out.W)
 	root.SetErr(stderr)
+
+	printHelp := root.HelpFunc()
+	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {
+		cmd.Flags().VisitAll(hideBoolValues)
+		printHelp(cmd, args)
+	})
 
 	// Flag errors become usage errors, so that they exit with code 2.
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
@@ -58,6 +77,10 @@ func Run(root *cobra.Command, args []string) int {
 func exitCode(program string, err error, stderr io.Writer) int {
 	if err == nil {
 		return ExitOK
+	}
+	if exit, ok := errors.AsType[*ExitError](err); ok {
+		exitCode(program, exit.Err, stderr)
+		return exit.Code
 	}
 	for line := range strings.SplitSeq(err.Error(), "\n") {
 		fmt.Fprintln(stderr, program+":", trimSentinel(line))

@@ -13,6 +13,14 @@ import (
 // usageColumns is the width at which the help of a flag wraps.
 const usageColumns = 110
 
+// hideBoolValues makes the help show a boolean flag without "[=true|false]", which pflag appends if the
+// value has the method IsBoolFlag.
+func hideBoolValues(f *pflag.Flag) {
+	if f.Value.Type() == "bool" {
+		f.Value = struct{ pflag.Value }{f.Value}
+	}
+}
+
 // printGroupedUsage prints the usage of a command that takes the node's settings, with a section for
 // each group.
 func printGroupedUsage(cmd *cobra.Command) error {

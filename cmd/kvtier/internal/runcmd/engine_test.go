@@ -1,0 +1,96 @@
+package runcmd
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestMissingArgs(t *testing.T) {
+	const (
+		hash      = "--prefix-caching-hash-algo sha256_cbor"
+		connector = `{"kv_connector":"KvtierConnector","kv_connector_module_path":"kvtier.vllm",` +
+			`"kv_load_failure_policy":"recompute","kv_role":"kv_both"}`
+		transfer = "--kv-transfer-config " + connector
+		vllm     = hash + " " + transfer
+		backend  = "--enable-unified-cache-external-linker --unified-cache-external-linker-backend dynamic"
+		config   = `--unified-cache-external-linker-config {"linker":"KvtierLinker",` +
+			`"linker_module_path":"kvtier.sglang"}`
+		linker = backend + " " + config
+		sglang = "--page-size 64 " + linker
+		multi  = `{"kv_connector":"MultiConnector","kv_role":"kv_both","kv_connector_extra_config":` +
+			`{"connectors":[` + connector + `]}`
+	)
+	for _, c := range []struct{ command, file, want, wantErr string }{
+		{command: "vllm serve m", want: vllm},
+		{command: "/opt/venv/bin/vllm serve m --port 1", want: vllm},
+		{command: "python3 /opt/venv/bin/vllm serve m", want: vllm},
+		{command: "/bin/python3.12 -u -X dev -Wignore -m vllm.entrypoints.openai.api_server", want: vllm},
+		{command: "python -um vllm.entrypoints.cli.main serve m", want: vllm},
+		{command: "python -mvllm.entrypoints.launchers.api_server.entry", want: vllm},
+		{command: "python -m sglang.launch_server --model-path m", want: sglang},
+		{command: "sglang serve m", want: sglang},
+
+		{command: "vllm bench serve"},
+		{command: "vllm"},
+		{command: "env vllm serve m"},
+		{command: "python -m"},
+		{command: "python -m vllm.entrypoints.cli.main chat"},
+		{command: "python train.py -m sglang.launch_server"},
+		{command: "python -c pass -m sglang.launch_server"},
+
+		{command: "vllm serve m " + vllm},
+		{command: "vllm serve m --prefix_caching_hash_algo=sha256", want: transfer},
+		{command: "vllm serve m --prefix-caching-hash sha256", want: transfer},
+		{command: "vllm serve m --kv_transfer_config=" + strings.Replace(connector, "both", "producer", 1), want: hash},
+		{
+			command: "vllm serve m --kv_transfer_config.kv_connector KvtierConnector --kv-transfer-config.kv_role=x",
+			want: hash + " --kv-transfer-config.kv_connector_module_path=kvtier.vllm" +
+				" --kv-transfer-config.kv_load_failure_policy=recompute",
+		},
+		{command: "vllm serve m --kv-transfer-config " + multi + `,"kv_load_failure_policy":"recompute"}`, want: hash},
+		{command: "vllm serve m --kv-transfer-config " + multi + "}", wantErr: `"kv_load_failure_policy":"recompute"`},
+		{command: "vllm serve m --kv-transfer-config.kv_connector=NixlConnector", wantErr: "selects NixlConnector"},
+		{command: "vllm serve m --kv-transfer-config.kv_load_failure_policy fail", wantErr: `"recompute"`},
+		{command: `vllm serve m --kv-transfer-config {"kv_role":"kv_both"}`, wantErr: `"KvtierConnector"`},
+		{command: "vllm serve m --kv-transfer-config {", wantErr: "not a JSON object"},
+		{command: "vllm serve m --kv-offloading-size 4", wantErr: "--kv-offloading-size"},
+		{command: "vllm serve m", file: "prefix_caching_hash_algo: sha256", want: transfer},
+		{command: "vllm serve m", file: "kv-transfer-config: '" + connector + "'", want: hash},
+		{command: "vllm serve m", file: "kv-transfer-config:\n  kv_connector: Other", wantErr: "selects Other"},
+		{command: "vllm serve m " + transfer, file: "kv-transfer-config:\n  kv_connector: Other", want: hash},
+		{command: "vllm serve m --config /missing.yaml", wantErr: "/missing.yaml"},
+
+		{command: "sglang serve m --page-size=16", want: linker},
+		{command: "sglang serve m --page-size 1 " + config, want: backend},
+		{command: "sglang serve m", file: "page_size: 16\nenable-lmcache: false", want: linker},
+		{command: "sglang serve m", file: "enable-unified-cache-external-linker: false", wantErr: "turns off"},
+		{command: "sglang serve m --unified-cache-external-linker-backend mooncake", wantErr: "selects mooncake"},
+		{command: "sglang serve m --unified-cache-external-linker-config {}", wantErr: "KvtierLinker"},
+		{command: "sglang serve m --enable-hierarchical-cache", wantErr: "--enable-hierarchical-cache"},
+		{
+			command: "sglang serve m --enable-hierarchical-cache --hicache-storage-backend dynamic " +
+				`--hicache-storage-backend-extra-config {"class_name":"KvtierHiCache"}`,
+			want: "--page-size 64",
+		},
+	} {
+		command := strings.Fields(c.command)
+		if c.file != "" {
+			path := filepath.Join(t.TempDir(), "engine.yaml")
+			if err := os.WriteFile(path, []byte(c.file), 0o600); err != nil {
+				t.Fatal(err)
+			}
+			command = append(command, "--config", path)
+		}
+
+		added, err := missingArgs(command)
+		if c.wantErr != "" {
+			if err == nil || !strings.Contains(err.Error(), c.wantErr) {
+				t.Errorf("%s with file %q: error %v, want %q", c.command, c.file, err, c.wantErr)
+			}
+		} else if got := strings.Join(added, " "); err != nil || got != c.want {
+			t.Errorf("%s with file %q:\ngot  %s (error %v)\nwant %s", c.command, c.file, got, err, c.want)
+		}
+	}
+}

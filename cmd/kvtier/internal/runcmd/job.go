@@ -1,0 +1,118 @@
+package runcmd
+
+import (
+	"os"
+	"os/signal"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+// forwardedSignals are passed on to the command.
+var forwardedSignals = []os.Signal{
+	syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2,
+	syscall.SIGALRM, syscall.SIGABRT, syscall.SIGWINCH, syscall.SIGTSTP, syscall.SIGCONT,
+}
+
+// job is the user's command. It has its own process group, so that a signal to this process's group reaches it
+// once and not twice: engines skip their cleanup after a second SIGINT. This process therefore does a shell's job
+// control, and passes the terminal back and forth.
+type job struct {
+	path     string
+	args     []string
+	pid      int      // also the ID of its process group; 0 while it does not run
+	terminal *os.File // the controlling terminal, or nil
+}
+
+// start starts the command with the given node's socket in its environment.
+func (j *job) start(socket string) (err error) {
+	if err := os.Setenv("KVTIER_SOCKET", socket); err != nil {
+		return err
+	}
+	j.terminal, _ = os.Open("/dev/tty")
+
+	// SIGTERM lets an engine stop its workers, which would otherwise keep their GPUs.
+	attr := &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGTERM}
+	if j.leadsForeground() {
+		attr.Foreground, attr.Ctty = true, int(j.terminal.Fd())
+	}
+	j.pid, err = syscall.ForkExec(j.path, j.args, &syscall.ProcAttr{
+		Env:   os.Environ(),
+		Files: []uintptr{uintptr(syscall.Stdin), uintptr(syscall.Stdout), uintptr(syscall.Stderr)},
+		Sys:   attr,
+	})
+
+	// This process must be able to print and to take the terminal back from the background. The command would
+	// have inherited an earlier call.
+	signal.Ignore(syscall.SIGTTOU)
+	if err != nil {
+		if attr.Foreground {
+			j.setForeground(syscall.Getpgrp())
+		}
+		return startError(&os.PathError{Op: "execute", Path: j.path, Err: err})
+	}
+	return nil
+}
+
+// isForeground reports whether a process group has the terminal.
+func (j *job) isForeground(group int) bool {
+	if j.terminal == nil {
+		return false
+	}
+	foreground, err := unix.IoctlGetUint32(int(j.terminal.Fd()), unix.TIOCGPGRP)
+	return err == nil && int(foreground) == group
+}
+
+// leadsForeground reports whether the terminal was given to this process, and not to a script that runs it. A
+// script keeps the terminal until the command needs it, so that Ctrl-C also ends the script.
+func (j *job) leadsForeground() bool { return j.isForeground(os.Getpid()) }
+
+func (j *job) setForeground(group int) {
+	_ = unix.IoctlSetPointerInt(int(j.terminal.Fd()), unix.TIOCSPGRP, group) // fails only after a hangup
+}
+
+// takeTerminal takes the terminal back from the command, and reports whether the command had it.
+func (j *job) takeTerminal() bool {
+	hadTerminal := j.isForeground(j.pid)
+	if hadTerminal {
+		j.setForeground(syscall.Getpgrp())
+	}
+	return hadTerminal
+}
+
+// forward sends the command a signal that this process has received. Those of job control and of the keyboard go
+// to its whole group, as they would without this process.
+func (j *job) forward(sig syscall.Signal) {
+	if sig == syscall.SIGCONT && j.leadsForeground() {
+		j.setForeground(j.pid)
+	}
+
+	target := j.pid
+	mayBeTyped := (sig == syscall.SIGINT || sig == syscall.SIGQUIT) && j.isForeground(syscall.Getpgrp())
+	if mayBeTyped || sig == syscall.SIGTSTP || sig == syscall.SIGCONT {
+		target = -j.pid
+	}
+	_ = syscall.Kill(target, sig) // the command may have just ended
+}
+
+// stopped handles a stop of the command by sig.
+func (j *job) stopped(sig syscall.Signal) {
+	group := syscall.Getpgrp()
+	session, _ := unix.Getsid(0)
+	switch {
+	case sig == syscall.SIGSTOP:
+		// Whoever has sent it will continue the command, but not this process.
+	case sig != syscall.SIGTSTP && j.isForeground(group):
+		// The command is waiting for the terminal.
+		j.setForeground(j.pid)
+		j.forward(syscall.SIGCONT)
+	case j.terminal != nil && session == group:
+		// There is no shell that could continue it, as in a container.
+		j.forward(syscall.SIGCONT)
+	case j.takeTerminal() || sig != syscall.SIGTSTP:
+		// The terminal would have stopped the whole pipeline, and the shell waits for that.
+		_ = syscall.Kill(0, syscall.SIGSTOP)
+	default:
+		_ = syscall.Kill(os.Getpid(), syscall.SIGSTOP)
+	}
+}

@@ -1,0 +1,116 @@
+package runcmd
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// options maps an engine's long flags, without the leading dashes, to their values. A switch is "true".
+type options map[string]string
+
+// parseOptions reads an engine's arguments and its --config file, which they take precedence over. Abbreviations
+// of the known flags are expanded.
+func parseOptions(args []string, known ...string) (options, error) {
+	given := options{}
+	for i, arg := range args {
+		arg, isFlag := strings.CutPrefix(arg, "--")
+		if !isFlag || arg == "" {
+			continue
+		}
+		name, value, hasValue := strings.Cut(arg, "=")
+		if !hasValue {
+			value = "true"
+			if i+1 < len(args) && !strings.HasPrefix(args[i+1], "--") {
+				value = args[i+1]
+			}
+		}
+		given[canonicalName(name, known)] = value
+	}
+	if given["config"] == "" {
+		return given, nil
+	}
+
+	var file map[string]any
+	data, err := os.ReadFile(given["config"])
+	if err == nil {
+		err = yaml.Unmarshal(data, &file)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read the engine's --config: %w", err)
+	}
+	for key, value := range file {
+		if name := canonicalName(key, known); !given.has(name) {
+			text, isText := value.(string)
+			if !isText {
+				text = toJSON(value)
+			}
+			given[name] = text
+		}
+	}
+	return given, nil
+}
+
+// canonicalName spells a flag with dashes and in full. The JSON keys that follow a dot keep their underscores.
+func canonicalName(name string, known []string) string {
+	flag, _, _ := strings.Cut(name, ".")
+	keys := name[len(flag):]
+	flag = strings.ReplaceAll(flag, "_", "-")
+	i := slices.IndexFunc(known, func(full string) bool { return strings.HasPrefix(full, flag) })
+	if i >= 0 && !slices.Contains(known, flag) {
+		flag = known[i]
+	}
+	return flag + keys
+}
+
+func (o options) has(name string) bool {
+	_, found := o[name]
+	return found
+}
+
+func (o options) isOn(name string) bool {
+	return o.has(name) && o[name] != "false" && o[name] != "null"
+}
+
+// unlessGiven returns the flag with its value, or nothing if the user has given that flag.
+func (o options) unlessGiven(name string, value ...string) []string {
+	if o.has(name) {
+		return nil
+	}
+	return append([]string{"--" + name}, value...)
+}
+
+// object returns the JSON object that is the value of a flag.
+func (o options) object(name string) (object map[string]any, _ error) {
+	if err := json.Unmarshal([]byte(o[name]), &object); err != nil {
+		return nil, fmt.Errorf("--%s is not a JSON object: %w", name, err)
+	}
+	return object, nil
+}
+
+// toJSON encodes a value that came from JSON or YAML. The result is empty for what JSON cannot express.
+func toJSON(value any) string {
+	text, err := json.Marshal(value)
+	if err != nil {
+		return ""
+	}
+	return string(text)
+}
+
+var plainWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)
+
+// shellJoin quotes words so that they can be pasted into a shell.
+func shellJoin(words ...string) string {
+	quoted := slices.Clone(words)
+	for i, word := range words {
+		if !plainWord.MatchString(word) {
+			quoted[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+		}
+	}
+	return strings.Join(quoted, " ")
+}

@@ -1,0 +1,135 @@
+// Package runcmd implements "kvtier run", which runs an engine with a cache.
+//
+// engine.go completes the engine's arguments, which options.go parses. node.go runs "kvtier serve" as a private
+// node, job.go gives the engine its signals and the terminal, and supervise.go waits for both processes.
+// summary.go produces the last line.
+package runcmd
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"log"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/kvtier/kvtier/cmd/internal/cli"
+)
+
+// The exit codes that shells use for a command that did not exit by itself.
+const (
+	exitCannotExecute = 126
+	exitNotFound      = 127
+	exitSignalBase    = 128
+)
+
+// Command returns the "run" command. The engine inherits the standard streams of the process.
+func Command(out *cli.Output, stderr io.Writer) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "run [flags] -- COMMAND...",
+		Short: "Run an engine with a cache",
+		Long: `Run a command with a node's address in KVTIER_SOCKET. If the command starts vLLM or SGLang,
+the arguments that connect it to the node are added and printed. Yours are never overridden.
+
+With --socket or KVTIER_SOCKET, the command uses that node. Otherwise a private node starts with
+the given settings. When the command ends, that node flushes its pages to disk, so that the next
+run hits, and one line reports the tokens served from the cache.
+
+Signals, the terminal and the exit code are the command's.`,
+		Example: "  kvtier run --ram 16GiB --nvme 200GiB -- vllm serve MODEL\n" +
+			"  kvtier run --dry-run -- python -m sglang.launch_server --model-path MODEL",
+	}
+
+	flags := cmd.Flags()
+	flags.SetInterspersed(false)
+	load := cli.ConfigFlags(cmd)
+	dryRun := flags.Bool("dry-run", false, "print the command with the added arguments, and exit")
+	flags.Lookup("socket").Usage = "use the running node at this `path`, and start none (env KVTIER_SOCKET)"
+	flags.Lookup("socket").DefValue = ""
+	for name, value := range privateDefaults() {
+		flags.Lookup(name).DefValue = value
+	}
+
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if len(args) == 0 {
+			return cli.Usagef("run requires a command, as in: kvtier run -- vllm serve MODEL")
+		}
+		added, err := missingArgs(args)
+		if err != nil {
+			return &cli.UsageError{Err: err}
+		}
+		args = append(args, added...)
+		if *dryRun {
+			_, err := fmt.Fprintln(out.W, shellJoin(args...))
+			return err
+		}
+
+		s := &supervisor{log: log.New(stderr, "kvtier: ", 0)}
+		if s.job.path, err = exec.LookPath(args[0]); err != nil {
+			return startError(err)
+		}
+		s.job.args = args
+		if len(added) > 0 {
+			s.log.Printf("adding %s", shellJoin(added...))
+		}
+
+		if socket := sharedSocket(flags); socket != "" {
+			err = s.useSharedNode(socket, flags)
+		} else {
+			s.node, err = newPrivateNode(flags, load)
+		}
+		if err != nil {
+			return err
+		}
+		return s.run(cmd.Context())
+	}
+	return cmd
+}
+
+// sharedSocket returns the socket of the node that the user has chosen, or "".
+func sharedSocket(flags *pflag.FlagSet) string {
+	if flags.Changed("socket") {
+		return cmp.Or(flags.Lookup("socket").Value.String(), os.Getenv("KVTIER_SOCKET"))
+	}
+	return os.Getenv("KVTIER_SOCKET")
+}
+
+// useSharedNode selects the node at socket, and reports the flags that therefore have no effect.
+func (s *supervisor) useSharedNode(socket string, flags *pflag.FlagSet) (err error) {
+	if s.socket, err = filepath.Abs(socket); err != nil {
+		return err
+	}
+	s.adminSocket = s.socket
+	source := "--socket"
+	if !flags.Changed("socket") {
+		source = "KVTIER_SOCKET"
+		s.adminSocket = cmp.Or(os.Getenv("KVTIER_ADMIN_SOCKET"), s.socket)
+	}
+
+	s.log.Printf("using the node at %s, because %s is set", s.socket, source)
+	var ignored []string
+	for _, f := range nodeFlags(flags) {
+		if f.Name != "socket" {
+			ignored = append(ignored, "--"+f.Name)
+		}
+	}
+	if len(ignored) > 0 {
+		s.log.Printf("ignoring %s, because that node has its own settings", strings.Join(ignored, ", "))
+	}
+	return nil
+}
+
+// startError gives the failure to start the command the exit code that a shell would.
+func startError(err error) error {
+	if errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist) {
+		return &cli.ExitError{Code: exitNotFound, Err: err}
+	}
+	return &cli.ExitError{Code: exitCannotExecute, Err: err}
+}
