@@ -34,7 +34,7 @@ K8S_ROOTS := bin/kubernetes
 PIP_INSTALL := bin/pip install -q --disable-pip-version-check
 LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
-.PHONY: build static demo demo-engine demo-migration demo-failover gpu-check clean help \
+.PHONY: build static wheel demo demo-engine demo-migration demo-failover gpu-check clean help \
 	dist dist-packages release-draft vulncheck lint-workflows \
 	bench bench-scale bench-record bench-peers bench-vllm bench-cluster bench-cluster-check bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
@@ -49,6 +49,15 @@ build: ## Build bin/kvtier, which loads the CUDA driver at run time if there is 
 
 static: ## Build bin/kvtier-static, a static binary without CUDA or RDMA support
 	$(GO) build -tags nocuda -ldflags '$(LDFLAGS)' -o bin/kvtier-static ./cmd/kvtier
+
+WHEEL_WORK := bin/wheel-work
+
+wheel: build ## Build a wheel with the Python package and the kvtier command into bin/wheel
+	rm -rf bin/wheel $(WHEEL_WORK) && mkdir -p bin/wheel
+	$(PYTHON) -m venv $(WHEEL_WORK)
+	$(WHEEL_WORK)/bin/pip wheel -q --disable-pip-version-check --no-deps -w $(WHEEL_WORK) ./client/python
+	GO=$(GO) deploy/packaging/notices.sh >$(WHEEL_WORK)/notices
+	$(PYTHON) deploy/packaging/add_command.py $(WHEEL_WORK)/*.whl $(TARGET_ARCH) bin/kvtier $(WHEEL_WORK)/notices bin/wheel
 
 demo: build ## Replay generated agent traffic through a local node and kill the node halfway
 	bin/kvtier demo
@@ -131,7 +140,7 @@ gpu-check: $(REHEARSAL_STUB) ## Package bin/gpu-check; copy it to a GPU machine 
 # One Go release builds all released binaries, so that anyone can reproduce them.
 WITH_RELEASE_TOOLS := GOTOOLCHAIN=go1.26.8 PATH="$$PATH:$(CURDIR)/$(K8S)/bin"
 
-dist: dist-packages $(K8S)/ready ## Build the archives, packages, wheel, chart, image and SBOMs of a release into dist/
+dist: dist-packages $(K8S)/ready ## Build the archives, packages, wheels, chart, image and SBOMs of a release into dist/
 	$(WITH_RELEASE_TOOLS) PYTHON=$(PYTHON) deploy/packaging/dist.sh
 
 dist-packages:
@@ -223,17 +232,24 @@ endif
 	KVTIER_BIN=$(UPGRADE)/older KVTIER_NEWER_BIN=$(UPGRADE)/newer KVTIER_NEWER_OVERLAY=$$overlay \
 		$(GO_TEST) -tags e2e,upgrade -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./bench/e2e
 
-# Installs the Python package in a clean environment, with only its declared dependencies.
-test-wheel: build
-	rm -rf bin/wheel
-	$(PYTHON) -m venv bin/wheel
-	bin/wheel/$(PIP_INSTALL) ./client/python
-	bin/wheel/bin/python -m kvtier.check --socket /nonexistent.sock | grep 'kvtier serve' >/dev/null
-	bin/wheel/bin/python client/python/tests/wheel.py bin/kvtier
+# Installs the client alone, and then the wheel with the command, in a clean environment with only their
+# declared dependencies.
+WHEEL_TEST := bin/wheel-test
+
+test-wheel: wheel
+	rm -rf $(WHEEL_TEST)
+	$(PYTHON) -m venv $(WHEEL_TEST)
+	$(WHEEL_TEST)/$(PIP_INSTALL) ./client/python
+	$(WHEEL_TEST)/bin/python -m kvtier.check --socket /nonexistent.sock | grep 'kvtier serve' >/dev/null
+	$(WHEEL_TEST)/bin/python client/python/tests/wheel.py bin/kvtier
+	$(WHEEL_TEST)/$(PIP_INSTALL) --force-reinstall --no-deps bin/wheel/*.whl
+	$(WHEEL_TEST)/bin/python client/python/tests/wheel.py $(WHEEL_TEST)/bin/kvtier
+	$(WHEEL_TEST)/bin/kvtier run --ram 256MiB --nvme 0 -- $(WHEEL_TEST)/bin/python -m kvtier.check
+	grep -q google.golang.org/grpc $(WHEEL_TEST)/lib/*/site-packages/kvtier-*/licenses/THIRD_PARTY_NOTICES
 
 # Each engine group runs in its own process, because vLLM allows one connector per process and some
 # groups have private packages in $(ENGINES)/GROUP.
-ENGINE_GROUPS      := scheduling vllm inplace audit models transformers tier lmcache sglang examples sessions events pinned
+ENGINE_GROUPS      := scheduling vllm inplace audit models transformers tier lmcache sglang run examples sessions events pinned
 tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py engine_vllm_parallel.py engine_vllm_identity.py \
 	engine_vllm_weights.py engine_vllm_usage.py engine_vllm_audit.py engine_vllm_grants.py
 tests-audit        := engine_vllm_audit_model.py
@@ -245,6 +261,7 @@ tests-transformers := engine_transformers.py engine_transformers_kinds.py engine
 tests-tier         := engine_vllm_tier.py engine_vllm_tier_config.py engine_vllm_tier_serve.py
 tests-lmcache      := engine_lmcache.py engine_lmcache_serve.py
 tests-sglang       := engine_sglang.py engine_sglang_pools.py engine_sglang_linker.py engine_sglang_serve.py
+tests-run          := engine_run.py
 tests-examples     := engine_examples.py
 tests-sessions     := engine_vllm_sessions.py
 tests-events       := engine_vllm_events.py
@@ -261,6 +278,7 @@ test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, suc
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
 		$(PYTESTFLAGS) $(addprefix client/python/tests/,$(tests-$*))
 
+test-engine-run: wheel
 test-engine-events: $(ENGINES)/llmd
 test-engine-llmd: test-llmd-picker
 

@@ -143,6 +143,14 @@ func TestReleaseFiles(t *testing.T) {
 		mustRun(t, os.Getenv("KVTIER_BIN"), "serve", "--print-config", "--config", dir+"/etc/kvtier/kvtier.yaml")
 		expectOutput(t, elfMachine, "readelf", "-h", dir+"/kvtier")
 
+		machine := map[string]string{"amd64": "x86_64", "arm64": "aarch64"}[arch]
+		wheel := "../dist/kvtier-" + version + "-py3-none-manylinux2014_" + machine + ".whl"
+		contents := dir + "/wheel/kvtier-" + version
+		mustRun(t, "python3", "-m", "zipfile", "-e", wheel, dir+"/wheel")
+		mustRun(t, "cmp", dir+"/kvtier", contents+".data/scripts/kvtier")
+		mustRun(t, "cmp", dir+"/THIRD_PARTY_NOTICES", contents+".dist-info/licenses/THIRD_PARTY_NOTICES")
+		expectOutput(t, "Tag: py3-none-manylinux2014_"+machine, "cat", contents+".dist-info/WHEEL")
+
 		info, err := buildinfo.ReadFile(dir + "/kvtier")
 		if err != nil {
 			t.Fatal(err)

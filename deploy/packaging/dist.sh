@@ -14,6 +14,10 @@ goreleaser release --snapshot --parallelism 1 --timeout 2h
 cp "$work"/THIRD_PARTY_NOTICES "$work"/goreleaser/*.{tar.gz,deb,rpm} dist/
 
 "${PYTHON:-python3}" -m pip wheel -q --disable-pip-version-check --no-deps -w dist ./client/python
+for target in amd64 arm64; do
+	"${PYTHON:-python3}" deploy/packaging/add_command.py "dist/kvtier-$RELEASE-py3-none-any.whl" "$target" \
+		"$work"/goreleaser/kvtier_linux_"$target"*/kvtier dist/THIRD_PARTY_NOTICES dist
+done
 cp -r deploy/helm/kvtier "$work/chart"
 cp LICENSE "$work/chart"
 helm package "$work/chart" --version "$RELEASE" --app-version "$RELEASE" --destination dist

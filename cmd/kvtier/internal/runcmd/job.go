@@ -64,7 +64,7 @@ func (j *job) isForeground(group int) bool {
 }
 
 // leadsForeground reports whether the terminal was given to this process, and not to a script that runs it. A
-// script keeps the terminal until the command needs it, so that Ctrl-C also ends the script.
+// script keeps the terminal until the command needs it, so that the script also sees Ctrl-C.
 func (j *job) leadsForeground() bool { return j.isForeground(os.Getpid()) }
 
 func (j *job) setForeground(group int) {

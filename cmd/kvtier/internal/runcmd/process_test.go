@@ -385,5 +385,5 @@ func TestProcessOneReapsOrphans(t *testing.T) {
 	run := must(exec.CommandContext(t.Context(), "pgrep", "-P", strconv.Itoa(p.cmd.Process.Pid)).Output())
 	kill(t, must(strconv.Atoi(strings.TrimSpace(string(run)))), syscall.SIGTERM)
 	p.expectExit(128 + 15)
-	p.expect("no engine used the node")
+	p.expect("no engine used the node; if the command wraps one")
 }

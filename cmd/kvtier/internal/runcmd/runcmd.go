@@ -71,7 +71,7 @@ Signals, the terminal and the exit code are the command's.`,
 			return err
 		}
 
-		s := &supervisor{log: log.New(stderr, "kvtier: ", 0)}
+		s := &supervisor{log: log.New(stderr, "kvtier: ", 0), asGiven: len(added) == 0}
 		if s.job.path, err = exec.LookPath(args[0]); err != nil {
 			return startError(err)
 		}

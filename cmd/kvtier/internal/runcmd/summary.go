@@ -24,6 +24,7 @@ const (
 type usage struct {
 	socket   string
 	isShared bool
+	asGiven  bool // no arguments were added to the command
 
 	last      *kvtierv1.GetStatusResponse // the latest successful sample
 	err       error                       // of the latest sample
@@ -138,6 +139,9 @@ func (u *usage) likelyCause() string {
 
 	isIdle := u.requested == 0 && u.writtenBytes == 0
 	switch {
+	case isIdle && !u.attached && u.asGiven:
+		return "no engine used the node; if the command wraps one, give it the arguments that " +
+			"kvtier run --dry-run prints for that engine" + help
 	case isIdle && !u.attached:
 		return `no engine used the node; look for "kvtier" in the engine's log` + help
 	case isIdle:

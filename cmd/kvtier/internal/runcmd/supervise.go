@@ -27,6 +27,7 @@ type supervisor struct {
 	job                 job
 	node                *privateNode // nil with a shared node
 	socket, adminSocket string
+	asGiven             bool // see usage
 
 	signals, childEvents  chan os.Signal
 	jobStatus, nodeStatus syscall.WaitStatus // of the latest exits
@@ -49,7 +50,7 @@ func (s *supervisor) run(ctx context.Context) error {
 
 	// From here on, the command decides what a signal means.
 	ctx = context.WithoutCancel(ctx)
-	usage := &usage{socket: s.adminSocket, isShared: s.node == nil}
+	usage := &usage{socket: s.adminSocket, isShared: s.node == nil, asGiven: s.asGiven}
 	if err := usage.begin(ctx); err != nil {
 		s.log.Printf("cannot read the node's status, but starting the command: %v", err)
 	}
