@@ -133,7 +133,7 @@ def test_quick_start(tmp_path: Path) -> None:
 
     page = (ROOT / "docs/quickstart.md").read_text()
     install, *steps = re.findall(r"^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
-    requirements = re.search(r"uv pip install (.*) \./client/python", install)
+    requirements = re.search(r"uv pip install (.*) bin/wheel/\*\.whl", install)
     assert requirements[1] in (ROOT / "Makefile").read_text()
 
     path = f"{Path(BINARY).parent}:{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -150,7 +150,7 @@ def test_quick_start(tmp_path: Path) -> None:
             os.killpg(shell.pid, signal.SIGKILL)
 
     output = log.read_text()
-    hits = r"\d+ of \d+ prompt tokens were cached"
+    hits = r"\d+ of \d+ prompt tokens were cached|kvtier: adding .*|kvtier: \w+ tokens were served from the cache"
     assert re.findall(hits, output) == re.findall(hits, page), output
     cold, restarted, _ = re.findall(r"answer: (.*)", output)
     assert restarted == cold
