@@ -114,7 +114,7 @@ type borrowRecord struct {
 	position  uint32 // of the block in its chain
 	length    int32  // of the request, in blocks
 	repeats   uint8  // requests so far that were no longer than the one before
-	otherRank bool   // rank 0 has not read the block; see hit
+	otherRank bool   // TP rank 0 has not read the block; see hit
 }
 
 // find returns the latest read of a block, if that is remembered.
@@ -131,9 +131,9 @@ func (bh *borrowHistory) forget(key uint64) {
 	delete(bh.older, key)
 }
 
-// isNewRequest reports whether a hit on a borrowed block of n is the first of its request. Each rank of an engine
-// reads the same blocks, and the copy may be evicted between two of them. Rank 0 stands for all, except on a node
-// that serves only the other ranks.
+// isNewRequest reports whether a hit on a borrowed block of n is the first of its request. Each TP rank of an engine
+// reads the same blocks, and the copy may be evicted between two of them. TP rank 0 stands for all, except on a node
+// that serves only the other TP ranks.
 func (bh *borrowHistory) isNewRequest(n *namespace, h hit) bool {
 	key := policyKey(n, &h.block.hash)
 	previous, found := bh.find(key)
@@ -146,7 +146,7 @@ func (bh *borrowHistory) isNewRequest(n *namespace, h hit) bool {
 		return h.now > previous.second+sameRequestSeconds
 	}
 
-	previous.otherRank = false // another rank has been counted in place of rank 0
+	previous.otherRank = false // another TP rank has been counted in place of TP rank 0
 	bh.newer[key] = previous
 	return false
 }

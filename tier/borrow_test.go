@@ -455,8 +455,8 @@ func TestRefetchForAMirror(t *testing.T) {
 	}
 }
 
-// The ranks of an engine make one request, in any order, even if the copy is evicted between them.
-func TestRanksBorrowOnce(t *testing.T) {
+// The TP ranks of an engine make one request, in any order, even if the copy is evicted between them.
+func TestTPRanksBorrowOnce(t *testing.T) {
 	for name, isOtherRank := range map[string][]bool{
 		"rank 0 first":   {false, true, true},
 		"rank 0 last":    {true, true, false},

@@ -423,7 +423,7 @@ func (c *catalog) markDirty(b *block, u urgency) {
 		return
 	}
 
-	// The parts that other ranks add to a skipped block are skipped too.
+	// The parts that other TP ranks add to a skipped block are skipped too.
 	if cp.has(unwritten) && u == flushEventually {
 		return
 	}
@@ -560,11 +560,11 @@ func (c *catalog) recordHit(h hit) {
 	}
 }
 
-// sameRequestSeconds is how far apart the ranks of an engine read or write the blocks of one request, at most.
+// sameRequestSeconds is how far apart the TP ranks of an engine read or write the blocks of one request, at most.
 const sameRequestSeconds = 2
 
-// isNewUse reports whether a hit is the first of its request, and updates the block's flag. Each rank of
-// an engine reads the same blocks. Rank 0 always counts, unless another rank has just been counted for it.
+// isNewUse reports whether a hit is the first of its request, and updates the block's flag. Each TP rank of
+// an engine reads the same blocks. TP rank 0 always counts, unless another TP rank has just been counted for it.
 func isNewUse(h hit) bool {
 	b := h.block
 	isRecent := h.now <= b.lastUsed+sameRequestSeconds

@@ -10,7 +10,7 @@ import (
 // evict each step of it to make space for the next.
 //
 // Such a block ranks above every priority, and none of its pages is spare.
-// Unlike a pin, that never makes an allocation fail. A hit does not end it, because other ranks and other
+// Unlike a pin, that never makes an allocation fail. A hit does not end it, because other TP ranks and other
 // handovers may need the block too.
 //
 // The object store is such a reader too, of new blocks. Their handover is weaker, and is called an upload hold:

@@ -147,9 +147,9 @@ func TestHandoverNeverBlocksAWrite(t *testing.T) {
 	})
 }
 
-// One rank's write does not evict what another has just written for the same blocks. Parts that stay alone
+// One TP rank's write does not evict what another has just written for the same blocks. Parts that stay alone
 // are not protected for long.
-func TestRanksDoNotEvictEachOther(t *testing.T) {
+func TestTPRanksDoNotEvictEachOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ns := singlePartNamespace(4 * kib)
 		ns.Layout.Parts = append(ns.Layout.Parts, paging.Part{Name: "rank1", PageBytes: 4 * kib, BlocksPerPage: 1})

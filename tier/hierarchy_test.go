@@ -618,9 +618,9 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 	})
 }
 
-// One rank's parts survive while another rank is still writing, even if RAM is full and write-back
+// One TP rank's parts survive while another TP rank is still writing, even if RAM is full and write-back
 // lags.
-func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
+func TestTPRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := newFakeDisk(4 * mib)
 		defer disk.Close()

@@ -38,7 +38,7 @@ type blockFlags uint32
 
 const (
 	dropped    blockFlags = 1 << iota // no longer found by its hash; freed once unpinned
-	incomplete                        // waiting for other ranks to write their parts
+	incomplete                        // waiting for other TP ranks to write their parts
 	hasTTL                            // its priority expires
 	staleMeta                         // the disks have not recorded its last use
 	hitEarly                          // see isNewUse

@@ -492,7 +492,7 @@ func (l *level) policyVictim(s *tenantShare, exclude func(*block) bool) *block {
 		return c.pins > 0 || (c.dirty != notDirty && disksKeepUp) || (exclude != nil && exclude(b))
 	}
 
-	// Blocks that wait for other ranks or for a later window of a load go only if no other can. A search that finds
+	// Blocks that wait for other TP ranks or for a later window of a load go only if no other can. A search that finds
 	// only those is slow, so it is not repeated for a while.
 	now, sawWaiting := time.Now(), false
 	sparesWaiting := l.kind != paging.TierHBM && now.After(s.evictsWaitingUntil)
@@ -511,8 +511,8 @@ func (l *level) policyVictim(s *tenantShare, exclude func(*block) bool) *block {
 	return victim
 }
 
-// awaitsRanks reports whether other ranks are about to add their parts to b's copy. Evicting it between two
-// ranks would leave a useless rest, which the policy would take for reuse.
+// awaitsRanks reports whether other TP ranks are about to add their parts to b's copy. Evicting it between two
+// of them would leave a useless rest, which the policy would take for reuse.
 func (l *level) awaitsRanks(b *block, now time.Time) bool {
 	n := l.index.namespaceOf(b)
 	if l.copyOf(b).bytes() == n.blockSlotBytes || b.idleAt(preciseTimeOf(now)) >= sameRequestSeconds*time.Second {

@@ -380,8 +380,8 @@ func TestEngineHitsRefreshBlocks(t *testing.T) {
 	}
 }
 
-// The ranks of an engine read one request's blocks in any order, and together make one use.
-func TestRanksCountAsOneUse(t *testing.T) {
+// The TP ranks of an engine read one request's blocks in any order, and together make one use.
+func TestTPRanksCountAsOneUse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cache := openCache(t, slidingWindowNamespace(), mib, tier.Config{})
 		hashes := promptHashes(1, 1)

@@ -501,7 +501,7 @@ func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 	})
 }
 
-// Full disks do not take blocks that they would evict next. That holds for all ranks' parts, but not for a
+// Full disks do not take blocks that they would evict next. That holds for all TP ranks' parts, but not for a
 // durable commit.
 func TestFullDisksSkipTheirNextVictims(t *testing.T) {
 	for name, c := range map[string]struct{ diskBytes, quota int64 }{
@@ -522,7 +522,7 @@ func TestFullDisksSkipTheirNextVictims(t *testing.T) {
 					cache.put(promptHashes(1+i, 64), 0, allParts, important)
 				}
 
-				// Each rank writes its own part.
+				// Each TP rank writes its own part.
 				prompt := promptHashes(0, 48)
 				for first := 0; first < len(prompt); first += 16 {
 					for part := range 2 {

@@ -107,7 +107,7 @@ type CommitRow struct {
 
 // Placement describes which devices and NUMA nodes read each part of a layout.
 type Placement struct {
-	Devices   []DeviceParts // a part that several ranks read may be on several devices
+	Devices   []DeviceParts // a part that several TP ranks read may be on several devices
 	NUMANodes []int         // as in FetchRequest
 }
 

@@ -33,7 +33,7 @@ type Reservation struct {
 }
 
 // reservationRow is the state of one requested block. It does not pin the block in RAM, so that
-// the pages of other ranks stay evictable. It does pin the HBM copy while it has slots there.
+// the pages of other TP ranks stay evictable. It does pin the HBM copy while it has slots there.
 type reservationRow struct {
 	block blockRef
 	parts paging.PartSet // reserved parts
@@ -128,7 +128,7 @@ func (h *Hierarchy) Reserve(
 		h.mu.maybeYield(2 * lookupCost)
 	}
 
-	// Every rank reserves the same blocks, so count only the call that includes part 0.
+	// Every TP rank reserves the same blocks, so count only the call that includes part 0.
 	if res.parts.Has(0) {
 		res.ns.traffic().countWrite(stopReason)
 	}

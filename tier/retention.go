@@ -16,7 +16,7 @@ const (
 // retention implements the time-based rules that keep or remove a block:
 //   - eviction priorities that expire after a TTL;
 //   - timed pins, with which Prefetch prevents eviction until a deadline;
-//   - the timeout for incomplete blocks, of which only some ranks have written their parts.
+//   - the timeout for incomplete blocks, of which only some TP ranks have written their parts.
 //
 // Hierarchy.Tick calls expire to enforce the deadlines. Guarded by the indexLock.
 type retention struct {
@@ -127,7 +127,7 @@ func (r *retention) startPrefetch(l *level, b *block, pin timedPin) {
 	n := r.catalog.index.namespaceOf(b)
 	old, held := r.prefetches.get(l, b)
 	if held {
-		// The ranks of an engine prefetch different parts of the same block.
+		// The TP ranks of an engine prefetch different parts of the same block.
 		pin.bytes = min(n.blockSlotBytes, pin.bytes+old.bytes)
 		pin.until = max(pin.until, old.until)
 		if pin.owner != old.owner {

@@ -20,7 +20,7 @@ import (
 //     before the fetch.
 //   - A miss counts in a lookup too, because an engine then fetches only the hits. Further lookups
 //     and one fetch that run into the same miss do not count it again.
-//   - Ranks that read different parts of the same blocks count only in the call with part 0.
+//   - TP ranks that read different parts of the same blocks count only in the call with part 0.
 //   - Calls with FetchRequest.SkipHitStats, prefetches and migrations count no tokens.
 type Traffic struct {
 	HitTokens               [paging.TierRemote + 1]int64 // by the slowest tier that had to be read
@@ -33,8 +33,8 @@ type Traffic struct {
 	// The others were stored, but not delivered.
 	NewTokens, EvictedTokens int64
 
-	Reads        int64 // lookups and fetches of any rank
-	ReadBytes    int64 // of the pages returned to any rank
+	Reads        int64 // lookups and fetches of any TP rank
+	ReadBytes    int64 // of the pages returned to any TP rank
 	Writes       int64 // calls of Reserve that include part 0
 	WrittenBytes int64 // of the committed pages
 

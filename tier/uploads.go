@@ -112,7 +112,7 @@ func (c *catalog) queueWritten(b *block) {
 		u.push(&u.newGrants, idx, b)
 	}
 
-	// Wait for the last rank, so that all parts share a pack.
+	// Wait for the last TP rank, so that all parts share a pack.
 	if u.policy == UploadNone || b.has(incomplete) || !u.selects(idx, b) {
 		return
 	}

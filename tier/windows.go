@@ -55,7 +55,7 @@ const (
 // recordWrite notes that parts of consecutive blocks of prompt p, which may be nil, are being written
 // from position first on. blocks has a zero entry for each one that is not stored.
 func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSet, blocks []blockRef, p *prompt) {
-	// Each rank writes the same blocks. Follow only one of them.
+	// Each TP rank writes the same blocks. Follow only one of them.
 	if !parts.Has(n.windowedParts.PartAt(0)) {
 		return
 	}
