@@ -29,6 +29,7 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - Quick start: quickstart.md
+  - troubleshooting.md
   - Guides:
       - guides/run.md
       - guides/engines.md
@@ -68,6 +69,9 @@ nav:
       - reference/engines.md
       - reference/formats.md
       - reference/object-store.md
+      - reference/vllm.md
+      - reference/cluster.md
+      - reference/operations.md
       - reference/prompt-caching.md
       - reference/limits.md
       - reference/platforms.md

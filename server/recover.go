@@ -69,7 +69,7 @@ func RecoverCluster(opts RecoverOptions) (*Recovery, error) {
 	replicaDir := dir.Path(datadir.RaftDir)
 	if result.Recovery, err = directory.PlanRecovery(replicaDir, identity.Node); err != nil {
 		return nil, fmt.Errorf("cannot recover from %s, and nothing was changed; use another node or, if no "+
-			"replica is intact, restore a saved snapshot (see docs/guides/cluster.md): %w", replicaDir, err)
+			"replica is intact, restore a saved snapshot (see docs/reference/cluster.md): %w", replicaDir, err)
 	}
 	if opts.DryRun {
 		return result, nil

@@ -240,7 +240,7 @@ func (c *sessionCluster) checkFileKinds(dir string) {
 	}))
 }
 
-// The lost-quorum procedure in docs/guides/cluster.md preserves the sessions, even if the surviving
+// The lost-quorum procedure in docs/runbooks/lost-quorum.md preserves the sessions, even if the surviving
 // node has restarted and therefore has not applied any of its Raft log.
 func TestLostQuorumProcedure(t *testing.T) {
 	c := startSessionCluster(t)

@@ -1,4 +1,4 @@
-"""Turn docs/benchmarks/*.json into plots, and into the tables of docs/benchmarks.md and README.md.
+"""Turn docs/benchmarks/*.json into plots, and into the tables of docs/benchmarks.md.
 
     make bench-plots
 
@@ -21,7 +21,7 @@ from matplotlib.figure import Figure
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "docs" / "benchmarks"
-MARKDOWN_PAGES = (ROOT / "docs" / "benchmarks.md", ROOT / "README.md")
+PAGE = ROOT / "docs" / "benchmarks.md"
 
 KVTIER_COLOR, OTHER_COLOR = "#2563eb", "#9ca3af"
 PLOTTED_PAGE_BYTES = 256 << 10
@@ -453,10 +453,7 @@ def main() -> None:
     def render_table(marker: re.Match[str]) -> str:
         return f"<!-- results: {marker[1]} -->\n\n{TABLES[marker[1]](results)}\n\n<!-- end -->"
 
-    for page in MARKDOWN_PAGES:
-        page.write_text(
-            re.sub(r"<!-- results: (\w+) -->.*?<!-- end -->", render_table, page.read_text(), flags=re.DOTALL)
-        )
+    PAGE.write_text(re.sub(r"<!-- results: (\w+) -->.*?<!-- end -->", render_table, PAGE.read_text(), flags=re.DOTALL))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Tests `vllm serve` as the README starts it, and as a prefill and decode pair."""
+"""Tests `vllm serve` as the vLLM guide starts it, and as a prefill and decode pair."""
 
 from __future__ import annotations
 
@@ -149,9 +149,9 @@ def weights(tmp_path: Path) -> str:
     return str(tmp_path / "model")
 
 
-def readme_flags(audits: bool = False) -> list[str]:
-    """Return the flags of the README's command, with timeouts for a busy machine. Audits would shorten hits."""
-    command = re.search(r"vllm serve MODEL (.*)", (ROOT / "README.md").read_text().replace("\\\n", ""))
+def guide_flags(audits: bool = False) -> list[str]:
+    """Return the flags of the vLLM guide's command, with timeouts for a busy machine. Audits would shorten hits."""
+    command = re.search(r"```sh\nvllm serve MODEL (.*?)```", (ROOT / "docs/guides/vllm.md").read_text(), re.DOTALL)
     assert command is not None
     *flags, transfer = shlex.split(command[1])
     settings = {"kvtier.stall_timeout": 20, "kvtier.fetch_timeout": 20} | ({} if audits else {"kvtier.audit": "off"})
@@ -176,9 +176,9 @@ def router_hit(node: Node, model: str, ids: list[int]) -> int:
     return json.loads(answer)["default"]["e"]["longest_matched"]
 
 
-def test_readme_serve_command(node: Node, weights: str, tmp_path: Path) -> None:
+def test_guide_serve_command(node: Node, weights: str, tmp_path: Path) -> None:
     ids = [token % 256 for token in prompt(TOKENS, seed=1)]
-    with contextlib.closing(Server(node, weights, tmp_path, readme_flags(audits=True))) as server:
+    with contextlib.closing(Server(node, weights, tmp_path, guide_flags(audits=True))) as server:
         eventually("vLLM to be ready", server.ready, 600)
         with server.counting() as cold:
             cold_tokens = server.complete(ids)
@@ -205,7 +205,7 @@ def test_cache_outlives_its_cluster_in_an_object_store(weights: str, tmp_path: P
         with contextlib.closing(Nodes()) as nodes:
             store = {"object_store": bucket.as_uri(), "object_store_size": "1GiB", "object_store_poll": "100ms"}
             _, node = start_two_nodes(nodes, http_listen="127.0.0.1:0", object_store_epoch=epoch, **store)
-            with contextlib.closing(Server(node, weights, tmp_path / epoch, readme_flags())) as server:
+            with contextlib.closing(Server(node, weights, tmp_path / epoch, guide_flags())) as server:
                 eventually("vLLM to be ready", server.ready, 600)
                 eventually("the object store", lambda: metric_total(node, "kvtier_object_store_up"))
                 yield node, server
@@ -272,7 +272,7 @@ def test_data_parallel_ranks_share_pages(node: Node, tmp_path: Path) -> None:
     weights = save_checkpoint(tmp_path / "model", hf.Qwen3MoeForCausalLM(hf.Qwen3MoeConfig(**sizes, **experts)))
     flags = ["--data-parallel-size=2", "--enforce-eager", "--skip-tokenizer-init", "--max-model-len=1024"]
     flags += ["--api-server-count=1", "--worker-extension-cls=engine_vllm_collectives.Extension"]
-    flags += ["--served-model-name", "prod", "canary", *readme_flags()]
+    flags += ["--served-model-name", "prod", "canary", *guide_flags()]
 
     ids = prompt(TOKENS, seed=3)
     with contextlib.closing(Server(node, weights, tmp_path, flags)) as server:

@@ -20,8 +20,8 @@ def test_extras_select_the_supported_releases(engine: releases.Releases) -> None
     assert f'"{name}{engine.specifier}"' in extra[0]
 
 
-def test_readme_installs_a_supported_vllm() -> None:
-    assert "pip install './client/python[vllm]'" in (ROOT / "README.md").read_text()
+def test_guide_installs_a_supported_vllm() -> None:
+    assert "'./client/python[vllm]'" in (ROOT / "docs/guides/engines.md").read_text()
 
 
 NEWEST = releases.format_version(releases.VLLM.newest)

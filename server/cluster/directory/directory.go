@@ -283,7 +283,7 @@ func (d *Directory) NoQuorumReason() string {
 
 // RecoveryAdvice is the remedy for a permanently lost quorum.
 const RecoveryAdvice = `stop a node with an intact replica and run "kvtier cluster recover" there, ` +
-	"unless that was already done on another node (see quorum recovery in docs/guides/cluster.md)"
+	"unless that was already done on another node (see docs/runbooks/lost-quorum.md)"
 
 // NodeName returns a node's display name.
 func (d *Directory) NodeName(id ids.NodeID) string {

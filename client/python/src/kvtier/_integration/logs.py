@@ -35,7 +35,7 @@ def log_failure(operation: str, cause: Exception | str) -> None:
         _last_warning[operation] = now
         level = logging.WARNING
     unexpected = None if isinstance(cause, (str, KvtierError)) else cause
-    log.log(level, "%s failed: %s", operation, cause, exc_info=unexpected, stacklevel=2)
+    log.log(level, "%s failed: %s (see docs/troubleshooting.md)", operation, cause, exc_info=unexpected, stacklevel=2)
 
 
 def warn_if_detached(client: Client) -> None:
@@ -45,7 +45,7 @@ def warn_if_detached(client: Client) -> None:
     except KvtierError as e:
         log.warning(
             "cannot reach a node at %s, so requests run without the cache until one answers: start `kvtier serve`, "
-            "or correct the endpoint setting or KVTIER_SOCKET (%s)",
+            "or correct the endpoint setting or KVTIER_SOCKET (%s); see docs/troubleshooting.md",
             client.socket,
             e,
         )

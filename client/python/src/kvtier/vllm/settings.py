@@ -13,7 +13,7 @@ from kvtier.types import MAX_LIFETIME
 
 @dataclass(frozen=True)
 class Settings:
-    """The keys of kv_connector_extra_config, and the engine's role. See docs/guides/vllm.md."""
+    """The keys of kv_connector_extra_config, and the engine's role. See docs/reference/vllm.md."""
 
     role: str
     common: CommonSettings
