@@ -329,6 +329,9 @@ func (l *tenantLoad) appendBlock(ctx context.Context, random *rand.Rand, e *soak
 		if err != nil {
 			return err
 		}
+		if _, lost := e.session.TakenOver(); lost > 0 { // this would explain a block that changes
+			l.t.Logf("the takeover of %s/%s has lost %d blocks, which had no backup", e.tenant, name, lost)
+		}
 	}
 
 	position, _ := e.session.Blocks()
