@@ -460,7 +460,8 @@ func TestRenewalIsNoReuse(t *testing.T) {
 		cache.expectGrants(11*time.Minute, 0, 0)
 
 		blocks, err := cache.Blocks(tier.BlockQuery{Limit: 10})
-		if err != nil || len(blocks) != 10 || slices.ContainsFunc(blocks, func(b tier.BlockInfo) bool { return b.Hits > 0 }) {
+		hasHits := slices.ContainsFunc(blocks, func(b tier.BlockInfo) bool { return b.Hits > 0 })
+		if err != nil || len(blocks) != 10 || hasHits {
 			t.Errorf("got %+v, %v; want 10 blocks without hits", blocks, err)
 		}
 	})
