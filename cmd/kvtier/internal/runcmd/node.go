@@ -89,6 +89,12 @@ func (n *privateNode) configure(flags *pflag.FlagSet, load func() (*config.Confi
 	if err := errors.Join(err, loadErr); err != nil {
 		return err
 	}
+	for _, name := range []string{"dir", "nvme-dir"} {
+		if given.Origins[name] != "" && !flags.Changed(name) && !flags.Changed("config") {
+			return cli.Usagef("the environment or KVTIER_CONFIG sets %s, which may be that of kvtier serve; "+
+				"give this run its own --%[1]s, or use that node with --socket", name)
+		}
+	}
 	if given.AdminSocket != "" && !flags.Changed("admin-socket") {
 		err = flags.Set("admin-socket", filepath.Join(n.socketDir, "admin.sock"))
 	}

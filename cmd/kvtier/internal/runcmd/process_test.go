@@ -303,6 +303,7 @@ func TestSharedNode(t *testing.T) {
 	p = start(t, runCommand(dir, "--socket", owner.socket(), "true"))
 	p.expectExit(0)
 	p.expect("cannot read the node's status")
+	p.expect("no node runs at")
 	if _, err := os.Stat(dir); err == nil {
 		t.Error("a node was started")
 	}
@@ -312,6 +313,8 @@ func TestCommandThatDoesNotRun(t *testing.T) {
 	dir := t.TempDir()
 	start(t, runCommand(dir, "no-such-command")).expectExit(127)
 	start(t, runCommand(dir, "--policy=none", "true")).expectExit(2)
+
+	start(t, []string{"env", "KVTIER_DIR=" + dir, os.Getenv("KVTIER_BIN"), "run", "true"}).expectExit(2)
 
 	p := start(t, runCommand(dir, "--dry-run", "--", "vllm", "serve", "it's"))
 	p.expectExit(0)

@@ -3,6 +3,7 @@ package runcmd
 import (
 	"context"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"time"
@@ -110,6 +111,10 @@ func hitTokens(u *kvtierv1.CacheUsage) uint64 {
 
 // summary returns one line with the tokens served from the cache, or the likely cause of none.
 func (u *usage) summary() string {
+	if _, err := os.Stat(u.socket); u.last == nil && u.isShared && err != nil {
+		return fmt.Sprintf("no tokens were served from the cache: no node runs at %s; start it with kvtier serve, "+
+			"or drop --socket and KVTIER_SOCKET for a private one", shellJoin(u.socket))
+	}
 	if u.last == nil {
 		return fmt.Sprintf("cannot count the tokens served from the cache; see kvtier status --socket %s",
 			shellJoin(u.socket))
