@@ -623,9 +623,6 @@ func TestRetentionCalls(t *testing.T) {
 	}
 
 	// The fake node does not implement these RPCs, which maps to ErrIncompatible.
-	if _, err := c.Pin(t.Context(), ns, chain(1, 1), time.Hour); !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("pin: got %v, want ErrIncompatible", err)
-	}
 	if _, err := c.Demote(t.Context(), ns, chain(1, 1), client.TierRAM); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("demote: got %v, want ErrIncompatible", err)
 	}

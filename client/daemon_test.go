@@ -151,10 +151,6 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 	outcomes, err := c.Retain(t.Context(), ns, hashes,
 		client.Retention{Priority: 80, TTL: time.Minute, RefreshOnHit: true})
 	checkOutcomes("retain", outcomes, err, client.ItemAccepted)
-	outcomes, err = c.Pin(t.Context(), ns, hashes[:2], time.Minute)
-	checkOutcomes("pin", outcomes, err, client.ItemAccepted)
-	outcomes, err = c.Pin(t.Context(), ns, hashes[:2], 0)
-	checkOutcomes("unpin", outcomes, err, client.ItemAccepted)
 	outcomes, err = c.Retain(t.Context(), ns, chain(7, 2), client.Retention{Priority: 1})
 	checkOutcomes("retain of missing blocks", outcomes, err, client.ItemMissing)
 	outcomes, err = c.Demote(t.Context(), ns, hashes, client.TierRAM)

@@ -91,23 +91,6 @@ func (c *Client) Grant(
 	return GrantResult{resp.GetLifetime().AsDuration(), resp.GetRefusal(), int(resp.GetStoredBlocks())}, err
 }
 
-// Pin gives blocks the highest priority for ttl, up to 24 hours, or ends that priority if ttl is 0. It returns
-// one outcome per block.
-//
-// Deprecated: use Grant or Retain.
-func (c *Client) Pin(
-	ctx context.Context,
-	ns paging.NamespaceID,
-	hashes []paging.BlockHash,
-	ttl time.Duration,
-) ([]ItemOutcome, error) {
-	return c.callPerBlock(ctx, "pin", hashes, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
-		resp, err := l.Pages.Pin(ctx,
-			&kvtierv1.PinRequest{NamespaceId: ns[:], BlockHashes: packed, Ttl: conn.EncodeDuration(ttl)})
-		return resp.GetOutcomes(), err
-	})
-}
-
 // callPerBlock runs an RPC that returns one outcome per block hash.
 func (c *Client) callPerBlock(
 	ctx context.Context,

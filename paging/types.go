@@ -108,7 +108,7 @@ func (o Outcome) Stored() bool {
 	}
 }
 
-// ItemOutcome is the result of Retain, Demote, Drop or Pin for one block.
+// ItemOutcome is the result of Retain, Demote or Drop for one block.
 type ItemOutcome uint8
 
 // Per-block results of retention calls.

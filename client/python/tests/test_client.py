@@ -289,8 +289,6 @@ def test_prefetch_and_retention(nodes: Nodes) -> None:
         write(client, ns, hashes)
         accepted = [kvtier.ItemOutcome.ACCEPTED]
         assert client.retain(ns, hashes, kvtier.Retention(80, ttl=60, refresh_on_hit=True)) == accepted * 8
-        assert client.pin(ns, hashes[:2], 60) == accepted * 2
-        assert client.pin(ns, hashes[:2], 0) == accepted * 2
         assert client.retain(ns, chain(7, 2), kvtier.Retention(1)) == [kvtier.ItemOutcome.MISSING] * 2
 
         with pytest.raises(kvtier.InvalidError):

@@ -91,7 +91,7 @@ type PagesServiceClient interface {
 	// Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
 	// be stored yet. The call does no I/O. Until the cluster is at version 0.2, it fails as incompatible.
 	Grant(ctx context.Context, in *GrantRequest, opts ...grpc.CallOption) (*GrantResponse, error)
-	// Pin gives blocks the highest retention priority for up to 24 h. Use Grant or Retain instead.
+	// Pin sets the highest priority, for clients of 0.1. Release 0.3 removes it; use Grant or Retain.
 	Pin(ctx context.Context, in *PinRequest, opts ...grpc.CallOption) (*PinResponse, error)
 	// ReadPages streams the bytes of pages to a client that is not co-located.
 	ReadPages(ctx context.Context, in *ReadPagesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadPagesResponse], error)
@@ -345,7 +345,7 @@ type PagesServiceServer interface {
 	// Grant promises that a prompt stays cached for a time after its last use, or refuses. Its blocks need not
 	// be stored yet. The call does no I/O. Until the cluster is at version 0.2, it fails as incompatible.
 	Grant(context.Context, *GrantRequest) (*GrantResponse, error)
-	// Pin gives blocks the highest retention priority for up to 24 h. Use Grant or Retain instead.
+	// Pin sets the highest priority, for clients of 0.1. Release 0.3 removes it; use Grant or Retain.
 	Pin(context.Context, *PinRequest) (*PinResponse, error)
 	// ReadPages streams the bytes of pages to a client that is not co-located.
 	ReadPages(*ReadPagesRequest, grpc.ServerStreamingServer[ReadPagesResponse]) error

@@ -431,7 +431,7 @@ func (p *pagesService) Grant(ctx context.Context, m *kvtierv1.GrantRequest) (*kv
 
 const maxPinTTL = 24 * time.Hour
 
-// Pin serves the clients of release 0.1, by setting or ending the highest priority.
+// Pin serves the clients of release 0.1, by setting or ending the highest priority. Remove it in 0.3.
 func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtierv1.PinResponse, error) {
 	ttl, err := decodeDuration("ttl", m.GetTtl(), 0, math.MaxInt64)
 	if err != nil {

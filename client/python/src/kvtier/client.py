@@ -1090,21 +1090,6 @@ class Client:
             raise VersionError("grant: lifetimes need a node of release 0.2 or later") from e
         return Grant(from_duration(response.lifetime), response.refusal, response.stored_blocks)
 
-    def pin(self, ns: Namespace, hashes: Sequence[bytes], ttl: float) -> list[ItemOutcome]:
-        """Give blocks the highest retention priority. Deprecated: use `grant` or `retain`.
-
-        Args:
-            ns: A registered namespace.
-            hashes: Block hashes.
-            ttl: Duration of the priority, at most 24 hours. 0 ends it.
-
-        Returns:
-            One outcome per block.
-        """
-        conn = self._connection()
-        request = pb.PinRequest(namespace_id=ns.id, ttl=to_duration(ttl))
-        return self._call_per_block(conn, conn.pages.Pin, request, "pin", hashes)
-
     def _call_per_block(
         self, conn: Connection, method: Any, request: Any, operation: str, hashes: Sequence[bytes]
     ) -> list[ItemOutcome]:

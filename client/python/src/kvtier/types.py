@@ -101,7 +101,7 @@ _STORED = frozenset(
 
 
 class ItemOutcome(enum.IntEnum):
-    """The result of retain, demote, drop or pin for one block."""
+    """The result of retain, demote or drop for one block."""
 
     NONE = 0
     ACCEPTED = 1

@@ -235,7 +235,7 @@ class PagesServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Pin(self, request, context):
-        """Pin gives blocks the highest retention priority for up to 24 h. Use Grant or Retain instead.
+        """Pin sets the highest priority, for clients of 0.1. Release 0.3 removes it; use Grant or Retain.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
