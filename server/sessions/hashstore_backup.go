@@ -189,9 +189,9 @@ func (h *hashStore) storeBackup(ctx context.Context, req *kvtierv1.PutSessionHas
 // takeOver makes this node the owner of a session whose owner is down. The chain is truncated to
 // the hashes that can be recovered or that the engine supplied, and the next Open reports the loss.
 //
-// It refuses to truncate while an unresponsive live node may have more hashes. With waitForRestart,
-// it also refuses while a recently failed one may. It returns paging.ErrMoved if rec is out of
-// date.
+// It refuses to truncate while an unresponsive live node may have more hashes, even one that was
+// recently marked down. With waitForRestart, it also refuses while a recently failed one may. It returns
+// paging.ErrMoved if rec is out of date.
 func (h *hashStore) takeOver(
 	ctx context.Context,
 	rec *dirstate.Session,
@@ -229,8 +229,8 @@ func (h *hashStore) takeOver(
 
 	// Truncation is permanent, so avoid it while a node that may have the rest could still respond.
 	if uint64(len(found)) < end.Blocks {
-		if waitForRestart && unreachable == (ids.NodeID{}) {
-			unreachable = h.restartingHolder(rec)
+		if unreachable == (ids.NodeID{}) {
+			unreachable = h.returningHolder(rec, waitForRestart)
 		}
 		if unreachable != (ids.NodeID{}) {
 			return h.unreachableHolderError(rec, unreachable)
@@ -415,15 +415,21 @@ func (h *hashStore) fetchHashes(
 	return out, nil
 }
 
-// restartingHolder returns the session's owner or backup if it has been down for less than the
+// returningHolder returns the session's owner or backup if it has been down for less than the
 // grace period and so may come back. Otherwise it returns the zero ID.
-func (h *hashStore) restartingHolder(rec *dirstate.Session) ids.NodeID {
+//
+// Without waitForRestart, only a node that gossip still sees counts. Such a node is cut off, and the same
+// network fault may have kept it from backing up the appends that it acknowledged.
+func (h *hashStore) returningHolder(rec *dirstate.Session, waitForRestart bool) ids.NodeID {
 	var now int64
 	h.directory().Read(func(dir *dirstate.State) { now = dir.NowMillis() })
 	for _, b := range [][]byte{rec.GetOwner(), rec.GetBackup()} {
 		var id ids.NodeID
 		copy(id[:], b)
 		node, ok := h.nodeRecord(id)
+		if info, _ := h.cluster.Members().View().Find(id); !waitForRestart && (!info.Seen || info.Left) {
+			continue
+		}
 
 		// A node that was drained or removed is not expected back.
 		mayReturn := node.State == kvtierv1.NodeState_NODE_STATE_DOWN ||

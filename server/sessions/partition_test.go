@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -9,6 +10,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 
 	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
 )
 
 // term returns the highest Raft term of any node. Each election raises it by one.
@@ -153,6 +155,44 @@ func TestPartialPartitionsHeal(t *testing.T) {
 			})
 		})
 	}
+}
+
+// An owner that loses large packets can commit an append but not back it up, and is then marked down.
+func TestTakeOverWaitsForACutOffOwner(t *testing.T) {
+	testutil.SkipIfShort(t)
+	t.Parallel()
+	configure := func(tc *testCluster) { tc.GracePeriod = time.Minute }
+	withCluster(t, 3, configure, func(t *testing.T, tc *testCluster) {
+		owner, successor := tc.Nodes[1], tc.Nodes[2]
+		sessions := []string{"waits", "supplied"}
+		for _, session := range sessions {
+			owner.mustOpen(session, nil)
+			owner.writeAndAppend(session, chainA, 0, 8)
+		}
+
+		tc.Net.DropLargePackets(owner.Index)
+		for _, session := range sessions {
+			owner.writeAndAppend(session, chainA, 8, 100)
+		}
+		tc.Eventually(time.Minute, "the owner to be marked down", func() bool {
+			return !successor.svc.isServing(owner.ID) && !successor.Cluster.Reachable(owner.ID)
+		})
+
+		if got, err := successor.open("waits", nil); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("takeover without the hashes: got %v and %v, want ErrUnavailable", got, err)
+		}
+		hashes := paging.PackHashes(chain(chainA, 0, 108))
+		withHashes := func(req *kvtierv1.OpenSessionRequest) { req.BlockHashes = hashes }
+		if got := successor.mustOpen("supplied", withHashes); got.GetSession().GetBlocks() != 108 {
+			t.Errorf("takeover with the engine's hashes: got %v, want 108 blocks", got)
+		}
+
+		// A fault that lasts must not block the session forever.
+		time.Sleep(tc.GracePeriod)
+		if got := successor.mustOpen("waits", nil); got.GetLostBlocks() != 108 {
+			t.Errorf("takeover after the grace period: got %v, want 108 lost blocks", got)
+		}
+	})
 }
 
 func TestUnreachableLeaderStaysWithoutASuccessor(t *testing.T) {
