@@ -9,9 +9,11 @@ import (
 
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
@@ -220,6 +222,34 @@ func TestDrainWithUnreadableDisk(t *testing.T) {
 			otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}),
 			planDone,
 		)
+	})
+}
+
+// A busy target may evict a copy before it has claimed it. The drain waits only for the claims that can come.
+func TestDrainWaitsOnlyForClaimsOfKeptCopies(t *testing.T) {
+	t.Parallel()
+	const keptChain, evictedChain = 1, 2
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		drained, target := tc.Nodes[0], tc.Nodes[1]
+		var arrived []unreplicatedBlock
+		for _, c := range []int{keptChain, evictedChain} {
+			id := paging.BlockID{Namespace: tc.NamespaceID, Hash: chain(c, 1)[0]}
+			arrived = append(arrived, unreplicatedBlock{id: id, parts: tc.Namespace.Layout.AllParts()})
+		}
+		drained.put(evictedChain, 1)
+		target.write(keptChain, 0, 1)
+
+		ctx, cancel := context.WithTimeout(t.Context(), claimTimeout/2)
+		defer cancel()
+		e := &evacuation{r: drained.runner, sent: map[ids.NodeID]int64{target.ID: 2 * pageBytes}}
+		e.awaitClaims(ctx, arrived)
+		if ctx.Err() != nil {
+			t.Error("the drain waited for the claim of an evicted copy")
+		}
+		keys := cluster.ClaimKeys(tc.NamespaceID, chain(keptChain, 1))
+		if len(drained.Cluster.FindClaimants(keys)[0].Up) == 0 {
+			t.Error("the drain did not wait for the claim of a kept copy")
+		}
 	})
 }
 

@@ -199,6 +199,13 @@ func (e *evacuation) snapshot() *kvtierv1.EvacuateResponse {
 	return p
 }
 
+// usedTargets returns the nodes that the attempt has copied blocks to.
+func (e *evacuation) usedTargets() []ids.NodeID {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return slices.Collect(maps.Keys(e.sent))
+}
+
 // updateProgress calls f to modify the progress under the lock.
 func (e *evacuation) updateProgress(f func(p *kvtierv1.EvacuateResponse)) {
 	e.mu.Lock()
@@ -892,7 +899,19 @@ func (e *evacuation) awaitClaims(ctx context.Context, arrived []unreplicatedBloc
 					tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: uint32(b.LastUsed), Position: b.Position})
 			}
 		}
-		unclaimed = stillUnclaimed
+
+		// A target that has evicted its copy already will never claim it.
+		held := make([]paging.PartSet, len(stillUnclaimed))
+		for _, node := range e.usedTargets() {
+			finder.findUnlisted(ctx, node, stillUnclaimed, held)
+		}
+		unclaimed = stillUnclaimed[:0]
+		for i := range stillUnclaimed {
+			if !held[i].IsEmpty() {
+				unclaimed = append(unclaimed, stillUnclaimed[i])
+			}
+		}
+
 		if len(unclaimed) > 0 && !sleep(ctx, claimPollInterval) {
 			return
 		}

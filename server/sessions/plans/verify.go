@@ -3,7 +3,6 @@ package plans
 import (
 	"context"
 	"encoding/binary"
-	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -62,9 +61,7 @@ func (e *evacuation) verifyReplicated(
 	ctx context.Context,
 	scanned *blockSet,
 ) (remaining []unreplicatedBlock, newlyWritten int) {
-	e.mu.Lock()
-	targets := slices.Collect(maps.Keys(e.sent))
-	e.mu.Unlock()
+	targets := e.usedTargets()
 
 	// Check the local blocks in chunks, except cold ones that may be dropped. A pending block is
 	// claimed by a peer but not yet confirmed. An unclaimed one has no known copy.
