@@ -1,6 +1,7 @@
 package runcmd
 
 import (
+	"encoding/json"
 	"fmt"
 	"maps"
 	"path/filepath"
@@ -83,7 +84,7 @@ func vllmArgs(args []string) ([]string, error) {
 }
 
 // transferArgs returns what vLLM's --kv-transfer-config lacks.
-func transferArgs(given options) (added []string, err error) {
+func transferArgs(given options) (added []string, _ error) {
 	needed := map[string]any{
 		"kv_connector":             "KvtierConnector",
 		"kv_connector_module_path": "kvtier.vllm",
@@ -103,8 +104,8 @@ func transferArgs(given options) (added []string, err error) {
 		if !given.has(transferFlag) {
 			return []string{"--" + transferFlag, toJSON(needed)}, nil
 		}
-		if config, err = given.object(transferFlag); err != nil {
-			return nil, err
+		if err := json.Unmarshal([]byte(given[transferFlag]), &config); err != nil {
+			return nil, fmt.Errorf("--%s is not a JSON object: %w", transferFlag, err)
 		}
 	}
 

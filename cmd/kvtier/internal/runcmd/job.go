@@ -2,16 +2,24 @@ package runcmd
 
 import (
 	"os"
+	"os/exec"
 	"os/signal"
+	"slices"
+	"strconv"
 	"syscall"
 
 	"golang.org/x/sys/unix"
 )
 
-// forwardedSignals are passed on to the command.
-var forwardedSignals = []os.Signal{
-	syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2,
-	syscall.SIGALRM, syscall.SIGABRT, syscall.SIGWINCH, syscall.SIGTSTP, syscall.SIGCONT,
+// notifyForwarded subscribes to the signals that are passed on to the command, until the process exits.
+func notifyForwarded() <-chan os.Signal {
+	forwarded := []os.Signal{
+		syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2,
+		syscall.SIGALRM, syscall.SIGABRT, syscall.SIGWINCH, syscall.SIGTSTP, syscall.SIGCONT,
+	}
+	signals := make(chan os.Signal, 2*len(forwarded))
+	signal.Notify(signals, slices.DeleteFunc(forwarded, signal.Ignored)...) // the command inherits what nohup ignores
+	return signals
 }
 
 // job is the user's command. It has its own process group, so that a signal to this process's group reaches it
@@ -31,8 +39,7 @@ func (j *job) start(socket string) (err error) {
 	}
 	j.terminal, _ = os.Open("/dev/tty")
 
-	// SIGTERM lets an engine stop its workers, which would otherwise keep their GPUs.
-	attr := &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGTERM}
+	attr := &syscall.SysProcAttr{Setpgid: true}
 	if j.leadsForeground() {
 		attr.Foreground, attr.Ctty = true, int(j.terminal.Fd())
 	}
@@ -52,6 +59,27 @@ func (j *job) start(socket string) (err error) {
 		return startError(&os.PathError{Op: "execute", Path: j.path, Err: err})
 	}
 	return nil
+}
+
+// guardScript waits for the end of its input, which means that this process has died. SIGTERM lets an engine stop its
+// workers, which would otherwise keep their GPUs. SIGKILL follows, because vLLM can lose a SIGTERM while it starts.
+const guardScript = `trap '' HUP INT QUIT TERM USR1 USR2 TSTP TTIN TTOU
+read -r line; kill -TERM "$1"; rm -rf -- "$2"; sleep 10; kill -KILL 0`
+
+// guard starts a shell that ends the command and removes tempDir if this process is killed. It joins the command's
+// process group, whose ID therefore cannot be reused.
+//
+// Pdeathsig would not do: it may arrive once for each thread of this process, which interrupts an engine's cleanup.
+func (j *job) guard(tempDir string) (dismiss func(), err error) {
+	shell := exec.Command("/bin/sh", "-c", guardScript, "kvtier-guard", strconv.Itoa(j.pid), tempDir)
+	shell.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pgid: j.pid}
+	if _, err := shell.StdinPipe(); err != nil {
+		return nil, err
+	}
+	return func() {
+		_ = shell.Process.Kill()
+		_ = shell.Wait()
+	}, shell.Start()
 }
 
 // isForeground reports whether a process group has the terminal.

@@ -80,13 +80,13 @@ func newPrivateNode(flags *pflag.FlagSet, load func() (*config.Config, error)) (
 
 // configure sets the flags that keep the node apart from that of "serve", and loads the result.
 func (n *privateNode) configure(flags *pflag.FlagSet, load func() (*config.Config, error)) error {
-	// Sockets that the environment or a file names are meant for "serve".
-	err := flags.Set("socket", filepath.Join(n.socketDir, "kvtier.sock"))
+	// The flags accept any text, which load validates. Sockets from the environment or a file are meant for "serve".
+	_ = flags.Set("socket", filepath.Join(n.socketDir, "kvtier.sock"))
 	if !flags.Changed("fd-socket") {
-		err = errors.Join(err, flags.Set("fd-socket", filepath.Join(n.socketDir, "kvtier-fd.sock")))
+		_ = flags.Set("fd-socket", filepath.Join(n.socketDir, "kvtier-fd.sock"))
 	}
-	given, loadErr := load()
-	if err := errors.Join(err, loadErr); err != nil {
+	given, err := load()
+	if err != nil {
 		return err
 	}
 	for _, name := range []string{"dir", "nvme-dir"} {
@@ -96,16 +96,15 @@ func (n *privateNode) configure(flags *pflag.FlagSet, load func() (*config.Confi
 		}
 	}
 	if given.AdminSocket != "" && !flags.Changed("admin-socket") {
-		err = flags.Set("admin-socket", filepath.Join(n.socketDir, "admin.sock"))
+		_ = flags.Set("admin-socket", filepath.Join(n.socketDir, "admin.sock"))
 	}
 	for name, value := range privateDefaults() {
 		if given.Origins[name] == "" {
-			err = errors.Join(err, flags.Set(name, value))
+			_ = flags.Set(name, value)
 		}
 	}
 
-	n.config, loadErr = load()
-	if err := errors.Join(err, loadErr); err != nil {
+	if n.config, err = load(); err != nil {
 		return err
 	}
 	if dir, _ := filepath.Abs(n.config.Dir); n.config.Dir != "" && dir == config.DefaultDir() {

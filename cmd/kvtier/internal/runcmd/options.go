@@ -85,20 +85,9 @@ func (o options) unlessGiven(name string, value ...string) []string {
 	return append([]string{"--" + name}, value...)
 }
 
-// object returns the JSON object that is the value of a flag.
-func (o options) object(name string) (object map[string]any, _ error) {
-	if err := json.Unmarshal([]byte(o[name]), &object); err != nil {
-		return nil, fmt.Errorf("--%s is not a JSON object: %w", name, err)
-	}
-	return object, nil
-}
-
 // toJSON encodes a value that came from JSON or YAML. The result is empty for what JSON cannot express.
 func toJSON(value any) string {
-	text, err := json.Marshal(value)
-	if err != nil {
-		return ""
-	}
+	text, _ := json.Marshal(value)
 	return string(text)
 }
 

@@ -45,18 +45,25 @@ func fakeEngine() {
 	}()
 
 	fmt.Printf("engine pid=%d\n", os.Getpid())
+	blockTokens := uint32(16)
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		if lines.Text() == "prompt" {
-			fmt.Println("prompt error:", prompt())
-		} else {
+		switch lines.Text() {
+		case "prompt":
+			fmt.Println("prompt error:", prompt(blockTokens))
+		case "resize":
+			blockTokens *= 2
+		case "hang":
+			signal.Notify(signals, syscall.SIGTERM)
+			fmt.Println("hanging")
+		default:
 			fmt.Println("read", lines.Text())
 		}
 	}
 	os.Exit(7)
 }
 
-// prompt fetches and then stores the same 48 tokens each time.
-func prompt() error {
+// prompt fetches and then stores the same three blocks each time.
+func prompt(blockTokens uint32) error {
 	ctx := context.Background()
 	c, err := client.Open(ctx, client.Config{Socket: os.Getenv("KVTIER_SOCKET"), Engine: "fake"})
 	if err != nil {
@@ -65,7 +72,7 @@ func prompt() error {
 	defer c.Close()
 	ns, err := c.RegisterNamespace(ctx, paging.Namespace{Layout: paging.Layout{
 		Model: "m", DType: "bf16", KVDType: "bf16", Attention: "gqa", Layers: 1, KVHeads: 1, HeadDim: 64,
-		EngineLayout: "fake", TP: 1, PP: 1, CP: 1, HashAlgorithm: "vllm/sha256_cbor", BlockTokens: 16,
+		EngineLayout: "fake", TP: 1, PP: 1, CP: 1, HashAlgorithm: "vllm/sha256_cbor", BlockTokens: blockTokens,
 		Parts: []paging.Part{{Name: "kv", PageBytes: 16 << 10, BlocksPerPage: 1}},
 	}})
 	if err != nil {
@@ -202,6 +209,14 @@ func (p *process) finish() {
 	p.expect("prompt error: <nil>")
 }
 
+// killRun kills the run once it forwards signals, by when it has started its guard.
+func (p *process) killRun() {
+	p.t.Helper()
+	kill(p.t, p.cmd.Process.Pid, syscall.SIGUSR1)
+	p.expect("got signal 10")
+	kill(p.t, p.cmd.Process.Pid, syscall.SIGKILL)
+}
+
 func kill(t *testing.T, pid int, sig syscall.Signal) {
 	t.Helper()
 	if err := syscall.Kill(pid, sig); err != nil {
@@ -247,6 +262,11 @@ func TestNextRunHits(t *testing.T) {
 	third := start(t, runCommand(dir))
 	third.finish()
 	third.expect(allHit + "\n$")
+
+	resized := start(t, runCommand(dir))
+	resized.send("resize\n")
+	resized.finish()
+	resized.expect("no tokens were served .* such as --block-size.*#engines-do-not-share\n$")
 }
 
 func TestKilledRunStopsNodeAndNextRunWaits(t *testing.T) {
@@ -255,19 +275,53 @@ func TestKilledRunStopsNodeAndNextRunWaits(t *testing.T) {
 	first.send("prompt\n")
 	first.expect("prompt error: <nil>")
 	node := first.nodePID(0)
-	t.Cleanup(func() { os.RemoveAll(filepath.Dir(first.socket())) })
 
 	// A stopped node stands for a long flush.
 	kill(t, node, syscall.SIGSTOP)
 	expectState(t, node, "T")
-	kill(t, first.cmd.Process.Pid, syscall.SIGKILL)
+	first.killRun()
 	expectState(t, first.enginePID(), "Z")
+	interrupted := start(t, runCommand(dir))
+	interrupted.expect("waiting up to 40s")
+	kill(t, interrupted.cmd.Process.Pid, syscall.SIGINT)
+	interrupted.expectExit(1)
+	interrupted.expect("interrupt")
+
 	second := start(t, runCommand(dir))
 	second.expect("waiting up to 40s")
 	kill(t, node, syscall.SIGCONT)
 
 	second.finish()
 	second.expect(allHit)
+}
+
+func TestKilledRunEndsHungCommand(t *testing.T) {
+	p := start(t, runCommand(t.TempDir()))
+	p.send("hang\n")
+	p.expect("hanging")
+	p.killRun()
+
+	expectState(t, p.enginePID(), "Z")
+	if n := strings.Count(p.output(), "got signal 15"); n != 1 {
+		t.Errorf("the command got SIGTERM %d times", n)
+	}
+	if _, err := os.Stat(filepath.Dir(p.socket())); err == nil {
+		t.Error("the socket's directory remains")
+	}
+}
+
+func TestRepeatedSIGTERMDoesNotInterruptFlush(t *testing.T) {
+	p := start(t, runCommand(t.TempDir()))
+	p.enginePID()
+	node := must(os.FindProcess(p.nodePID(0)))
+	for node.Signal(syscall.SIGTERM) == nil {
+		time.Sleep(100 * time.Microsecond)
+	}
+	if how := p.expect(`the node ended \((.*)\)`); how != "exit code 0" {
+		t.Errorf("the node ended with %s", how)
+	}
+	p.input.Close()
+	p.expectExit(7)
 }
 
 func TestNodeRestartsAreBounded(t *testing.T) {
@@ -285,7 +339,7 @@ func TestNodeRestartsAreBounded(t *testing.T) {
 	p.expect("goes on without a cache")
 	p.input.Close()
 	p.expectExit(7)
-	p.expect("the node restarted or was down.*\n$")
+	p.expect("no count of the tokens .* connection refused.*\n$")
 }
 
 func TestSharedNode(t *testing.T) {
@@ -302,8 +356,7 @@ func TestSharedNode(t *testing.T) {
 
 	p = start(t, runCommand(dir, "--socket", owner.socket(), "true"))
 	p.expectExit(0)
-	p.expect("cannot read the node's status")
-	p.expect("no node runs at")
+	p.expect("starting the command, but .*: connect: no such file or directory; check that kvtier serve runs")
 	if _, err := os.Stat(dir); err == nil {
 		t.Error("a node was started")
 	}
@@ -313,6 +366,7 @@ func TestCommandThatDoesNotRun(t *testing.T) {
 	dir := t.TempDir()
 	start(t, runCommand(dir, "no-such-command")).expectExit(127)
 	start(t, runCommand(dir, "--policy=none", "true")).expectExit(2)
+	start(t, runCommand(dir, "--dry-run", "--policy=none", "true")).expectExit(2)
 
 	start(t, []string{"env", "KVTIER_DIR=" + dir, os.Getenv("KVTIER_BIN"), "run", "true"}).expectExit(2)
 
@@ -388,5 +442,5 @@ func TestProcessOneReapsOrphans(t *testing.T) {
 	run := must(exec.CommandContext(t.Context(), "pgrep", "-P", strconv.Itoa(p.cmd.Process.Pid)).Output())
 	kill(t, must(strconv.Atoi(strings.TrimSpace(string(run)))), syscall.SIGTERM)
 	p.expectExit(128 + 15)
-	p.expect("no engine used the node; if the command wraps one")
+	p.expect("no engine looked up a whole block; if the command wraps one")
 }

@@ -51,8 +51,10 @@ Signals, the terminal and the exit code are the command's.`,
 	flags.SetInterspersed(false)
 	load := cli.ConfigFlags(cmd)
 	dryRun := flags.Bool("dry-run", false, "print the command with the added arguments, and exit")
-	flags.Lookup("socket").Usage = "use the running node at this `path`, and start none (env KVTIER_SOCKET)"
-	flags.Lookup("socket").DefValue = ""
+	socketFlag := flags.Lookup("socket")
+	socketFlag.Usage = "use the running node at this `path`, and start none (env KVTIER_SOCKET)"
+	socketFlag.DefValue = ""
+	_ = socketFlag.Value.Set("") // accepts any text
 	for name, value := range privateDefaults() {
 		flags.Lookup(name).DefValue = value
 	}
@@ -66,39 +68,31 @@ Signals, the terminal and the exit code are the command's.`,
 			return &cli.UsageError{Err: err}
 		}
 		args = append(args, added...)
+
+		s := &supervisor{log: log.New(stderr, "kvtier: ", 0), job: job{args: args}, asGiven: len(added) == 0}
+		if socket := cmp.Or(socketFlag.Value.String(), os.Getenv("KVTIER_SOCKET")); socket != "" {
+			err = s.useSharedNode(socket, flags)
+		} else if s.node, err = newPrivateNode(flags, load); err == nil {
+			defer s.node.close()
+			s.socket, s.adminSocket = s.node.config.Socket, cmp.Or(s.node.config.AdminSocket, s.node.config.Socket)
+		}
+		if err != nil {
+			return err
+		}
 		if *dryRun {
 			_, err := fmt.Fprintln(out.W, shellJoin(args...))
 			return err
 		}
 
-		s := &supervisor{log: log.New(stderr, "kvtier: ", 0), asGiven: len(added) == 0}
 		if s.job.path, err = exec.LookPath(args[0]); err != nil {
 			return startError(err)
 		}
-		s.job.args = args
 		if len(added) > 0 {
 			s.log.Printf("adding %s", shellJoin(added...))
-		}
-
-		if socket := sharedSocket(flags); socket != "" {
-			err = s.useSharedNode(socket, flags)
-		} else {
-			s.node, err = newPrivateNode(flags, load)
-		}
-		if err != nil {
-			return err
 		}
 		return s.run(cmd.Context())
 	}
 	return cmd
-}
-
-// sharedSocket returns the socket of the node that the user has chosen, or "".
-func sharedSocket(flags *pflag.FlagSet) string {
-	if flags.Changed("socket") {
-		return cmp.Or(flags.Lookup("socket").Value.String(), os.Getenv("KVTIER_SOCKET"))
-	}
-	return os.Getenv("KVTIER_SOCKET")
 }
 
 // useSharedNode selects the node at socket, and reports the flags that therefore have no effect.

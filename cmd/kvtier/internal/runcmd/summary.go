@@ -3,105 +3,74 @@ package runcmd
 import (
 	"context"
 	"fmt"
-	"os"
+	"net"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
-	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-const (
-	sampleInterval = 2 * time.Second
-	sampleTimeout  = 5 * time.Second
-	indexWait      = 5 * time.Second
-)
+// sampleTimeout limits each call of a sample, and its wait for the disks.
+const sampleTimeout = 5 * time.Second
 
-// usage adds up a node's traffic while the command runs. It takes samples, because a node's counters die with it.
-type usage struct {
-	socket   string
-	isShared bool
-	asGiven  bool // no arguments were added to the command
-
-	last      *kvtierv1.GetStatusResponse // the latest successful sample
-	err       error                       // of the latest sample
-	restarted bool
-	totals
+// sample is a node's state before or after the command. It is empty if the node did not answer.
+type sample struct {
+	status *kvtierv1.GetStatusResponse
+	stored []string // the IDs of the namespaces that have blocks
 }
 
-// totals is the traffic that decides the summary. All but writtenBytes count tokens.
-type totals struct {
-	requested, hit, evicted, undelivered, writtenBytes uint64
-	attached                                           bool // an engine was seen
-}
-
-// begin takes the first sample, whose traffic precedes the command. A node is ready before it has read its
-// disks' indexes, so begin gives it a moment for that, lest a quick command miss what the last run stored.
-func (u *usage) begin(ctx context.Context) error {
-	waitUntil(ctx, indexWait, func() bool {
-		u.sample(ctx)
-		isLoading := func(t *kvtierv1.TierStatus) bool { return t.GetLoadedFraction() < 1 }
-		return u.err != nil || !slices.ContainsFunc(u.last.GetTiers(), isLoading)
-	})
-	u.totals = totals{}
-	return u.err
-}
-
-// watch takes samples in the background. u must not be used until stop, which takes the last one, has returned.
-func (u *usage) watch(ctx context.Context) (stop func()) {
-	stopping, stopped := make(chan struct{}), make(chan struct{})
-	go func() {
-		defer close(stopped)
-		for isLast := false; !isLast; u.sample(ctx) {
-			select {
-			case <-time.After(sampleInterval):
-			case <-stopping:
-				isLast = true
-			}
-		}
-	}()
-	return func() {
-		close(stopping)
-		<-stopped
+// takeSample reads the state of the node at socket.
+func takeSample(ctx context.Context, socket string) (s sample, err error) {
+	// gRPC would bury the cause of a failure in its own error.
+	conn, err := new(net.Dialer).DialContext(ctx, "unix", socket)
+	if err != nil {
+		return s, err
 	}
-}
-
-// sample connects anew each time, so that a restarted node is reached without a backoff.
-func (u *usage) sample(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
-	defer cancel()
-	a, err := admin.Open(client.Config{Socket: u.socket, Engine: "kvtier", EngineVersion: cli.Version})
-	if u.err = err; err != nil {
-		return
+	_ = conn.Close()
+	a, err := admin.Open(client.Config{Socket: socket, CallTimeout: sampleTimeout})
+	if err != nil {
+		return s, err
 	}
 	defer a.Close() //nolint:errcheck // nothing to flush
 
-	status, err := a.Status(ctx)
-	if u.err = err; err == nil {
-		u.add(status)
+	// A node is ready before it has read its disks' indexes, so a quick command could miss what the last run stored.
+	waitUntil(ctx, sampleTimeout, func() bool {
+		s.status, err = a.Status(ctx)
+		isLoading := func(t *kvtierv1.TierStatus) bool { return t.GetLoadedFraction() < 1 }
+		return !slices.ContainsFunc(s.status.GetTiers(), isLoading)
+	})
+	if err != nil {
+		return s, err
 	}
+
+	list, _ := a.Namespaces(ctx, paging.Selector{}) // without it, the summary is only less specific
+	for _, ns := range list.GetNamespaces() {
+		if ns.GetUsage().GetBlocks() > 0 {
+			s.stored = append(s.stored, string(ns.GetNamespaceId()))
+		}
+	}
+	return s, nil
 }
 
-// add counts the traffic since the previous sample.
-func (u *usage) add(status *kvtierv1.GetStatusResponse) {
-	now, before := status.GetUsage(), u.last.GetUsage()
-	if u.last != nil && !status.GetStarted().AsTime().Equal(u.last.GetStarted().AsTime()) {
-		u.restarted, before = true, nil
+// summary returns the tokens served from the cache between two samples, or the likely cause of none. asGiven
+// means that no arguments were added to the command.
+func summary(before, after sample, asGiven bool) string {
+	was, now := before.status.GetUsage(), after.status.GetUsage()
+	if before.status != nil && !before.status.GetStarted().AsTime().Equal(after.status.GetStarted().AsTime()) {
+		return fmt.Sprintf("%d tokens were served from the cache since the node restarted, of %d looked up; "+
+			"the earlier count is lost", hitTokens(now), now.GetRequestedTokens())
 	}
-	u.last = status
 
-	u.requested += now.GetRequestedTokens() - before.GetRequestedTokens()
-	u.hit += hitTokens(now) - hitTokens(before)
-	u.evicted += now.GetEvictedTokens() - before.GetEvictedTokens()
-	u.writtenBytes += now.GetWrittenBytes() - before.GetWrittenBytes()
-	for _, reason := range []string{"timeout", "too_slow", "no_space", "over_quota", "corrupt", "io_error"} {
-		u.undelivered += now.GetMissedTokens()[reason] - before.GetMissedTokens()[reason]
+	requested := now.GetRequestedTokens() - was.GetRequestedTokens()
+	if hit := hitTokens(now) - hitTokens(was); hit > 0 {
+		return fmt.Sprintf("%d tokens were served from the cache, of %d looked up", hit, requested)
 	}
-	u.attached = u.attached || status.GetAttachments() > 0
+	return "no tokens were served from the cache: " + likelyCause(before, after, asGiven)
 }
 
 func hitTokens(u *kvtierv1.CacheUsage) uint64 {
@@ -109,55 +78,35 @@ func hitTokens(u *kvtierv1.CacheUsage) uint64 {
 		u.GetStoreHitTokens()
 }
 
-// summary returns one line with the tokens served from the cache, or the likely cause of none.
-func (u *usage) summary() string {
-	if _, err := os.Stat(u.socket); u.last == nil && u.isShared && err != nil {
-		return fmt.Sprintf("no tokens were served from the cache: no node runs at %s; start it with kvtier serve, "+
-			"or drop --socket and KVTIER_SOCKET for a private one", shellJoin(u.socket))
-	}
-	if u.last == nil {
-		return fmt.Sprintf("cannot count the tokens served from the cache; see kvtier status --socket %s",
-			shellJoin(u.socket))
-	}
-
-	line := "no tokens were served from the cache: " + u.likelyCause()
-	if u.hit > 0 {
-		line = fmt.Sprintf("%d tokens were served from the cache, of %d looked up", u.hit, u.requested)
-	}
-	if u.isShared {
-		line += " (counting all engines of this node)"
-	}
-	if u.restarted || u.err != nil {
-		line += "; the node restarted or was down, so the count may be too low"
-	}
-	return line
-}
-
-// likelyCause explains why there was no hit.
-func (u *usage) likelyCause() string {
+// likelyCause explains why there was no hit. The node's own diagnosis needs many calls, which a short run lacks.
+func likelyCause(before, after sample, asGiven bool) string {
 	const help = "; see docs/troubleshooting.md#i-get-no-hits"
-	for _, warning := range u.last.GetWarnings() {
-		if strings.Contains(warning, "no benefit from the cache") { // the node's own diagnosis
-			return warning
-		}
-	}
+	was, now := before.status.GetUsage(), after.status.GetUsage()
+	requested := now.GetRequestedTokens() - was.GetRequestedTokens()
+	unknown := now.GetNewTokens() - was.GetNewTokens()
+	evicted := now.GetEvictedTokens() - was.GetEvictedTokens()
+	written := now.GetWrittenBytes() - was.GetWrittenBytes()
 
-	isIdle := u.requested == 0 && u.writtenBytes == 0
-	switch {
-	case isIdle && !u.attached && u.asGiven:
-		return "no engine used the node; if the command wraps one, give it the arguments that " +
+	isNew := func(namespace string) bool { return !slices.Contains(before.stored, namespace) }
+	isDiagnosis := func(warning string) bool { return strings.Contains(warning, "no benefit from the cache") }
+	switch diagnosis := slices.IndexFunc(after.status.GetWarnings(), isDiagnosis); {
+	case len(before.stored) > 0 && slices.ContainsFunc(after.stored, isNew):
+		return "the earlier pages are of another model or of other engine settings, such as --block-size, " +
+			"--dtype or the TP size; see docs/troubleshooting.md#engines-do-not-share"
+	case diagnosis >= 0:
+		return after.status.GetWarnings()[diagnosis]
+	case requested == 0 && written == 0 && asGiven:
+		return "no engine looked up a whole block; if the command wraps one, give it the arguments that " +
 			"kvtier run --dry-run prints for that engine" + help
-	case isIdle && !u.attached:
-		return `no engine used the node; look for "kvtier" in the engine's log` + help
-	case isIdle:
-		return "the engine connected, but had no prompt of at least one block"
-	case u.undelivered > 0:
+	case requested == 0 && written == 0:
+		return `the engine had no prompt of a whole block, or did not connect; look for "kvtier" in its log` + help
+	case requested > unknown+evicted:
 		return "stored pages could not be loaded in time, or at all" + help
-	case u.evicted > 0:
+	case evicted > 0:
 		return "the pages were evicted before their reuse; raise --ram or --nvme"
-	case u.writtenBytes == 0:
+	case written == 0:
 		return "the engine stored nothing; check its kv_role and its log" + help
 	}
 	return fmt.Sprintf("the prompts were new for this model and these settings, and %s were stored",
-		units.FormatBytes(int64(u.writtenBytes)))
+		units.FormatBytes(int64(written)))
 }

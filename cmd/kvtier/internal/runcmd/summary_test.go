@@ -14,29 +14,30 @@ func TestSummary(t *testing.T) {
 		status  = kvtierv1.GetStatusResponse
 		traffic = kvtierv1.CacheUsage
 	)
-	hits := func(started int64, tokens uint64) *status {
-		return &status{
+	hits := func(started int64, tokens uint64) sample {
+		return sample{status: &status{
 			Started: &timestamppb.Timestamp{Seconds: started},
 			Usage:   &traffic{RequestedTokens: 2 * tokens, RamHitTokens: tokens},
-		}
+		}}
 	}
-	for want, samples := range map[string][]*status{
-		"cannot count": nil,
-		"42 tokens were served from the cache, of 84 looked up; the node restarted": {
-			hits(1, 10), hits(1, 40), hits(2, 2),
-		},
-		"no engine used the node": {{}},
-		"the engine connected":    {{Attachments: 1}, {}},
-		"stored nothing":          {{Usage: &traffic{RequestedTokens: 1}}},
-		"raise --ram":             {{Usage: &traffic{RequestedTokens: 1, EvictedTokens: 1}}},
-		"could not be loaded":     {{Usage: &traffic{RequestedTokens: 1, MissedTokens: map[string]uint64{"timeout": 1}}}},
-		"cache: set the seed":     {{Warnings: []string{"other", "m gets no benefit from the cache: set the seed"}}},
+	misses := func(usage *traffic, stored ...string) sample {
+		usage.RequestedTokens = 1
+		return sample{&status{Usage: usage}, stored}
+	}
+	warned := sample{status: &status{Warnings: []string{"other", "m gets no benefit from the cache: set the seed"}}}
+	for want, c := range map[string]struct{ before, after sample }{
+		"30 tokens were served from the cache, of 60 looked up":        {hits(1, 10), hits(1, 40)},
+		"2 tokens were served from the cache since the node restarted": {hits(1, 10), hits(2, 2)},
+
+		"did not connect":     {hits(1, 10), hits(1, 10)},
+		"stored nothing":      {after: misses(&traffic{NewTokens: 1})},
+		"raise --ram":         {after: misses(&traffic{EvictedTokens: 1})},
+		"could not be loaded": {after: misses(&traffic{})},
+		"cache: set the seed": {after: warned},
+		"--block-size":        {sample{stored: []string{"a"}}, misses(&traffic{NewTokens: 1}, "a", "b")},
+		"prompts were new":    {sample{stored: []string{"a"}}, misses(&traffic{NewTokens: 1, WrittenBytes: 1}, "a")},
 	} {
-		var u usage
-		for _, sample := range samples {
-			u.add(sample)
-		}
-		if got := u.summary(); !strings.Contains(got, want) {
+		if got := summary(c.before, c.after, false); !strings.Contains(got, want) {
 			t.Errorf("summary is %q, want %q", got, want)
 		}
 	}

@@ -3,7 +3,6 @@ package runcmd
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"log"
 	"os"
@@ -27,44 +26,63 @@ type supervisor struct {
 	job                 job
 	node                *privateNode // nil with a shared node
 	socket, adminSocket string
-	asGiven             bool // see usage
+	asGiven             bool // no arguments were added to the command
 
-	signals, childEvents  chan os.Signal
+	childEvents           chan os.Signal
 	jobStatus, nodeStatus syscall.WaitStatus // of the latest exits
 }
 
 // run returns once the command and the private node have ended. Its error has the command's exit code.
 func (s *supervisor) run(ctx context.Context) error {
-	// The kernel sends Pdeathsig when the thread that started a child ends.
+	// The kernel sends Pdeathsig when the thread that started the node ends.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	s.handleSignals()
+	s.childEvents = make(chan os.Signal, 1)
+	signal.Notify(s.childEvents, syscall.SIGCHLD)
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE) // the reader of stderr may end first
 
+	var tempDir string
 	if s.node != nil {
-		defer s.node.close()
+		tempDir = s.node.socketDir
+		defer s.stopNode()
 		if err := s.startNode(ctx); err != nil {
-			s.stopNode()
 			return err
 		}
 	}
+	before, err := takeSample(ctx, s.adminSocket)
 
-	// From here on, the command decides what a signal means.
+	// From here on, the command decides what a signal means, and none can interrupt the flush.
+	signals := notifyForwarded()
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
 	ctx = context.WithoutCancel(ctx)
-	usage := &usage{socket: s.adminSocket, isShared: s.node == nil, asGiven: s.asGiven}
-	if err := usage.begin(ctx); err != nil {
-		s.log.Printf("cannot read the node's status, but starting the command: %v", err)
+
+	if err != nil {
+		s.log.Printf("starting the command, but %s", s.unreachable(err))
 	}
 	if err := s.job.start(s.socket); err != nil {
-		s.stopNode()
 		return err
 	}
+	dismiss, err := s.job.guard(tempDir)
+	if err != nil {
+		s.log.Printf("if this run is killed, the command will outlive it: %v", err)
+	} else {
+		defer dismiss()
+	}
+	s.waitForJob(signals)
 
-	stopWatching := usage.watch(ctx)
-	s.waitForJob()
 	s.node.releaseDir()
-	stopWatching()
+	after, err := takeSample(ctx, s.adminSocket)
 	s.stopNode()
-	s.log.Print(usage.summary())
+	switch {
+	case err != nil:
+		s.log.Printf("no count of the tokens served from the cache: %s", s.unreachable(err))
+	case s.node == nil:
+		s.log.Printf("%s (counting all engines of this node)", summary(before, after, s.asGiven))
+	default:
+		s.log.Print(summary(before, after, s.asGiven))
+	}
 
 	if s.jobStatus.Signaled() {
 		return &cli.ExitError{Code: exitSignalBase + int(s.jobStatus.Signal())}
@@ -72,66 +90,50 @@ func (s *supervisor) run(ctx context.Context) error {
 	return &cli.ExitError{Code: s.jobStatus.ExitStatus()}
 }
 
-// handleSignals subscribes to signals until the process exits, so that none can interrupt the flush.
-func (s *supervisor) handleSignals() {
-	s.signals, s.childEvents = make(chan os.Signal, 2*len(forwardedSignals)), make(chan os.Signal, 1)
-	signal.Notify(s.childEvents, syscall.SIGCHLD)
-	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE) // the reader of stderr may end first
-	for _, sig := range forwardedSignals {
-		if !signal.Ignored(sig) { // the command inherits what nohup has ignored
-			signal.Notify(s.signals, sig)
-		}
+// unreachable explains an error of takeSample.
+func (s *supervisor) unreachable(err error) string {
+	fix := "see its log above"
+	if s.node == nil {
+		fix = "check that kvtier serve runs there, or drop --socket and KVTIER_SOCKET for a private node"
 	}
+	return fmt.Sprintf("cannot read the node's status: %v; %s", err, fix)
 }
 
-// startNode starts the private node and waits until it is ready, it fails, or a signal ends the run.
+// startNode starts the private node and waits until it is ready, it fails, or ctx ends.
 func (s *supervisor) startNode(ctx context.Context) error {
-	var ready <-chan struct{}
-	err := s.node.claimDir(ctx, s.log)
-	if err == nil {
-		ready, err = s.node.start()
+	if err := s.node.claimDir(ctx, s.log); err != nil {
+		return cmp.Or(context.Cause(ctx), err)
 	}
-	if err != nil && ctx.Err() == nil {
+	ready, err := s.node.start()
+	if err != nil {
 		return err
 	}
 
-	// If ctx has ended, its signal is about to arrive, unless it preceded handleSignals.
-	var cancelled <-chan time.Time
-	if ctx.Err() != nil {
-		ready, cancelled = nil, time.After(claimWait)
-	}
-	for {
+	for !s.reap() {
 		select {
 		case <-ready:
-			c := s.node.config
-			s.socket, s.adminSocket = c.Socket, cmp.Or(c.AdminSocket, c.Socket)
 			s.log.Printf("started a node in %s; inspect it with: kvtier status --socket %s",
-				cmp.Or(c.Dir, "RAM only"), shellJoin(s.adminSocket))
+				cmp.Or(s.node.config.Dir, "RAM only"), shellJoin(s.adminSocket))
 			return nil
+		case <-ctx.Done():
+			return context.Cause(ctx)
 		case <-s.childEvents:
-			if s.reap() {
-				return fmt.Errorf("the node did not start (%s), so the command was not run", describe(s.nodeStatus))
-			}
-		case sig := <-s.signals:
-			if sig == syscall.SIGINT || sig == syscall.SIGTERM || sig == syscall.SIGHUP || sig == syscall.SIGQUIT {
-				return &cli.ExitError{Code: exitSignalBase + int(number(sig))}
-			}
-		case <-cancelled:
-			return errors.New("interrupted before the command started")
 		}
 	}
+	return fmt.Errorf("the node did not start (%s), so the command was not run", describe(s.nodeStatus))
 }
 
 // waitForJob forwards signals and restarts the node until the command ends.
-func (s *supervisor) waitForJob() {
+func (s *supervisor) waitForJob(signals <-chan os.Signal) {
 	var restart <-chan time.Time
 	for restarts := 0; s.job.pid != 0; {
 		select {
-		case sig := <-s.signals:
+		case sig := <-signals:
 			if sig == syscall.SIGTERM {
 				s.node.releaseDir()
 			}
-			s.job.forward(number(sig))
+			number, _ := sig.(syscall.Signal) // the only implementation
+			s.job.forward(number)
 		case <-s.childEvents:
 			if !s.reap() || s.job.pid == 0 {
 				continue
@@ -201,9 +203,4 @@ func describe(status syscall.WaitStatus) string {
 		return status.Signal().String()
 	}
 	return fmt.Sprintf("exit code %d", status.ExitStatus())
-}
-
-func number(sig os.Signal) syscall.Signal {
-	n, _ := sig.(syscall.Signal) // the only implementation
-	return n
 }
