@@ -135,8 +135,8 @@ func (f *fetch) admitLocked(ctx context.Context) (done func()) {
 			h.mu.wait(ctx, h.catalog.loadEnded.next(), min(time.Until(giveUp), admissionPollInterval))
 		}
 
-		// Blocks may have been evicted or loaded meanwhile.
-		f.plannedRows = f.planLocked(f.maxRows)
+		// Blocks may have been evicted or loaded meanwhile. A peer may have an evicted one, above all if it was borrowed.
+		f.planWithPeersLocked()
 		f.pinRowsLocked()
 		bytes, pinned = f.bytesToLoadLocked()
 	}

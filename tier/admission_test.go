@@ -78,6 +78,31 @@ func TestWaitingLoadHoldsNothing(t *testing.T) {
 	})
 }
 
+// A load that waits for room holds no pins, so the blocks that it found here may be evicted. A peer still has them.
+func TestWaitingLoadFindsEvictedBlocksOnPeers(t *testing.T) {
+	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes, other := promptHashes(1, 32), promptHashes(2, borrowerBlocks-24)
+		peer.putPrefix(hashes)
+		cache.fetchPrefixLen(hashes[:8])
+		cache.putPrefix(other)
+		held := cache.fetch(t.Context(), tier.FetchRequest{Hashes: other})
+
+		result := make(chan *tier.PinnedPages, 1)
+		go func() { result <- cache.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: hashes}) }()
+		synctest.Wait()
+		cache.putPrefix(promptHashes(3, 24))
+		if inRAM, _ := cache.inRAMAndOnDisk(hashes[0]); inRAM || len(result) > 0 {
+			t.Fatalf("the first block is in RAM: %t, and %d fetches ended, want neither", inRAM, len(result))
+		}
+
+		held.Release()
+		pinned := <-result
+		if pinned.Release(); pinned.UsableBlocks != len(hashes) {
+			t.Errorf("got %d blocks and misses %v, want all", pinned.UsableBlocks, pinned.Misses)
+		}
+	})
+}
+
 // A prompt of five times RAM arrives whole, in windows, and counts no miss.
 func TestWindowedFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -322,6 +322,23 @@ func TestBorrowedHeadDoesNotOrphanItsTail(t *testing.T) {
 	}
 }
 
+// A fetch that asks the directory for the rest of a prompt has not pinned its borrowed head, which is the next victim.
+func TestHeadThatIsEvictedDuringTheLookupIsBorrowedAgain(t *testing.T) {
+	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(0, 16)
+		peer.putPrefix(hashes)
+		cache.fetchPrefixLen(hashes[:8])
+		peer.beforeLocate = func() {
+			peer.beforeLocate = nil
+			cache.fillWithOwnPrompts(1)
+		}
+
+		if got, read := cache.fetchPrefixLen(hashes), peer.fetchedPages.Load(); got != 16 || read != 8+16 {
+			t.Errorf("got %d blocks and read %d from the peer in all, want 16 and 24", got, read)
+		}
+	})
+}
+
 // A peer's read saves a victim, even one that was on offer at the time, because the reader keeps no copy.
 func TestPeerReadTakesVictimsBack(t *testing.T) {
 	for _, duringOffer := range []bool{true, false} {

@@ -279,10 +279,8 @@ func (f *fetch) beginLocked() error {
 		return err
 	}
 
-	// Plan with the local pages first, then extend the plan with those on peers.
 	f.maxRows = len(f.req.Hashes)
-	f.plannedRows = f.planLocked(f.maxRows)
-	f.locateOnPeersLocked()
+	f.planWithPeersLocked()
 	if f.h.lifecycle.closed { // the lock may have been released
 		return paging.ErrClosed
 	}

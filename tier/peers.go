@@ -54,9 +54,12 @@ type RemotePage struct {
 // locateBatchSize is the batch size for Locate. Batching lets a prefix lookup stop at its first gap.
 const locateBatchSize = 256
 
-// locateOnPeersLocked looks up missing blocks in the directory and replans. It releases the lock during
-// the lookup.
-func (f *fetch) locateOnPeersLocked() {
+// planWithPeersLocked makes a new plan from the local pages, and extends it with those that the directory lists.
+// It releases the lock during the lookup.
+func (f *fetch) planWithPeersLocked() {
+	f.peerParts, f.storeParts, f.unreachableRow = nil, nil, 0
+	f.plannedRows = f.planLocked(f.maxRows)
+
 	peers := f.h.cfg.Peers
 	if peers == nil || f.req.ResidentOnly || f.allLocalLocked() {
 		return
@@ -64,16 +67,16 @@ func (f *fetch) locateOnPeersLocked() {
 
 	// If every block has a page of every part and there is no sliding window, a prefix ends at the
 	// first block that no node has, so the search can stop there.
-	start := 0
+	localRows := 0
 	stopAtGap := f.ns.simpleLayout && f.req.Mode == ModePrefix
 	if stopAtGap {
-		start = f.plannedRows // earlier rows are stored locally
+		localRows = f.plannedRows
 	}
 
 	f.peerParts = make([]paging.PartSet, len(f.rows))
 	var local [locateBatchSize]paging.PartSet
 	var sawMissingBlock, prefixEnded bool
-	for ; start < len(f.rows) && !prefixEnded; start += locateBatchSize {
+	for start := localRows; start < len(f.rows) && !prefixEnded; start += locateBatchSize {
 		hashes := f.req.Hashes[start:min(start+locateBatchSize, len(f.rows))]
 		for i := range hashes {
 			local[i] = f.availablePartsLocked(start + i)
@@ -98,6 +101,14 @@ func (f *fetch) locateOnPeersLocked() {
 		f.h.mu.Lock()
 	}
 	f.plannedRows = f.planLocked(f.maxRows)
+
+	// The local rows are not pinned yet, so some may have been evicted during the lookup.
+	if f.plannedRows < localRows {
+		f.h.mu.Unlock()
+		f.locateRows(0, f.peerParts[:localRows])
+		f.h.mu.Lock()
+		f.plannedRows = f.planLocked(f.maxRows)
+	}
 }
 
 // locateRows fills peerParts for the rows from start on.

@@ -24,10 +24,15 @@ type fakePeer struct {
 	fetchedPages atomic.Int64
 	// beforeRead, if set, runs before each page is copied. An error fails that page.
 	beforeRead func(ctx context.Context, p tier.RemotePage) error
+	// beforeLocate, if set, runs before each lookup.
+	beforeLocate func()
 }
 
 // Locate implements tier.Peers.
 func (peer *fakePeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, remoteParts []paging.PartSet) {
+	if peer.beforeLocate != nil {
+		peer.beforeLocate()
+	}
 	held, _, err := peer.StoredParts(ns, hashes, paging.PartSet{})
 	if err == nil {
 		copy(remoteParts, held)
