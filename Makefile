@@ -138,7 +138,7 @@ gpu-check: $(REHEARSAL_STUB) ## Package bin/gpu-check; copy it to a GPU machine 
 	@test $$(du -sm $(GPU_CHECK) | cut -f1) -le 64 || { echo "$(GPU_CHECK) exceeds 64 MiB"; exit 1; }
 
 # One Go release builds all released binaries, so that anyone can reproduce them.
-WITH_RELEASE_TOOLS := GOTOOLCHAIN=go1.26.8 PATH="$$PATH:$(CURDIR)/$(K8S)/bin"
+WITH_RELEASE_TOOLS := GOTOOLCHAIN=go1.26.12 PATH="$$PATH:$(CURDIR)/$(K8S)/bin"
 
 dist: dist-packages $(K8S)/ready ## Build the archives, packages, wheels, chart, image and SBOMs of a release into dist/
 	$(WITH_RELEASE_TOOLS) PYTHON=$(PYTHON) deploy/packaging/dist.sh
@@ -284,7 +284,7 @@ test-engine-llmd: test-llmd-picker
 
 # Without optimization, llm-d's dependencies compile in a few minutes. They need a newer Go, which the
 # go command downloads.
-LLMD_GO    := GOTOOLCHAIN=go1.27.2 $(GO) -C deploy/llmd
+LLMD_GO    := GOTOOLCHAIN=go1.27.5 $(GO) -C deploy/llmd
 LLMD_FLAGS := -gcflags='all=-N -l -dwarf=false'
 
 test-llmd-picker: ## Test the plug-in for llm-d, and build the picker that test-engine-llmd runs
@@ -415,7 +415,7 @@ lint-workflows: $(K8S)/ready ## Check the GitHub workflows with actionlint (need
 
 vulncheck: $(TOOLS)/pip-audit/ready ## Look up known vulnerabilities of the binaries' and the Python client's dependencies
 	$(WITH_RELEASE_TOOLS) $(GO) run golang.org/x/vuln/cmd/govulncheck@v1.11.0 ./cmd/...
-	$(TOOLS)/pip-audit/bin/pip-audit client/python
+	$(TOOLS)/pip-audit/bin/pip-audit --strict client/python
 
 fmt: $(PYENV)/ready ## Format the Go and Python code
 	$(LINTER) fmt ./...
@@ -571,4 +571,4 @@ $(PINNED)/ready: client/python/pyproject.toml
 
 # The KV event indexer of llm-d's router. It needs a newer Go, which the go command downloads.
 $(ENGINES)/llmd: $(ENGINES)/ready $(wildcard client/python/tests/testdata/llmd/*)
-	cd client/python/tests/testdata/llmd && GOTOOLCHAIN=go1.27.2 $(GO) build -o $(CURDIR)/$@ .
+	cd client/python/tests/testdata/llmd && GOTOOLCHAIN=go1.27.5 $(GO) build -o $(CURDIR)/$@ .
