@@ -210,26 +210,27 @@ test-failpoints:
 	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
 		-run Failpoint $(TESTFLAGS) $$(find ./bench ./server ./tier -name failpoint_test.go -printf '%h\n')
 
-# The older build is the recorded release or, without one, the working tree. The newer build is the working
-# tree, with an overlay that imitates the next release unless its version is already higher.
-RELEASED ?= $(shell grep -v '^[^0-9a-f]' internal/release/released-commit)
-UPGRADE  := $(CURDIR)/bin/upgrade
-OLDER    := $(if $(RELEASED),$(UPGRADE)/source,.)
-current-version = "$$(awk '$$1 == "Current" { print $$4 }' $1/internal/release/release.go)"
+# The programs are the recorded release, the working tree, the tree with failpoints, and an overlay that imitates
+# the release after the tree's.
+RELEASED      ?= $(shell grep -v '^[^0-9a-f]' internal/release/released-commit)
+UPGRADE       := $(CURDIR)/bin/upgrade
+UPGRADE_BUILD := build -buildvcs=false -ldflags '-s -w'
 
 .PHONY: test-upgrade
-test-upgrade: ## Upgrade a loaded cluster from the previous release, roll it back, and finalize
-	rm -rf $(UPGRADE)/source && mkdir -p $(UPGRADE)/source
-ifneq ($(RELEASED),)
+test-upgrade: $(PYENV)/ready ## Upgrade a loaded cluster from the previous release, roll it back, and finalize
 	@git cat-file -e $(RELEASED) || { echo "this clone lacks the release; run git fetch origin $(RELEASED)"; exit 1; }
-	git archive $(RELEASED) | tar -x -C $(OLDER)
-endif
-	$(GO) -C $(OLDER) build -buildvcs=false -ldflags '-s -w -X main.version=older' -o $(UPGRADE)/older ./cmd/kvtier
-	overlay=; if [ $(call current-version,$(OLDER)) = $(call current-version,.) ]; then \
-		overlay=$(UPGRADE)/overlay.json; $(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE) || exit 1; fi; \
-	rm -rf $(UPGRADE)/source && \
-	$(GO) build -overlay="$$overlay" -buildvcs=false -ldflags '-s -w -X main.version=newer' -o $(UPGRADE)/newer ./cmd/kvtier && \
-	KVTIER_BIN=$(UPGRADE)/older KVTIER_NEWER_BIN=$(UPGRADE)/newer KVTIER_NEWER_OVERLAY=$$overlay \
+	rm -rf $(UPGRADE) && mkdir -p $(UPGRADE)/source
+	git archive $(RELEASED) | tar -x -C $(UPGRADE)/source
+	$(GO) -C $(UPGRADE)/source $(UPGRADE_BUILD) -o $(UPGRADE)/released ./cmd/kvtier
+	cd $(UPGRADE) && awk '$$1 == "Current" { printf "%s", $$4 }' source/internal/release/release.go >released-version
+	mv $(UPGRADE)/source/client/python/src $(UPGRADE)/python-released && rm -rf $(UPGRADE)/source
+	cp -r client/python/src $(UPGRADE)/python-current
+	$(GO) $(UPGRADE_BUILD) -o $(UPGRADE)/current ./cmd/kvtier
+	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
+	$(GO) $(UPGRADE_BUILD) $(FAILPOINT_FLAGS) -o $(UPGRADE)/failpoints ./cmd/kvtier
+	$(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE)
+	$(GO) $(UPGRADE_BUILD) -overlay $(UPGRADE)/overlay.json -o $(UPGRADE)/next ./cmd/kvtier
+	KVTIER_BIN=$(UPGRADE)/current KVTIER_UPGRADE=$(UPGRADE) KVTIER_PYTHON=$(CURDIR)/$(PYENV)/bin/python \
 		$(GO_TEST) -tags e2e,upgrade -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./bench/e2e
 
 # Installs the client alone, and then the wheel with the command, in a clean environment with only their

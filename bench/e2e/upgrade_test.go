@@ -14,6 +14,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -25,22 +26,45 @@ import (
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/node/datadir"
 )
 
-// build is one of the two programs that "make test-upgrade" provides.
+// upgradeDir has the programs and Python packages that "make test-upgrade" provides.
+var upgradeDir = os.Getenv("KVTIER_UPGRADE")
+
+// build is one of the programs in upgradeDir.
 type build struct {
 	program string
 	version release.Version
 }
 
-// newerIsOverlay means that the newer build imitates a release; see overlay/next.go in internal/check/failpoint.
-var newerIsOverlay = os.Getenv("KVTIER_NEWER_OVERLAY") != ""
+var (
+	currentBuild    = build{filepath.Join(upgradeDir, "current"), release.Current}
+	failpointsBuild = build{filepath.Join(upgradeDir, "failpoints"), release.Current}
+
+	// nextBuild imitates a release; see overlay/next.go in internal/check/failpoint.
+	nextBuild = build{filepath.Join(upgradeDir, "next"), release.Current + 1}
+)
+
+// releasedBuild returns the build of internal/release/released-commit.
+func releasedBuild(t *testing.T) build {
+	text, err := os.ReadFile(filepath.Join(upgradeDir, "released-version"))
+	if err != nil {
+		t.Fatalf("%v; run make test-upgrade", err)
+	}
+	version, err := strconv.ParseUint(string(text), 0, 16)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return build{filepath.Join(upgradeDir, "released"), release.Version(version)}
+}
 
 // upgradeCluster is a loaded cluster with disks, sessions and a bucket.
 type upgradeCluster struct {
 	*rolloutCluster
 	older, newer build
 	engines      []*steadyEngine
+	pythons      []*pythonClient
 	stopLoad     func()
 
 	bucket    string
@@ -48,26 +72,21 @@ type upgradeCluster struct {
 	archived  []paging.BlockHash // blocks that only the bucket has
 }
 
-// startUpgradeCluster starts the older build.
-func startUpgradeCluster(t *testing.T, subnet int) *upgradeCluster {
-	u := &upgradeCluster{
-		older:  build{daemonBinary(t), release.Previous},
-		newer:  build{os.Getenv("KVTIER_NEWER_BIN"), release.Current},
-		bucket: t.TempDir(),
-	}
-	if u.newer.program == "" {
-		t.Fatal("KVTIER_NEWER_BIN is unset; run make test-upgrade")
-	}
-	if newerIsOverlay {
-		u.older.version, u.newer.version = release.Current, release.Current+1
-	}
-
-	u.rolloutCluster = startRolloutClusterOf(t, subnet, harness.NodeConfig{
-		Program: u.older.program, NVMe: 256 << 20,
-		Args: []string{
-			"--object-store", "file://" + u.bucket, "--object-store-size", "1GiB",
+// startUpgradeCluster starts the older build. bucket is a directory, or empty for no object store.
+func startUpgradeCluster(t *testing.T, subnet int, older, newer build, bucket string) *upgradeCluster {
+	u := &upgradeCluster{older: older, newer: newer, bucket: bucket}
+	cfg := harness.NodeConfig{Program: older.program, NVMe: 256 << 20}
+	if bucket != "" {
+		cfg.Args = []string{
+			"--object-store", "file://" + bucket, "--object-store-size", "1GiB",
 			"--object-store-upload", "written", "--object-store-poll", "1s",
-		},
+		}
+	}
+	u.rolloutCluster = startRolloutClusterOf(t, subnet, cfg)
+	t.Cleanup(func() {
+		if t.Failed() {
+			u.logTails() // the cluster's own cleanup runs after the logs are removed
+		}
 	})
 	u.openSessions() // these stay idle, so no client can restore them
 
@@ -128,7 +147,7 @@ func (u *upgradeCluster) awaitService() (err error) {
 			}
 		}
 		if err == nil {
-			break
+			return u.awaitPythonClients()
 		}
 	}
 	return err
@@ -184,8 +203,9 @@ func (u *upgradeCluster) checkBucket() {
 	}
 	testutil.Eventually(u.t, "the uploads", func() bool { return u.packs("*") >= len(u.archived) })
 
+	// After a listing of the bucket, a node rests ten times as long, which is minutes on a busy machine.
 	for _, reader := range u.engines {
-		testutil.Eventually(u.t, "hits in the bucket", func() bool {
+		testutil.EventuallyWithin(u.t, 3*repairTimeout, "hits in the bucket", func() bool {
 			for _, e := range u.engines {
 				e.drop(u.archiveNS, u.archived)
 			}
@@ -286,7 +306,13 @@ func (u *upgradeCluster) checkGrants() {
 
 func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	t.Parallel()
-	u := startUpgradeCluster(t, 10)
+	released, newer := releasedBuild(t), currentBuild
+	if released.version == newer.version {
+		newer = nextBuild
+	}
+	u := startUpgradeCluster(t, 10, released, newer, t.TempDir())
+	u.startPythonClients()
+	u.must(u.awaitPythonClients())
 	if u.older.version >= release.PromptCaching {
 		u.grantPrompts()
 	}
@@ -336,7 +362,7 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 		u.must(u.replace(i, u.newer))
 	}
 	u.checkGrants()
-	if newerIsOverlay {
+	if u.newer == nextBuild {
 		format := fmt.Sprint(int(u.newer.version))
 		disk, err := os.ReadFile(filepath.Join(u.Nodes[0].Config.Dir, "data", "nvme", "FORMAT"))
 		u.must(err)
@@ -353,21 +379,50 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 		u.acknowledged[harness.NodeName(i)] = e.chain
 		t.Logf("engine %d: %d durable blocks, %d remote hits, %d appends", i, len(e.durable), e.peerHits, len(e.chain))
 	}
+	for _, p := range u.pythons {
+		u.acknowledged[p.name] = p.finish()
+		t.Logf("%s: %d rounds", p.name, p.rounds)
+	}
 	u.checkSessions()
+}
+
+// failAt makes each node use a failpoint from its next start.
+func (u *upgradeCluster) failAt(failpoint string) {
+	for _, node := range u.Nodes {
+		node.Config.Env = []string{"KVTIER_FAILPOINTS=" + failpoint}
+	}
 }
 
 // The negative control: each new format breaks the upgrade or the rollback if it bypasses the gate.
 func TestUpgradeFailsWithoutTheGate(t *testing.T) {
-	if !newerIsOverlay {
-		t.Skip("only the overlay can bypass the gate")
-	}
 	t.Parallel()
+
+	// This case uses real formats, so it exists only while the recorded release lacks them.
+	if released := releasedBuild(t); released.version < release.PromptCaching {
+		t.Run("grant", func(t *testing.T) {
+			// A bucket would take the grants over, and a node then keeps no record of them.
+			u := startUpgradeCluster(t, 14, released, failpointsBuild, "" /* bucket */)
+			u.failAt("ungated-features")
+			u.must(u.roll(u.newer, func() {}))
+			u.grantPrompts()
+			for _, node := range u.Nodes {
+				testutil.EventuallyWithin(t, repairTimeout, "the record of the grants", func() bool {
+					_, err := os.Stat(filepath.Join(node.Config.Dir, "data", datadir.GrantFile))
+					return err == nil
+				})
+			}
+
+			const want = "foreign file " + datadir.GrantFile
+			if err := u.roll(u.older, func() {}); !strings.Contains(fmt.Sprint(err), want) {
+				t.Errorf("got %v, want %q", err, want)
+			}
+		})
+	}
+
 	for i, format := range []string{"command", "disk", "bucket"} {
 		t.Run(format, func(t *testing.T) {
-			u := startUpgradeCluster(t, 11+i)
-			for _, node := range u.Nodes {
-				node.Config.Env = []string{"KVTIER_FAILPOINTS=ungated-" + format}
-			}
+			u := startUpgradeCluster(t, 11+i, currentBuild, nextBuild, t.TempDir())
+			u.failAt("ungated-" + format)
 
 			err := u.roll(u.newer, func() {})
 			if err == nil {
