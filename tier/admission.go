@@ -135,7 +135,7 @@ func (f *fetch) admitLocked(ctx context.Context) (done func()) {
 			h.mu.wait(ctx, h.catalog.loadEnded.next(), min(time.Until(giveUp), admissionPollInterval))
 		}
 
-		// Blocks may have been evicted or loaded meanwhile. A peer may have an evicted one, above all if it was borrowed.
+		// Blocks may have been evicted or loaded meanwhile, and a peer may have the evicted ones.
 		f.planWithPeersLocked()
 		f.pinRowsLocked()
 		bytes, pinned = f.bytesToLoadLocked()

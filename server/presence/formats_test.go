@@ -11,6 +11,7 @@ import (
 
 func TestFrozenFormats(t *testing.T) {
 	frozen.Text(t, "header", fmt.Sprint(headerVersion, headerPeers, headerNamespaces, headerFilterFull))
+	frozen.Text(t, "header-pooled", fmt.Sprint(headerPooled))
 
 	table, err := newTable(t.Context(), 64<<10)
 	frozen.NoError(t, err)
