@@ -465,7 +465,6 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Hierarchy:   hier,
 		Cluster:     s.member.ref,
 		ObjectStore: s.tiers.store,
-		Gate:        s.tiers.gate,
 		Accounts:    accounts,
 		IndexBytes:  int64(s.cfg.IndexBytes),
 		Rebuilt:     s.extentsChanged,

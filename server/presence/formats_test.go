@@ -11,7 +11,6 @@ import (
 
 func TestFrozenFormats(t *testing.T) {
 	frozen.Text(t, "header", fmt.Sprint(headerVersion, headerPeers, headerNamespaces, headerFilterFull))
-	frozen.Text(t, "header-pooled", fmt.Sprint(headerPooled))
 
 	table, err := newTable(t.Context(), 64<<10)
 	frozen.NoError(t, err)

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
@@ -360,25 +359,5 @@ func TestRebuildListsTheObjectStore(t *testing.T) {
 			t.Fatal(err)
 		}
 		expect(t, "with one pack", x, "t", 1)
-	})
-}
-
-func TestWritersRelyOnPeersOnlyAfterTheUpgradeAndWithoutAnObjectStore(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var ref cluster.Ref
-		ref.Set(startCluster(t, 1, func(*cluster.Config) {}).Nodes[0].Cluster)
-		for name, test := range map[string]struct {
-			cfg  Config
-			want uint64
-		}{
-			"finalized":     {Config{Cluster: &ref, Gate: release.NewGate(release.Borrowing, nil)}, 1},
-			"not finalized": {Config{Cluster: &ref, Gate: new(release.Gate)}, 0},
-			"object store":  {Config{Cluster: &ref, ObjectStore: new(objectstore.Store)}, 0},
-			"standalone":    {Config{}, 0},
-		} {
-			if got := (&Index{cfg: test.cfg}).checkPooled(); got != test.want {
-				t.Errorf("%s: headerPooled is %d, want %d", name, got, test.want)
-			}
-		}
 	})
 }

@@ -41,7 +41,6 @@ const (
 	headerPeers             // 1 if the table may have entries for remote runs
 	headerNamespaces        // changes when one of the tenant's namespaces may have a new sibling
 	headerFilterFull        // 1 if the filter lacks blocks
-	headerPooled            // 1 if a writer may leave out the blocks of remote runs
 )
 
 // table is a hash table in sealed shared memory. A key may be in either of two buckets. Entries never

@@ -40,7 +40,6 @@ type tenant struct {
 	id      paging.ExtentID // counts the tables
 	state   tableState
 	peers   uint64 // headerPeers
-	pooled  uint64 // headerPooled
 	pulls   int    // running transfers from peers, whose blocks may be in no claim
 	version uint64 // the last headerVersion
 
@@ -64,7 +63,6 @@ func (t *tenant) publishLocked() {
 	}
 
 	t.table.header[headerPeers].Store(t.peers)
-	t.table.header[headerPooled].Store(t.pooled)
 	t.table.header[headerNamespaces].Store(t.namespaces)
 	switch version := &t.table.header[headerVersion]; {
 	case t.state != complete || t.pulls > 0:

@@ -8,7 +8,6 @@ import itertools
 import json
 import subprocess
 from typing import Any
-from unittest import mock
 
 import pytest
 from conftest import BINARY, Node, Nodes, chain, eventually, local_client
@@ -102,32 +101,6 @@ def test_loaded_prompt_reaches_this_node(start: Start, nodes: Nodes, source: str
 
     assert usage_of(engine, ask(engine, prompt(330))) == Usage(320, 0, 320, 240)
     assert client.grant(ns, hashes, 240).stored_blocks == 10
-
-
-@pytest.mark.parametrize("need", ["none", "session", "handover", "grant", "dead peer"])
-def test_engine_hit_that_a_peer_has_is_saved_only_if_needed_here(start: Start, nodes: Nodes, need: str) -> None:
-    here, there = start_two_nodes(nodes)
-    engine = start(here)
-    engine.run(prompt(330), params={"kvtier": {"store": False}})
-    if (prefetching := engine.connector_scheduler._matcher._prefetching) is not None:
-        prefetching.result(120)
-    start(there).run(prompt(330))
-    client, ns, hashes = stored_chain(engine)
-    eventually("the claims", lambda: client.pooled_prefix(ns, hashes) == len(hashes))
-    if need == "dead peer":
-        there.kill()
-        eventually("the peer's loss", lambda: not client.pooled_prefix(ns, hashes))
-
-    # A session may fetch the blocks in the background. So fix the index's answer, and observe jobs instead of bytes.
-    client.pooled_prefix = mock.Mock(return_value=client.pooled_prefix(ns, hashes))  # type: ignore[method-assign]
-    params = {"session": {"kvtier": {"session": "chat"}}, "handover": {"do_remote_decode": True}}.get(need)
-    with mock.patch.object(Saver, "submit", autospec=True, side_effect=Saver.submit) as submit:
-        request = ask(engine, prompt(330)) if need == "grant" else engine.add(prompt(330), 1, params)
-        engine.drain()
-
-    offered = [block for call in submit.call_args_list for job in call.args[1] for block in job.hashes]
-    assert engine.first_computed[request.request_id] == 320
-    assert offered == ([] if need == "none" else hashes)
 
 
 @pytest.mark.parametrize("model", ["full", "full+window", "full+chunked", "full+mamba"])

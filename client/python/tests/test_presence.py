@@ -138,20 +138,6 @@ def test_sends_only_possible_remote_hits_to_the_node(nodes: Nodes) -> None:
                     assert reader.lookup(mixed, prompt, first_block=start).usable_blocks == want
 
 
-def test_pooled_prefix_ends_at_the_first_block_that_no_node_has(nodes: Nodes) -> None:
-    first, second = start_two_nodes(nodes)
-    hashes = chain(1, 100)
-    with local_client(first) as writer, local_client(second) as reader:
-        write(writer, writer.register(SMALL), hashes[:70])
-        ns = reader.register(SMALL)
-        reader.write(ns, hashes[70:80], lambda *_: None, first_block=70)
-        write(reader, ns, local := chain(2, 8))
-        eventually("the claims", lambda: reader.pooled_prefix(ns, hashes) == 80)
-
-        assert reader.pooled_prefix(ns, hashes[:40] + chain(3, 20)) == 40  # it branches off inside a run
-        assert reader.pooled_prefix(ns, local) == reader.pooled_prefix(ns, chain(4, 8)) == 0
-
-
 def test_a_growing_table_loses_no_hit(nodes: Nodes) -> None:
     hashes = chain(1, 20_000)
     with local_client(nodes(index_memory="8MiB")) as client:

@@ -478,20 +478,6 @@ class Client:
             ns, request, preceding, 0, report=counted, prefix_only=not all_tiers, is_chain=True
         )
 
-    def pooled_prefix(self, ns: Namespace, hashes: Hashes) -> int:
-        """Return how many leading blocks need no write, because peers have those that this node lacks.
-
-        It reads the presence index, and never blocks or makes an RPC. The result is a hint. It is 0 if
-        peers add nothing to the prefix, or if the index cannot tell. Arguments and errors are as for `touch`.
-        """
-        conn = self._reconnector.conn
-        table = conn.extents.presence if conn is not None and conn.extents is not None else None
-        if table is None or not self.attached or not count_blocks(hashes):
-            return 0
-        if (ns.id, 0) not in self._queries:
-            self._queries[ns.id, 0] = Query(ns, ns.layout.all_parts)
-        return table.pooled_prefix(self._queries[ns.id, 0], pack_hashes(hashes))
-
     def touch(self, ns: Namespace, hashes: Hashes) -> None:
         """Tell the eviction policy that the engine has found a prefix in its own cache. Never blocks.
 

@@ -46,7 +46,7 @@ _FINGERPRINT_MASK = np.array(_WORD_MASK - _VALUE_MASK, np.uint64)
 _PROBE_SHIFTS = np.arange(58, 22, -6, dtype=np.uint64)
 
 # Words of the header.
-_VERSION, _PEERS, _NAMESPACES, _FILTER_FULL, _POOLED = 0, 1, 2, 3, 4
+_VERSION, _PEERS, _NAMESPACES, _FILTER_FULL = 0, 1, 2, 3
 
 
 class Query:
@@ -132,25 +132,6 @@ class PresenceTable:
         else:
             result = self._lookup_all(query, hashes, first, preceding if peers else b"", peers, prefix_only, is_chain)
         return result if self._header[_VERSION] == version else None
-
-    def pooled_prefix(self, query: Query, hashes: bytes) -> int:
-        """Return how many leading blocks of a chain this node and its peers have together, or 0 if peers add none."""
-        # Entries for remote runs name no parts, so every block must need the same ones.
-        version = self._header[_VERSION]
-        if not (version and query.row_in_ram and self._header[_POOLED]) or self._header[_FILTER_FULL]:
-            return 0
-
-        digests = np.frombuffer(hashes, "<u4").reshape(-1, len(_MULTIPLIERS)) @ _MULTIPLIER_COLUMN
-        missing_parts = query.pages(0, len(digests)) & ~self._values(digests + query.local_offsets)
-        missing = np.asarray(missing_parts.any(axis=1))
-        if not missing.any():
-            return 0
-
-        # The chain may branch off inside a run, and the filter keeps blocks that peers have dropped. So ask both.
-        remote = self._may_be_remote(query, digests, len(digests), is_chain=True)
-        remote &= self._in_filter(digests[:, 0] + query.seed) | (self._values(digests + query.remote_offset)[:, 0] > 0)
-        blocks = int(np.logical_and.accumulate(remote | ~missing).sum())
-        return blocks if missing[:blocks].any() and self._header[_VERSION] == version else 0
 
     def _lacks_first_block(self, query: Query, hashes: bytes, peers: int) -> bool:
         """Recognize the most common miss. For one block, plain integers are much faster than numpy."""

@@ -351,8 +351,7 @@ class Scheduler:
         if tracked.receipt is not None and tracked.receipt.answer is None:
             tracked.receipt.audited_tokens = audited * self._block_tokens
             self._ask_for_grant(tracked, tracked.receipt, external_tokens + tracked.receipt.audited_tokens)
-        skips_prefix = external_tokens + audited > 0 or self._skip_saves_of_peers(tracked)
-        self._report_engine_hit(tracked, skips_prefix)
+        self._report_engine_hit(tracked, loads=external_tokens + audited > 0)
         if not external_tokens:
             self._cancel_prefetch(tracked)
             self._skip_saves_of_other_sizes(tracked)
@@ -440,28 +439,12 @@ class Scheduler:
             self._auditor.on_hit(tracked.save_state, match, audit)
         return len(audit.hashes) if audit is not None else 0
 
-    def _report_engine_hit(self, tracked: _Request, skips_prefix: bool) -> None:
+    def _report_engine_hit(self, tracked: _Request, loads: bool) -> None:
         """Refresh the node's copy of the prefix in vLLM's own cache, unless the request's saves will offer it."""
         state, ns = tracked.save_state, self.link.registered
         is_first_admission = not tracked.loads and not state.request.num_preemptions
-        is_offered = self._may_save(tracked) and not skips_prefix
-        if is_first_admission and ns is not None and state.salt is not None and not is_offered:
+        if is_first_admission and ns is not None and state.salt is not None and (loads or not self._may_save(tracked)):
             self.link.client.touch(ns, state.hashes(0, min(tracked.num_cached_blocks, ns.layout.max_call_blocks)))
-
-    def _skip_saves_of_peers(self, tracked: _Request) -> bool:
-        """Do not store the blocks in vLLM's own cache again if peers have them. Returns whether it skips any."""
-        state, ns = tracked.save_state, self.link.registered
-        needs_local_copy = state.session or state.retention or state.on_saved or state.hands_over or state.has_lifetime
-        has_unsaved_hit = tracked.num_cached_blocks > state.next_block_to_save
-        if needs_local_copy or ns is None or state.salt is None or not has_unsaved_hit:
-            return False
-        if len({worker.host for worker in self._workers}) > 1:  # a peer's run may have only the other ranks' parts
-            return False
-
-        hashes = state.hashes(0, tracked.num_cached_blocks)
-        if stored := self.link.client.pooled_prefix(ns, hashes):
-            self._saves.on_loaded(state, hashes[:stored], stored)
-        return stored > 0
 
     def _skip_saves_of_other_sizes(self, tracked: _Request) -> None:
         """Do not store the blocks in vLLM's own cache again if another tensor-parallel size has them."""
