@@ -73,10 +73,10 @@ demo-failover: build $(ENGINES)/ready $(NGINX) ## Kill a vLLM server and its nod
 	$(ENGINE_PYTHON) examples/failover_demo.py --kvtier bin/kvtier
 
 bench: build ## Run the single-node benchmarks ("kvtier-bench --help" lists the others)
-	bin/kvtier-bench local
-	bin/kvtier-bench commit
-	bin/kvtier-bench nvme
-	bin/kvtier-bench index
+	bin/kvtier-bench local $(BENCHFLAGS)
+	bin/kvtier-bench commit $(BENCHFLAGS)
+	bin/kvtier-bench nvme $(BENCHFLAGS)
+	bin/kvtier-bench index $(BENCHFLAGS)
 
 # Each phase runs in its own process. SCALE=8 runs them at an eighth of the size.
 SCALE        ?= 1
@@ -363,10 +363,57 @@ test-platforms: $(GUEST_KERNELS:%=$(GUESTS)/%/ready) ## Test on other kernels, o
 	PATH="$$PATH:/usr/sbin" KVTIER_GUESTS=$(CURDIR)/$(GUESTS) \
 		$(GO_TEST) -tags platforms -count=1 -timeout 45m $(TESTFLAGS) ./bench/platforms
 
+# Each published benchmark runs at a tiny size, on generated traces and a model with random weights. The figures
+# mean nothing. test-engine-examples runs the Python client's benchmark.
+TINY         := bin/tiny
+RUN_TINY     := env -u KVTIER_TRACES $(MAKE) RESULTS=$(TINY)/results
+BENCH_SUITES := $(addprefix test-bench-,record scale peers vllm cluster plots)
+
+TINY_CHATS := --model $(TINY)/model --chats 4 --concurrency 1 --overflow-turns 1 \
+	--document-tokens 128 --message-tokens 8 --reply-tokens 2
+
+# Every system, and every scenario. Each product has its own code for a restart and for a scale-in.
+TINY_CLUSTER_CASES := round-robin/* 1x/* sticky/kvtier-ram roomy/kvtier-disk restart/kvtier-* scale-in/kvtier-* \
+	$(foreach event,restart scale-in,$(event)/mooncake-tuned $(event)/offloading-lru)
+
+.PHONY: test-bench $(BENCH_SUITES)
+test-bench: $(BENCH_SUITES) ## Run every published benchmark at a tiny size
+
+test-bench-record: build
+	$(RUN_TINY) bench BENCHFLAGS=--tiny
+	bin/kvtier-bench object-store --tiny
+	mkdir -p $(TINY) && bin/kvtier-bench trace | sed -n 1,200p >$(TINY)/conversation_trace.jsonl
+	$(RUN_TINY) bench-record KVTIER_TRACES=$(TINY) BENCHFLAGS='--runs 1 -- --tiny'
+
+test-bench-scale:
+	$(RUN_TINY) bench-scale SCALE=256
+
+test-bench-peers:
+	$(RUN_TINY) bench-peers BENCHFLAGS='--rounds 1'
+
+# Most of the time goes to starting 18 engines, so each has only one process. With LMCache, vLLM fails to start
+# in that way.
+test-bench-vllm: $(ENGINES)/ready
+	PYTHONPATH=examples:client/python/src $(ENGINE_PYTHON) -c 'import model; model.save_random_model("$(TINY)/model")'
+	$(RUN_TINY) bench-vllm VLLM_ENABLE_V1_MULTIPROCESSING=0 \
+		BENCHFLAGS='$(TINY_CHATS) --modes none offloading_cpu offloading_file copy in_place'
+	$(RUN_TINY) bench-vllm RESULTS=$(TINY)/lmcache BENCHFLAGS='$(TINY_CHATS) --modes lmcache'
+
+test-bench-cluster:
+	rm -f $(TINY)/results/cluster.json
+	$(RUN_TINY) bench-cluster BENCHFLAGS="--runs 1 --requests 40 $(TINY_CLUSTER_CASES:%='%')"
+
+# This works on a copy of the page: first with the published results, and then with those of the targets above.
+test-bench-plots:
+	rm -rf $(TINY)/docs && mkdir -p $(TINY)/docs && cp -r docs/benchmarks docs/benchmarks.md $(TINY)/docs
+	$(RUN_TINY) bench-plots KVTIER_DOCS=$(TINY)/docs
+	for file in $(TINY)/results/*.json; do [ ! -e $$file ] || cp $$file $(TINY)/docs/benchmarks; done
+	$(RUN_TINY) bench-plots KVTIER_DOCS=$(TINY)/docs
+
 # test-e2e-go includes the tests of test-go, at full length.
 SUITES ?= lint lint-workflows test-python test-e2e-go test-failpoints test-e2e-python test-wheel test-race \
 	test-upgrade test-s3 test-console test-monitoring test-deploy ptx-check test-budgets $(ENGINE_SUITES) \
-	test-platforms test-kubernetes test-engine-latest
+	$(BENCH_SUITES) test-platforms test-kubernetes test-engine-latest
 
 test-all: ## Run every suite that has not passed on these sources yet, and print each one's result and time
 	@.ci/test-all $(SUITES)

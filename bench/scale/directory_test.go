@@ -24,6 +24,7 @@ import (
 	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/ids"
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
@@ -142,7 +143,9 @@ func startFleet(t *testing.T, divisor int) *fleet {
 		logAtSnapshot: map[int]int64{0: 0},
 	}
 	for i := range f.servers {
-		must(t, f.propose(statetest.Join(statetest.NodeID(i), 1, fmt.Sprint("server", i))))
+		join := statetest.Join(statetest.NodeID(i), 1, fmt.Sprint("server", i))
+		join.GetJoinNode().Release = uint32(release.Current) // a new cluster refuses older releases
+		must(t, f.propose(join))
 		for left := f.claims; left > 0; left -= dirstate.MaxBatchChanges {
 			must(t, f.claim(i, min(left, dirstate.MaxBatchChanges)))
 			f.latestSnapshot()

@@ -8,6 +8,7 @@ A table replaces the text between "<!-- results: NAME -->" and "<!-- end -->".
 from __future__ import annotations
 
 import json
+import os
 import re
 import statistics
 from collections.abc import Callable, Iterable, Sequence
@@ -19,9 +20,9 @@ from cluster import cases
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-ROOT = Path(__file__).parents[2]
-RESULTS = ROOT / "docs" / "benchmarks"
-PAGE = ROOT / "docs" / "benchmarks.md"
+DOCS = Path(os.environ.get("KVTIER_DOCS", Path(__file__).parents[2] / "docs"))  # the tests work on a copy
+RESULTS = DOCS / "benchmarks"
+PAGE = DOCS / "benchmarks.md"
 
 KVTIER_COLOR, OTHER_COLOR = "#2563eb", "#9ca3af"
 PLOTTED_PAGE_BYTES = 256 << 10

@@ -50,6 +50,7 @@ def main() -> None:
     parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary, beside kvtier-bench")
     parser.add_argument("--runs", type=int, default=5, help="runs of each timed benchmark")
     parser.add_argument("--json", type=Path, required=True, help="file for the results")
+    parser.add_argument("flags", nargs="*", help="further flags for kvtier-bench, after --")
     args = parser.parse_args()
 
     trace = Path(os.environ.get("KVTIER_TRACES", ""), TRACE)
@@ -60,7 +61,7 @@ def main() -> None:
     commands = UNTIMED_COMMANDS + TIMED_COMMANDS * args.runs
     for number, command in enumerate(commands, 1):
         print(f"[{number}/{len(commands)}] kvtier-bench {command}", file=sys.stderr)
-        words = [str(trace) if word == TRACE else word for word in command.split()]
+        words = [str(trace) if word == TRACE else word for word in command.split()] + args.flags
         output = subprocess.check_output([f"{args.kvtier}-bench", *words, "-o=json"], timeout=TIMEOUT_SECONDS)
         result["runs"].setdefault(command, []).append(json.loads(output))
         results.write(args.json, result)  # keep partial results if the run is interrupted

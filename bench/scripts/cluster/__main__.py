@@ -91,7 +91,7 @@ def check(kvtier: str) -> None:
         sys.exit("the check failed")
 
 
-def record(cases: list[str], runs: int | None, again: bool, kvtier: str, path: Path) -> None:
+def record(cases: list[str], runs: int | None, requests: int | None, again: bool, kvtier: str, path: Path) -> None:
     """Measure each case until the result file has that many runs of it, or the case's default."""
     public = Path(os.environ.get("KVTIER_TRACES", ""), TRACE)
     source = str(public) if "KVTIER_TRACES" in os.environ and public.is_file() else "agent"
@@ -106,7 +106,7 @@ def record(cases: list[str], runs: int | None, again: bool, kvtier: str, path: P
     trace, build = workload.read_trace(kvtier, source), results.conditions(kvtier)["kvtier"]
 
     for case in cases:
-        scenario = CASES[case]
+        scenario = dataclasses.replace(CASES[case], requests=requests or CASES[case].requests)
         if source == "agent" and scenario.servers > 1:
             scenario = dataclasses.replace(scenario, blocks=round(scenario.blocks * GENERATED_SIZE_FACTOR))
         settings = dataclasses.asdict(scenario)
@@ -128,14 +128,15 @@ def main() -> None:
     parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary, beside kvtier-bench")
     parser.add_argument("--json", type=Path, default=Path("bin/results/cluster.json"), help="file for the results")
     parser.add_argument("--runs", type=int, help="runs of each case (default: 3 for the closest comparisons, else 1)")
+    parser.add_argument("--requests", type=int, help="requests in each run (default: as the scenario has)")
     parser.add_argument("--again", action="store_true", help="replace the earlier runs of the selected cases")
     parser.add_argument("--check", action="store_true", help="only check one short run's prefill and disk writes")
     args = parser.parse_args()
     for pattern in args.patterns:
         if not fnmatch.filter(CASES, pattern):
             parser.error(f"no case matches {pattern}; --help lists them")
-    if args.runs is not None and args.runs < 1:
-        parser.error("--runs must be at least 1")
+    if any(count is not None and count < 1 for count in (args.runs, args.requests)):
+        parser.error("--runs and --requests must be at least 1")
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that a run's files leave /dev/shm
     sys.stdout.reconfigure(line_buffering=True)
@@ -143,7 +144,7 @@ def main() -> None:
         check(args.kvtier)
     else:
         cases = dict.fromkeys(case for pattern in args.patterns for case in fnmatch.filter(CASES, pattern))
-        record(list(cases), args.runs, args.again, args.kvtier, args.json)
+        record(list(cases), args.runs, args.requests, args.again, args.kvtier, args.json)
 
 
 if __name__ == "__main__":

@@ -24,8 +24,22 @@ type benchmark struct {
 	use, short, long string // as in cobra.Command
 	// bind, if set, adds the benchmark's own flags.
 	bind func(cmd *cobra.Command)
-	// run executes the benchmark. full selects a larger data set.
-	run func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error)
+	// run executes the benchmark.
+	run func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error)
+}
+
+// dataSize holds the flags that select the size of a benchmark's data set.
+type dataSize struct{ tiny, full bool }
+
+// pick returns the value for the selected size.
+func pick[T int | int64](size dataSize, tiny, normal, full T) T {
+	switch {
+	case size.tiny:
+		return tiny
+	case size.full:
+		return full
+	}
+	return normal
 }
 
 // NewRoot returns the "kvtier-bench" command. Its shared flags are parsed only after the subcommands are
@@ -48,7 +62,9 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 	}
 	cli.InitRoot(cmd, out, stderr)
 
-	full := cmd.PersistentFlags().Bool("full", false, "use a larger data set and more rounds")
+	var size dataSize
+	cmd.PersistentFlags().BoolVar(&size.full, "full", false, "use a larger data set and more rounds")
+	cmd.PersistentFlags().BoolVar(&size.tiny, "tiny", false, "only check that the benchmark runs")
 	tempDir := cmd.PersistentFlags().String("temp-dir", "",
 		"parent `directory` for temporary files (default: $TMPDIR or /tmp)")
 	program := cmd.PersistentFlags().String("kvtier", "",
@@ -72,8 +88,11 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 			b.bind(sub)
 		}
 		sub.RunE = func(cmd *cobra.Command, _ []string) error {
+			if size.tiny && size.full {
+				return cli.Usagef("--tiny and --full exclude each other")
+			}
 			bar := newProgressBar(stderr, cmd.Name())
-			rep, err := b.run(cmd.Context(), *full, bar.update)
+			rep, err := b.run(cmd.Context(), size, bar.update)
 			bar.close()
 			if err != nil {
 				return err
@@ -112,7 +131,7 @@ func policyBenchmark(stderr io.Writer) benchmark {
 			flags.Int64Var(&cfg.Capacity, "capacity", 1000, "cache capacity in `blocks`")
 			flags.Int64Var(&cfg.BlockTokens, "block-tokens", 0, blockTokensUsage)
 		},
-		run: func(context.Context, bool, func(done, total int64)) (report.Report, error) {
+		run: func(context.Context, dataSize, func(done, total int64)) (report.Report, error) {
 			if cfg.Capacity < 1 || cfg.BlockTokens < 0 {
 				return nil, cli.Usagef("--capacity must be at least 1; --block-tokens must not be negative")
 			}
@@ -179,12 +198,12 @@ With --simulate no node is started. Only eviction and replica selection are simu
 				panic(err)
 			}
 		},
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
 			// --full and --trace change only defaults. Flags that were set explicitly take precedence.
-			if (full || flagSet.Changed("trace")) && !flagSet.Changed("requests") {
+			if (size.full || flagSet.Changed("trace")) && !flagSet.Changed("requests") {
 				cfg.Requests = 0
 			}
-			if full && !flagSet.Changed("nvme") {
+			if size.full && !flagSet.Changed("nvme") {
 				nvme = 16 << 30 // fits all distinct blocks of the chat workload
 			}
 			if err := checkReplay(&cfg, int64(blockBytes)); err != nil {
@@ -248,20 +267,15 @@ func localBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) bench
 		use:   "local",
 		short: "Compare the latency of a 64-page cache hit with an empty call",
 		bind:  func(cmd *cobra.Command) { cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the fetch order") },
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.LocalConfig{
 				PageBytes: 64 << 10,
-				Chains:    160,
-				Calls:     20_000,
+				Chains:    pick(size, 8, 160, 640),
+				Calls:     pick(size, 100, 20_000, 100_000),
 				Seed:      seed,
 				Node:      nodeConfig(),
 				TempDir:   *tempDir,
 				Progress:  onProgress,
-			}
-
-			if full {
-				cfg.Chains = 640
-				cfg.Calls = 100_000
 			}
 			return bench.Local(ctx, cfg)
 		},
@@ -273,11 +287,11 @@ func commitBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benc
 	return benchmark{
 		use: "commit", short: "Compare commit and put throughput with memcpy plus checksum",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.CommitConfig{
 				PageBytes:  int64(pageBytes),
 				BatchBytes: 64 << 20,
-				Bytes:      4 << 30,
+				Bytes:      pick[int64](size, 128<<20, 4<<30, 32<<30),
 				Node:       nodeConfig(),
 				TempDir:    *tempDir,
 				Progress:   onProgress,
@@ -285,9 +299,6 @@ func commitBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benc
 
 			if cfg.PageBytes < 1 || cfg.PageBytes > cfg.BatchBytes {
 				return nil, cli.Usagef("--page-bytes: want 1 to %s", units.FormatBytes(cfg.BatchBytes))
-			}
-			if full {
-				cfg.Bytes = 32 << 30
 			}
 			return bench.Commit(ctx, cfg)
 		},
@@ -297,12 +308,9 @@ func commitBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benc
 func nvmeBenchmark(tempDir *string) benchmark {
 	return benchmark{
 		use: "nvme", short: "Compare NVMe tier throughput with raw O_DIRECT file I/O",
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-			cfg := bench.NVMeConfig{Bytes: 1 << 30, Rounds: 3, TempDir: *tempDir, Progress: onProgress}
-			if full {
-				cfg.Bytes = 8 << 30
-				cfg.Rounds = 5
-			}
+		run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
+			cfg := bench.NVMeConfig{TempDir: *tempDir, Progress: onProgress}
+			cfg.Bytes, cfg.Rounds = pick[int64](size, 64<<20, 1<<30, 8<<30), pick(size, 1, 3, 5)
 			return bench.NVMe(ctx, cfg)
 		},
 	}
@@ -313,16 +321,13 @@ func diskBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchm
 	return benchmark{
 		use: "disk", short: "Compare fetching from a node's disk with reading a raw O_DIRECT file",
 		bind: func(cmd *cobra.Command) { bindPageBytes(cmd, &cfg.PageBytes, 32<<10) },
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
 			if cfg.PageBytes < 4<<10 || cfg.PageBytes > 16<<20 || cfg.PageBytes%(4<<10) != 0 {
 				return nil, cli.Usagef("--page-bytes: want a multiple of 4KiB, up to 16MiB")
 			}
 
 			cfg.Node, cfg.TempDir, cfg.Progress = nodeConfig(), *tempDir, onProgress
-			cfg.Bytes, cfg.Rounds = 512<<20, 5
-			if full {
-				cfg.Bytes, cfg.Rounds = 2<<30, 9
-			}
+			cfg.Bytes, cfg.Rounds = pick[int64](size, 32<<20, 512<<20, 2<<30), pick(size, 1, 5, 9)
 			return bench.Disk(ctx, cfg)
 		},
 	}
@@ -331,12 +336,9 @@ func diskBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchm
 func indexBenchmark(tempDir *string) benchmark {
 	return benchmark{
 		use: "index", short: "Measure index memory per page and startup time",
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-			cfg := bench.IndexConfig{Pages: 500_000, TempDir: *tempDir, Progress: onProgress}
-			if full {
-				cfg.Pages = 4_000_000
-			}
-			return bench.Index(ctx, cfg)
+		run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
+			pages := pick(size, 20_000, 500_000, 4_000_000)
+			return bench.Index(ctx, bench.IndexConfig{Pages: pages, TempDir: *tempDir, Progress: onProgress})
 		},
 	}
 }

@@ -20,23 +20,16 @@ func directoryBenchmark(program, tempDir *string) benchmark {
 Measure commit throughput, lookup latency, memory, propagation delay and leader failover
 time. Then start three nodes, and measure how soon a new prompt is found in a full directory.
 The exit code is 1 if a claim is missing or a released claim is still present.`,
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.DirectoryConfig{
-				Claims:             1_000_000,
-				ExtraClaims:        900_000,
-				PropagationSamples: 200,
-				Failovers:          3,
-				FullBudget:         1500, // claim limit of the stage that overfills the directory
+				Claims:             pick[int64](size, 20_000, 1_000_000, 5_000_000),
+				ExtraClaims:        pick[int64](size, 10_000, 900_000, 3_000_000),
+				PropagationSamples: pick(size, 6, 200, 1000),
+				Failovers:          pick(size, 1, 3, 5),
+				FullBudget:         pick[int64](size, 125, 1500, 1500), // claim limit that the last stage exceeds
 				Program:            *program,
 				TempDir:            *tempDir,
 				Progress:           onProgress,
-			}
-
-			if full {
-				cfg.Claims = 5_000_000
-				cfg.ExtraClaims = 3_000_000
-				cfg.PropagationSamples = 1000
-				cfg.Failovers = 5
 			}
 			return bench.Directory(ctx, cfg)
 		},

@@ -20,16 +20,13 @@ block. The prompt has 256 MiB, or 1 GiB with --full.`,
 			cmd.Flags().StringVar(&url, "object-store", "",
 				"`URL` under which to create a temporary prefix (default: a temporary directory)")
 		},
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.ObjectStoreConfig{
 				URL:      url,
 				TempDir:  *tempDir,
-				Bytes:    256 << 20,
-				Rounds:   3,
+				Bytes:    pick[int64](size, 16<<20, 256<<20, 1<<30),
+				Rounds:   pick(size, 1, 3, 5),
 				Progress: onProgress,
-			}
-			if full {
-				cfg.Bytes, cfg.Rounds = 1<<30, 5
 			}
 			return bench.ObjectStore(ctx, cfg)
 		},

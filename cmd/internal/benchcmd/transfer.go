@@ -25,9 +25,9 @@ func transferBenchmarks(nodeConfig func() harness.NodeConfig, tempDir *string, s
 		{
 			use: "stream", short: "Compare gRPC page streaming with a checksummed TCP copy",
 			bind: func(cmd *cobra.Command) { bindPageBytes(cmd, &stream.PageBytes, 256<<10) },
-			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+			run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
 				stream.Node, stream.TempDir, stream.Progress = nodeConfig(), *tempDir, onProgress
-				if err := setTransferSize(&stream, full); err != nil {
+				if err := setTransferSize(&stream, size); err != nil {
 					return nil, err
 				}
 				return bench.Stream(ctx, stream)
@@ -59,10 +59,10 @@ arbitrary ports, and there is no baseline.`,
 			flags.StringVar(&links, "peer-links", "", "with --host: the node's `links`, as for kvtier serve")
 			flags.BoolVar(&rdma, "rdma", false, "with --host: use RDMA, as for kvtier serve")
 		},
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
 			cfg.Node, cfg.TempDir, cfg.Progress = nodeConfig(), *tempDir, onProgress
 			cfg.Node.Args = []string{"--peer-links=" + links, "--rdma=" + strconv.FormatBool(rdma)}
-			switch err := setTransferSize(&cfg, full); {
+			switch err := setTransferSize(&cfg, size); {
 			case err != nil:
 				return nil, err
 			case cfg.Connections < 0 || cfg.Connections > config.MaxPeerConnections:
@@ -91,15 +91,12 @@ func bindPageBytes(cmd *cobra.Command, pageBytes *int64, defaultBytes int64) {
 }
 
 // setTransferSize checks the page size of a transfer benchmark, and sets its size.
-func setTransferSize(cfg *bench.TransferConfig, full bool) error {
+func setTransferSize(cfg *bench.TransferConfig, size dataSize) error {
 	if cfg.PageBytes < 4<<10 || cfg.PageBytes > 64<<20 {
 		return cli.Usagef("--page-bytes: want 4KiB to 64MiB")
 	}
 
-	cfg.Bytes, cfg.Rounds = 512<<20, 12
-	if full {
-		cfg.Bytes, cfg.Rounds = 2<<30, 20
-	}
+	cfg.Bytes, cfg.Rounds = pick[int64](size, 64<<20, 512<<20, 2<<30), pick(size, 1, 12, 20)
 	return nil
 }
 
@@ -110,22 +107,16 @@ func migrateBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) ben
 	return benchmark{
 		use: "migrate", short: "Measure session migration throughput and pause time",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, size dataSize, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.MigrateConfig{
 				PageBytes:         int64(pageBytes),
-				Bytes:             512 << 20,
-				Rounds:            5,
-				SmallSessions:     20,
+				Bytes:             pick[int64](size, 32<<20, 512<<20, 2<<30),
+				Rounds:            pick(size, 1, 5, 7),
+				SmallSessions:     pick(size, 2, 20, 200),
 				SmallSessionBytes: 16 << 20,
 				Node:              nodeConfig(),
 				TempDir:           *tempDir,
 				Progress:          onProgress,
-			}
-
-			if full {
-				cfg.Bytes = 2 << 30
-				cfg.Rounds = 7
-				cfg.SmallSessions = 200
 			}
 			if cfg.PageBytes < 4<<10 || cfg.PageBytes > cfg.SmallSessionBytes {
 				return nil, cli.Usagef("--page-bytes: want 4KiB to 16MiB")
