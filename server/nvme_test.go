@@ -360,7 +360,7 @@ func TestRetentionCalls(t *testing.T) {
 			t.Errorf("pin for %v: %v, want %v", step.ttl, resp.GetOutcomes(), want)
 		}
 		info, _, err := n.Hierarchy().Block(t.Context(), paging.BlockID{Namespace: ns, Hash: hashes[10]}, false)
-		if err != nil || int(info.Priority) != step.wantPriority {
+		if err != nil || info.Priority != step.wantPriority {
 			t.Errorf("pin for %v: priority %d, %v; want %d", step.ttl, info.Priority, err, step.wantPriority)
 		}
 	}

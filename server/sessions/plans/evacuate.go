@@ -905,12 +905,13 @@ func (e *evacuation) awaitClaims(ctx context.Context, arrived []unreplicatedBloc
 		for _, node := range e.usedTargets() {
 			finder.findUnlisted(ctx, node, stillUnclaimed, held)
 		}
-		unclaimed = stillUnclaimed[:0]
+		var expected []tier.BlockState
 		for i := range stillUnclaimed {
 			if !held[i].IsEmpty() {
-				unclaimed = append(unclaimed, stillUnclaimed[i])
+				expected = append(expected, stillUnclaimed[i])
 			}
 		}
+		unclaimed = expected
 
 		if len(unclaimed) > 0 && !sleep(ctx, claimPollInterval) {
 			return
