@@ -189,3 +189,17 @@ func sglangArgs(args []string) ([]string, error) {
 		given.unlessGiven(linkerConfigFlag, linker),
 	), nil
 }
+
+// endpointOption matches the adapters' option that names a node, in its JSON and dotted forms.
+var endpointOption = regexp.MustCompile(`endpoint(?:"\s*:\s*"|=)([^"]+)`)
+
+// givenEndpoint returns the node that the engine's arguments name, or "". KV events have an endpoint too.
+func givenEndpoint(args []string) string {
+	for _, arg := range args {
+		isAdapterConfig := strings.Contains(arg, "kv_connector_extra_config") || strings.Contains(arg, "KvtierLinker")
+		if match := endpointOption.FindStringSubmatch(arg); match != nil && isAdapterConfig {
+			return match[1]
+		}
+	}
+	return ""
+}

@@ -4,11 +4,14 @@ import (
 	"os"
 	"os/exec"
 	"os/signal"
+	"runtime"
 	"slices"
 	"strconv"
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvtier/kvtier/cmd/internal/cli"
 )
 
 // notifyForwarded subscribes to the signals that are passed on to the command, until the process exits.
@@ -30,6 +33,9 @@ type job struct {
 	args     []string
 	pid      int      // also the ID of its process group; 0 while it does not run
 	terminal *os.File // the controlling terminal, or nil
+
+	status   syscall.WaitStatus // once it has ended
+	unshared []syscall.Signal   // forwarded to the command, but not to the rest of its group
 }
 
 // start starts the command with the given node's socket in its environment.
@@ -91,9 +97,11 @@ func (j *job) isForeground(group int) bool {
 	return err == nil && int(foreground) == group
 }
 
-// leadsForeground reports whether the terminal was given to this process, and not to a script that runs it. A
-// script keeps the terminal until the command needs it, so that the script also sees Ctrl-C.
-func (j *job) leadsForeground() bool { return j.isForeground(os.Getpid()) }
+// leadsForeground reports whether the terminal was given to this process alone. A script or a pipeline keeps the
+// terminal until the command needs it, so that the script also sees Ctrl-C, and a pager can read its keys.
+func (j *job) leadsForeground() bool {
+	return j.isForeground(os.Getpid()) && cli.IsTerminal(os.Stdout)
+}
 
 func (j *job) setForeground(group int) {
 	_ = unix.IoctlSetPointerInt(int(j.terminal.Fd()), unix.TIOCSPGRP, group) // fails only after a hangup
@@ -119,8 +127,34 @@ func (j *job) forward(sig syscall.Signal) {
 	mayBeTyped := (sig == syscall.SIGINT || sig == syscall.SIGQUIT) && j.isForeground(syscall.Getpgrp())
 	if mayBeTyped || sig == syscall.SIGTSTP || sig == syscall.SIGCONT {
 		target = -j.pid
+	} else if !slices.Contains(j.unshared, sig) {
+		j.unshared = append(j.unshared, sig)
 	}
 	_ = syscall.Kill(target, sig) // the command may have just ended
+}
+
+// ended handles the end of the command. If a forwarded signal has killed it, the rest of its group gets that signal
+// too, because a script would leave its engine running.
+func (j *job) ended(status syscall.WaitStatus) {
+	j.takeTerminal()
+	if status.Signaled() && slices.Contains(j.unshared, status.Signal()) {
+		_ = syscall.Kill(-j.pid, status.Signal()) // the group may be empty
+	}
+	j.pid, j.status = 0, status
+}
+
+// raiseInterrupt ends this process by SIGINT if Ctrl-C has ended the command so. A shell takes an exit code to mean
+// that the interrupt was handled, and goes on with its script or loop.
+func (j *job) raiseInterrupt() {
+	session, _ := unix.Getsid(0)
+	hasShell := j.terminal != nil && session != os.Getpid() && os.Getpid() != 1
+	if hasShell && j.status.Signaled() && j.status.Signal() == syscall.SIGINT {
+		signal.Reset(syscall.SIGINT)
+
+		// A signal to the calling thread is handled before the call returns.
+		runtime.LockOSThread()
+		_ = unix.Tgkill(os.Getpid(), unix.Gettid(), syscall.SIGINT)
+	}
 }
 
 // stopped handles a stop of the command by sig.

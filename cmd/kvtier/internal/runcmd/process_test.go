@@ -374,6 +374,15 @@ func TestCommandThatDoesNotRun(t *testing.T) {
 	p.expectExit(0)
 	p.expect(`^vllm serve 'it'\\''s' --prefix.*}'\n$`)
 
+	p = start(t, runCommand(dir, "--dry-run", "--", "vllm", "serve", "m",
+		"--kv-transfer-config.kv_connector_extra_config.endpoint=/other.sock"))
+	p.expectExit(0)
+	p.expect("endpoint /other.sock takes precedence")
+
+	p = start(t, runCommand(t.TempDir(), "false"))
+	p.expectExit(1)
+	p.expect(`the command failed \(exit code 1\)`)
+
 	must(os.Create(filepath.Join(dir, "foreign"))).Close()
 	p = start(t, runCommand(dir, "true"))
 	p.expectExit(1)
@@ -397,6 +406,48 @@ func TestSignalsReachCommandOnce(t *testing.T) {
 
 	kill(t, run, syscall.SIGTERM)
 	p.expectExit(128 + 15)
+}
+
+func TestSignalThatKillsScriptReachesItsEngine(t *testing.T) {
+	p := start(t, runCommand(t.TempDir(), "sh", "-c", `"$0" `+fakeEngineArg+"; exit", os.Args[0]))
+	engine := p.enginePID()
+	kill(t, p.cmd.Process.Pid, syscall.SIGTERM)
+	expectState(t, engine, "Z") // before expectExit, which closes its input
+	p.expectExit(128 + 15)
+}
+
+func TestNodeIsNotRestartedAfterSIGTERMToAllProcesses(t *testing.T) {
+	p := start(t, runCommand(t.TempDir()))
+	p.send("hang\n")
+	p.expect("hanging")
+	node := p.nodePID(0)
+	kill(t, p.cmd.Process.Pid, syscall.SIGTERM)
+	p.expect("got signal 15")
+	kill(t, node, syscall.SIGTERM)
+	testutil.Eventually(t, "the node to be reaped", func() bool { return syscall.Kill(node, 0) != nil })
+	p.input.Close()
+	p.expectExit(7)
+	if strings.Contains(p.output(), "restart") {
+		t.Error("the node was restarted")
+	}
+}
+
+func TestCtrlCEndsCallingScript(t *testing.T) {
+	run := shellJoin(runCommand(t.TempDir(), "sh", "-c", "echo started; exec sleep 600")...)
+	p := startAtTerminal(t, []string{"bash", "-c", run + "; exit 3"})
+	p.expect(`started\r`)
+	p.send("\x03")
+	p.expectExit(-1) // by the signal
+}
+
+func TestPagerKeepsTerminal(t *testing.T) {
+	p := startAtTerminal(t, []string{"env", "HISTFILE=", "bash", "--norc", "-i"})
+	run := shellJoin(runCommand(t.TempDir(), "yes")...)
+	p.send(run + ` | sh -c 'read x; echo ready$x; read key </dev/tty; echo got$key'; exit 3` + "\n")
+	p.expect("readyy")
+	p.send("q\n")
+	p.expect("gotq")
+	p.expectExit(3)
 }
 
 func TestTerminalBelongsToCommand(t *testing.T) {

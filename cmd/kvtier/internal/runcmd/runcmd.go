@@ -70,6 +70,7 @@ Signals, the terminal and the exit code are the command's.`,
 		args = append(args, added...)
 
 		s := &supervisor{log: log.New(stderr, "kvtier: ", 0), job: job{args: args}, asGiven: len(added) == 0}
+		defer s.job.raiseInterrupt() // after all cleanup
 		if socket := cmp.Or(socketFlag.Value.String(), os.Getenv("KVTIER_SOCKET")); socket != "" {
 			err = s.useSharedNode(socket, flags)
 		} else if s.node, err = newPrivateNode(flags, load); err == nil {
@@ -78,6 +79,10 @@ Signals, the terminal and the exit code are the command's.`,
 		}
 		if err != nil {
 			return err
+		}
+		if endpoint := givenEndpoint(args); endpoint != "" && !strings.HasSuffix(endpoint, s.socket) {
+			s.log.Printf("the engine's endpoint %s takes precedence over this run's node; remove it, or pass it "+
+				"as --socket", endpoint)
 		}
 		if *dryRun {
 			_, err := fmt.Fprintln(out.W, shellJoin(args...))

@@ -78,6 +78,12 @@ func hitTokens(u *kvtierv1.CacheUsage) uint64 {
 		u.GetStoreHitTokens()
 }
 
+// hasTraffic reports whether an engine has looked up or stored a block between two samples.
+func hasTraffic(before, after sample) bool {
+	was, now := before.status.GetUsage(), after.status.GetUsage()
+	return now.GetRequestedTokens() != was.GetRequestedTokens() || now.GetWrittenBytes() != was.GetWrittenBytes()
+}
+
 // likelyCause explains why there was no hit. The node's own diagnosis needs many calls, which a short run lacks.
 func likelyCause(before, after sample, asGiven bool) string {
 	const help = "; see docs/troubleshooting.md#i-get-no-hits"
@@ -95,10 +101,10 @@ func likelyCause(before, after sample, asGiven bool) string {
 			"--dtype or the TP size; see docs/troubleshooting.md#engines-do-not-share"
 	case diagnosis >= 0:
 		return after.status.GetWarnings()[diagnosis]
-	case requested == 0 && written == 0 && asGiven:
+	case !hasTraffic(before, after) && asGiven:
 		return "no engine looked up a whole block; if the command wraps one, give it the arguments that " +
 			"kvtier run --dry-run prints for that engine" + help
-	case requested == 0 && written == 0:
+	case !hasTraffic(before, after):
 		return `the engine had no prompt of a whole block, or did not connect; look for "kvtier" in its log` + help
 	case requested > unknown+evicted:
 		return "stored pages could not be loaded in time, or at all" + help

@@ -28,8 +28,8 @@ type supervisor struct {
 	socket, adminSocket string
 	asGiven             bool // no arguments were added to the command
 
-	childEvents           chan os.Signal
-	jobStatus, nodeStatus syscall.WaitStatus // of the latest exits
+	childEvents chan os.Signal
+	nodeStatus  syscall.WaitStatus // of its latest exit
 }
 
 // run returns once the command and the private node have ended. Its error has the command's exit code.
@@ -78,16 +78,19 @@ func (s *supervisor) run(ctx context.Context) error {
 	switch {
 	case err != nil:
 		s.log.Printf("no count of the tokens served from the cache: %s", s.unreachable(err))
+	case s.job.status.ExitStatus() > 0 && !hasTraffic(before, after):
+		s.log.Printf("no tokens were served from the cache: the command failed (%s) before any engine used it",
+			describe(s.job.status))
 	case s.node == nil:
 		s.log.Printf("%s (counting all engines of this node)", summary(before, after, s.asGiven))
 	default:
 		s.log.Print(summary(before, after, s.asGiven))
 	}
 
-	if s.jobStatus.Signaled() {
-		return &cli.ExitError{Code: exitSignalBase + int(s.jobStatus.Signal())}
+	if s.job.status.Signaled() {
+		return &cli.ExitError{Code: exitSignalBase + int(s.job.status.Signal())}
 	}
-	return &cli.ExitError{Code: s.jobStatus.ExitStatus()}
+	return &cli.ExitError{Code: s.job.status.ExitStatus()}
 }
 
 // unreachable explains an error of takeSample.
@@ -126,16 +129,19 @@ func (s *supervisor) startNode(ctx context.Context) error {
 // waitForJob forwards signals and restarts the node until the command ends.
 func (s *supervisor) waitForJob(signals <-chan os.Signal) {
 	var restart <-chan time.Time
+	var isStopping bool
 	for restarts := 0; s.job.pid != 0; {
 		select {
 		case sig := <-signals:
 			if sig == syscall.SIGTERM {
+				isStopping = true
 				s.node.releaseDir()
 			}
 			number, _ := sig.(syscall.Signal) // the only implementation
 			s.job.forward(number)
 		case <-s.childEvents:
-			if !s.reap() || s.job.pid == 0 {
+			// systemd and Slurm send SIGTERM to the node too.
+			if !s.reap() || s.job.pid == 0 || isStopping {
 				continue
 			}
 			if restarts == maxRestarts {
@@ -189,8 +195,7 @@ func (s *supervisor) reap() (nodeEnded bool) {
 				s.job.stopped(status.StopSignal())
 			}
 		case pid == s.job.pid:
-			s.job.takeTerminal()
-			s.job.pid, s.jobStatus = 0, status
+			s.job.ended(status)
 		case s.node != nil && pid == s.node.pid:
 			s.node.pid, s.nodeStatus, nodeEnded = 0, status, true
 		}
