@@ -62,12 +62,13 @@ class Engine:
             },
         )
 
-    def generate(self, prompt: list[int]) -> Result:
+    def generate(self, prompt: list[int], store: bool = True) -> Result:
         """Generate after clearing vLLM's own prefix cache."""
         from vllm import SamplingParams
 
         self.llm.reset_prefix_cache()
         sampling = SamplingParams(temperature=0, max_tokens=NEW_TOKENS, ignore_eos=True, detokenize=False)
+        sampling.extra_args = {"kv_transfer_params": {"kvtier": {"store": store}}}
         (out,) = self.llm.generate([{"prompt_token_ids": prompt}], sampling, use_tqdm=False)
         hit = int(out.num_cached_tokens or 0)
         return Result(list(out.outputs[0].token_ids), hit, out.metrics.first_token_latency)
@@ -119,9 +120,9 @@ def main() -> None:
 def measure_one_node(args: argparse.Namespace, engine: Engine, node: Node, prompt: list[int]) -> Table:
     """Measure a recompute, a miss, a hit in RAM and, after a restart, a hit on NVMe."""
     # A hit on this short prompt shows that the engine has connected. The baseline runs before the
-    # node starts.
+    # node starts. It stores nothing, because saves are asynchronous and a late one could reach the node.
     probe = random_prompt(BLOCK_TOKENS + 1, seed=2)
-    table = Table([engine.generate(prompt) for _ in range(args.rounds)])
+    table = Table([engine.generate(prompt, store=False) for _ in range(args.rounds)])
     node.start()
     engine.wait_for_hit(probe)
     table.add("cold: nothing stored", [engine.generate(prompt)], 0)
