@@ -34,6 +34,22 @@ type refusingBucket struct {
 
 	refusesProbes   atomic.Bool
 	deletesToIgnore atomic.Int64
+
+	listings    atomic.Int64 // of the packs
+	listsSlowly atomic.Bool
+}
+
+// slowListing is how long a large bucket takes to list.
+const slowListing = 3 * testPoll
+
+func (b *refusingBucket) List(ctx context.Context, dir string, f func(bucket.Object) bool) error {
+	if dir == packsDir {
+		b.listings.Add(1)
+		if b.listsSlowly.Load() {
+			sleep(ctx, slowListing)
+		}
+	}
+	return b.Bucket.List(ctx, dir, f)
 }
 
 func (b *refusingBucket) Delete(ctx context.Context, name string) error {

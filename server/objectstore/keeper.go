@@ -89,6 +89,13 @@ func (k *keeper) role() leadership {
 	return k.leadership
 }
 
+// awaitsListing reports whether this node is a new leader, which admits no upload before its first listing.
+func (k *keeper) awaitsListing() bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.isLeader && !k.isReady
+}
+
 // settle takes the result of a listing, and ends the reservations that this accounts for.
 func (k *keeper) settle(storedBytes int64, listStart time.Time) {
 	k.mu.Lock()

@@ -2,6 +2,7 @@ package objectstore
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -42,6 +43,27 @@ func TestNewLeaderLeavesRoomForEarlierUploads(t *testing.T) {
 			t.Errorf("term %d: refused a pack after earlier uploads have ended", term)
 		}
 	}
+}
+
+func TestNewLeaderListsWithoutResting(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startUploadNode(t, Config{BudgetBytes: 64 * mib}, nil /* refuse */)
+		n.bucket.listsSlowly.Store(true)
+		time.Sleep(testPoll + slowListing)
+		before := n.bucket.listings.Load()
+
+		// The node's next look at its role finds that it has become the leader.
+		n.keeper.observe(leadership{isLeader: false}, 1, time.Now())
+		written := n.write("tenant", 0, paging.RunBlocks, 4*kib)
+		time.Sleep(restFactor * slowListing / 2)
+
+		if got := n.stored(written); got != paging.RunBlocks {
+			t.Errorf("the new leader has admitted %d of %d blocks", got, paging.RunBlocks)
+		}
+		if got := n.bucket.listings.Load() - before; got != 1 {
+			t.Errorf("the new leader has listed the bucket %d times, want once before it rests again", got)
+		}
+	})
 }
 
 func TestLostUploadCountsUntilItCannotArrive(t *testing.T) {

@@ -339,7 +339,7 @@ func (s *Store) syncPacks(ctx context.Context, purges paging.PurgeList, mustList
 	s.mu.Lock()
 	recorded, isErasing := s.recorded, s.erased < s.recorded
 	s.mu.Unlock()
-	if start.Before(due) && !mustList && !isErasing {
+	if start.Before(due) && !mustList && !isErasing && !s.keeper.awaitsListing() {
 		return nil
 	}
 
