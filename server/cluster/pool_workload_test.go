@@ -205,7 +205,10 @@ func TestRoundRobinAgentsLeaveFewDuplicates(t *testing.T) {
 	computed, written := replay(nodes, 1, 3)
 	prefill, writes := float64(computed)/float64(inOneCache), float64(written)/float64(computed)
 	t.Logf("%.2f times one cache's prefill, %.2f disk writes per saved block", prefill, writes)
-	if prefill > 1.25 || writes > 1.5 {
-		t.Errorf("want at most 1.25 times the prefill, and 1.5 disk writes")
+
+	// Eviction depends on random samples and on the order of goroutines, so the prefill is 1.20 with a standard
+	// deviation of 0.03. If readers keep their copies, it is 1.4 or more, and the disks write three times as much.
+	if prefill > 1.35 || writes > 1.5 {
+		t.Errorf("want at most 1.35 times the prefill, and 1.5 disk writes")
 	}
 }
