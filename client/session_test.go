@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -305,13 +306,12 @@ func TestSessionAfterTheNodeRestarts(t *testing.T) {
 			t.Errorf("the session's %d bytes of hashes differ from those appended", len(got))
 		}
 
-		service.mu.Lock()
-		opens := service.opens
-		service.mu.Unlock()
-
-		if opens < 2 {
-			t.Errorf("opened %d times, want again after the restart", opens)
-		}
+		// The append can reach the new node before the client notices the restart, and then precedes the reopen.
+		testutil.Eventually(t, "the session is opened again", func() bool {
+			service.mu.Lock()
+			defer service.mu.Unlock()
+			return service.opens >= 2
+		})
 	})
 }
 
