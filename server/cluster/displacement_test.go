@@ -2,6 +2,7 @@ package cluster_test
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
@@ -56,5 +57,29 @@ func TestFullDirectoryListsTheHottestBlocks(t *testing.T) {
 				t.Errorf("the directory refused claims in %d batches", refused)
 			}
 		}
+	})
+}
+
+// Last-use times are whole seconds, so only the order of arrival ranks the prompts of one second. A scan that finds
+// a prompt before the change feed reports it must keep that order.
+func TestFullDirectoryListsAPromptThatAScanFindsFirst(t *testing.T) {
+	withCluster(t, 2, func(tc *testCluster) { tc.MaxClaims = 26 }, func(t *testing.T, tc *testCluster) {
+		const prompts = 30 // more than the share holds
+		writer, reader := tc.Nodes[0], tc.Nodes[1]
+		time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
+		for prompt := range prompts {
+			time.Sleep(20 * time.Millisecond)
+			writer.Write(chain(prompt, 0, 5), 0, clustertest.Page)
+		}
+
+		synctest.Wait() // until the feed pauses between two reads
+		newest := chain(prompts, 0, 5)
+		writer.Write(newest, 0, clustertest.Page)
+		writer.Cluster.Rescan()
+
+		tc.Eventually(5*time.Second, "the newest prompt to become visible", func() bool {
+			p, err := reader.Tiers.Lookup(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: newest})
+			return err == nil && p.UsableBlocks == len(newest)
+		})
 	})
 }

@@ -33,6 +33,9 @@ func (n *Node) Scans() uint32 {
 	return n.claims.scans
 }
 
+// Rescan scans the tiers for claims at once.
+func (n *Node) Rescan() { n.claims.rescan() }
+
 // LoseChanges makes the node forget blocks, as if the change feed had overflowed instead of reporting them.
 func (n *Node) LoseChanges(keys ...ids.BlockKey) {
 	n.claims.eachKey(slices.Values(keys), func(k ids.BlockKey) { n.claims.putScannedLocked(runs.Block{Key: k}) })
