@@ -187,8 +187,9 @@ func TestTakeOverWaitsForACutOffOwner(t *testing.T) {
 			t.Errorf("takeover with the engine's hashes: got %v, want 108 blocks", got)
 		}
 
-		// A fault that lasts must not block the session forever.
-		time.Sleep(tc.GracePeriod)
+		// A fault that lasts must not block the session forever. The grace period is measured by the directory's
+		// clock, which advances only once a second.
+		time.Sleep(tc.GracePeriod + 2*time.Second)
 		if got := successor.mustOpen("waits", nil); got.GetLostBlocks() != 108 {
 			t.Errorf("takeover after the grace period: got %v, want 108 lost blocks", got)
 		}
