@@ -153,7 +153,11 @@ func (l *Layout) validatePart(i int) error {
 	if err := validateString(fmt.Sprintf("parts[%d].name", i), p.Name, false /* optional */); err != nil {
 		return err
 	}
-	if p.PageBytes < MinPageBytes || p.PageBytes > MaxPageBytes {
+	if p.PageBytes > MaxPageBytes {
+		return badLayout("parts[%d].page_bytes is %d, but no node takes more than %d; "+
+			"use more tensor-parallel ranks, a smaller block size or a smaller data type", i, p.PageBytes, MaxPageBytes)
+	}
+	if p.PageBytes < MinPageBytes {
 		return badLayout("parts[%d].page_bytes is %d, want %d to %d", i, p.PageBytes, MinPageBytes, MaxPageBytes)
 	}
 	if p.BlocksPerPage == 0 {

@@ -74,7 +74,7 @@ func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previ
 	for _, p := range ns.Layout.Parts {
 		if t.maxPageBytes > 0 && int64(p.PageBytes) > t.maxPageBytes {
 			return nil, fmt.Errorf("%w: part %q has pages of %d bytes, but this node's limit is %d; "+
-				"increase the RAM budget or the maximum page size",
+				"raise --ram to 16 times the page size or more",
 				paging.ErrBadLayout, p.Name, p.PageBytes, t.maxPageBytes)
 		}
 	}

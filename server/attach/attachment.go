@@ -68,6 +68,7 @@ type Attachment struct {
 	privateHashes atomic.Bool              // see SetPrivateHashes
 
 	auditFailure atomic.Pointer[kvtierv1.AuditFailure] // nil unless the engine has reported one
+	refusal      atomic.Pointer[layoutRefusal]         // see RecordRegistration
 	cpuCopyCause atomic.Int32                          // a kvtierv1.CpuCopyCause
 
 	ended  chan struct{}   // closed when the node ends the stream
@@ -83,6 +84,7 @@ type Attachment struct {
 	fences     fenceTable
 
 	autoStaging bool       // the engine left the size of its staging to the node
+	lazyStaging bool       // it asked for the minimum, as schedulers do, so staging grows only if it writes
 	growMu      sync.Mutex // serializes staging growth; acquired before mu
 
 	// sendFDMu is held while descriptors are sent or closed. Otherwise a closed descriptor's number
@@ -274,11 +276,10 @@ func (a *Attachment) AddNamespace(ctx context.Context, id paging.NamespaceID, la
 	}
 	a.mu.Unlock()
 
-	var largestPage uint64
-	for _, part := range layout.PartsOfRanks(a.ranks).All() {
-		largestPage = max(largestPage, layout.Parts[part].PageBytes)
+	if a.lazyStaging {
+		return nil
 	}
-	return a.ensureStaging(ctx, int64(largestPage))
+	return a.ensureStaging(ctx, layout, layout.PartsOfRanks(a.ranks))
 }
 
 // resolveLayout returns the layout of a namespace that belongs to the attachment's tenant.

@@ -179,6 +179,7 @@ func (m *Manager) Attach(
 
 	// Allocate the engine's memory before publishing the attachment, and roll back on any failure.
 	a.autoStaging = hello.GetStagingBytes() == 0
+	a.lazyStaging = !a.autoStaging && hello.GetStagingBytes() <= paging.UnitBytes
 	err = a.growStagingUpTo(ctx, m.memory.initialStagingSize(caller.Tenant, hello.GetStagingBytes()), paging.UnitBytes)
 	if err == nil && hello.GetFences() {
 		err = a.fences.open(m.memory.nextExtentID())

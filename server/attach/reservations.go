@@ -95,6 +95,10 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 		}
 	} else if a.autoStaging {
 		a.ensureStagingForBlock(ctx, layout, req.Parts)
+	} else if a.lazyStaging {
+		if err := a.ensureStaging(ctx, layout, req.Parts); err != nil {
+			return nil, err
+		}
 	}
 
 	// Reserve tier space first. Only the blocks that are not stored yet need staging.

@@ -48,6 +48,14 @@ func (s *hostStaging) bytesAt(p paging.Location, n uint64) []byte {
 	return nil
 }
 
+// countSlots returns how many slots of the given size fit, used or not. A slot cannot span extents.
+func (s *hostStaging) countSlots(slotBytes int64) (slots int64) {
+	for _, e := range s.extents {
+		slots += e.mem.Size() / slotBytes
+	}
+	return slots
+}
+
 // takeExtents closes the staging area and returns its extents for the caller to free. It returns
 // nil while a commit is in progress.
 func (s *hostStaging) takeExtents() []stagingExtent {
@@ -89,15 +97,8 @@ func (p *memoryPool) initialStagingSize(tenant string, wanted uint64) int64 {
 // stagingGrowth returns how many bytes s must grow to hold pages of the given size.
 func (p *memoryPool) stagingGrowth(tenant string, s *hostStaging, pageBytes int64) int64 {
 	slotBytes := roundUpToUnit(pageBytes)
-	wantBytes := max(slotBytes, min(minStagedPages*slotBytes, p.maxStaging, p.stagingShare(tenant)))
-	largestExtent := int64(0)
-	for _, e := range s.extents {
-		largestExtent = max(largestExtent, e.mem.Size())
-	}
-	if s.bytes >= wantBytes && largestExtent >= slotBytes {
-		return 0
-	}
-	return max(slotBytes, wantBytes-s.bytes)
+	wantSlots := max(1, min(minStagedPages, min(p.maxStaging, p.stagingShare(tenant))/slotBytes))
+	return max(0, wantSlots-s.countSlots(slotBytes)) * slotBytes
 }
 
 // roundUpToUnit rounds a size up to the slot alignment, paging.UnitBytes.
@@ -126,10 +127,14 @@ func (p *memoryPool) releaseRAM(tenant string, bytes int64) {
 	p.stagingLimiter.Release(tenant, bytes)
 }
 
+// stagingAdvice is the cure for an exhausted staging budget, whose size ram.DefaultStagingBytes gives.
+const stagingAdvice = "attach fewer engines, lower their staging_bytes or the node's --staging, " +
+	"or raise --ram, which adds staging only below 8GiB and above 256GiB"
+
 // newStaging allocates and prefaults staging memory within the RAM budget.
 func (p *memoryPool) newStaging(ctx context.Context, tenant string, bytes int64) (stagingExtent, error) {
 	if err := p.reserveRAM(tenant, bytes); err != nil {
-		return stagingExtent{}, fmt.Errorf("staging: %w", err)
+		return stagingExtent{}, fmt.Errorf("staging: %w; %s", err, stagingAdvice)
 	}
 
 	id := p.nextExtentID()
@@ -206,8 +211,16 @@ func (a *Attachment) growStagingUpTo(ctx context.Context, bytes, minimum int64) 
 	}
 }
 
-// ensureStaging grows staging to hold pages of the given size.
-func (a *Attachment) ensureStaging(ctx context.Context, pageBytes int64) error {
+// ensureStaging grows staging to hold pages of the largest of parts.
+func (a *Attachment) ensureStaging(ctx context.Context, l *paging.Layout, parts paging.PartSet) error {
+	pageBytes := int64(0)
+	for _, part := range parts.All() {
+		pageBytes = max(pageBytes, int64(l.Parts[part].PageBytes))
+	}
+	if pageBytes == 0 {
+		return nil
+	}
+
 	a.growMu.Lock()
 	defer a.growMu.Unlock()
 
@@ -237,11 +250,8 @@ func (a *Attachment) ensureStagingForBlock(ctx context.Context, l *paging.Layout
 	a.growMu.Lock()
 	defer a.growMu.Unlock()
 
-	// A page cannot span extents, so only whole slots count.
 	a.mu.Lock()
-	for _, e := range a.staging.extents {
-		missingBytes -= e.mem.Size() / largestSlot * largestSlot
-	}
+	missingBytes -= a.staging.countSlots(largestSlot) * largestSlot
 	a.mu.Unlock()
 
 	if missingBytes > 0 {

@@ -108,6 +108,11 @@ class Node:
         """Purge everything, and wait until that is done."""
         subprocess.run([BINARY, "purge", "--all", "--yes", "--socket", self.socket], check=True, timeout=120)
 
+    def status(self) -> str:
+        """Return the output of `kvtier status`."""
+        command = [BINARY, "status", "--socket", self.socket]
+        return subprocess.run(command, capture_output=True, text=True, timeout=60).stdout
+
     def freeze(self) -> None:
         """Simulate a hang: send SIGSTOP and wait until every thread has stopped."""
         os.kill(self.pid, signal.SIGSTOP)

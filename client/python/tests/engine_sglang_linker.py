@@ -82,6 +82,34 @@ def test_another_engine_restores_the_bytes(engines: Any, node: Node, failures: A
     assert not failures()
 
 
+def test_state_above_the_page_limit_is_divided(engines: Any, node: Node, failures: Any, caplog: Any) -> None:
+    caplog.set_level("INFO", "kvtier")
+    engine, tokens = engines(node, "states of 48 Qwen3.5-27B layers", staging_bytes=0, fetch_timeout=60), prompt(4)
+    engine.compute(tokens)
+    engine.flush()
+    states = engine.ranks[0]._allocator.state.pool.mamba_cache
+    for buffer in (states.temporal, *states.conv):
+        buffer.zero_()
+    assert engine.restore(tokens) == 4 * PAGE
+    assert len(parts_of(engine)) == 1 + 5
+    assert "kvtier: caching" in caplog.text
+    assert not failures()
+
+
+def test_refused_layout_is_reported(engines: Any, node: Node, failures: Any, caplog: Any) -> None:
+    """A state within the limit stays one page, which keeps its namespace. This node is too small for it."""
+    caplog.set_level("INFO", "kvtier")
+    engine = engines(node, "states of 24 Qwen3.5-27B layers")
+    assert len(parts_of(engine)) == 2
+    eventually("a warning", lambda: "raise --ram" in caplog.text)
+    assert failures() == ["registering the KV cache layout"]
+    assert "its layout was refused" in node.status()
+    assert "kvtier: caching" not in caplog.text
+
+    engine.close()
+    eventually("the warning to end", lambda: "its layout was refused" not in node.status())
+
+
 def test_state_is_restored_only_where_it_was_stored(engines: Any, node: Node) -> None:
     writer, reader = engines(node, "states"), engines(node, "states")
     tokens = prompt(8)

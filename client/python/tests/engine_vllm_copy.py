@@ -23,6 +23,7 @@ import kvtier
 from kvtier._integration import blocks as blocks_module
 from kvtier._integration.blocks import Blocks, Copier, DeviceCopier, HostCopier
 from kvtier._integration.jobs import SaveJob, Shard
+from kvtier._integration.link import NodeLink
 from kvtier._integration.saver import Saver
 from kvtier._transport.connection import Connection
 from kvtier.vllm.inplace.table import PageTable
@@ -268,3 +269,40 @@ def test_page_table_rejects_unaddressable_pages() -> None:
     out = torch.empty(3, dtype=torch.int32)
     table.translate(torch.tensor([3, 4, 5]), out)
     assert out.tolist() == [6, 0, -(1 << 31)]
+
+
+@pytest.mark.parametrize(
+    ("attention", "state"),
+    [(16 * 832 * 4096, 16 * 3207168), (15 * 2112 * 2048, 15 * 4268032)],
+    ids=["Qwen3.5-27B", "Qwen3.5-397B"],
+)
+def test_every_data_parallel_rank_saves_large_states(nodes: Nodes, attention: int, state: int) -> None:
+    """Pages, default staging and the staging pool have 1/64 of their size with --ram 16GiB."""
+    node = nodes(ram="128MiB", staging="1MiB")
+    sizes = [state // 64] * 3 + [attention // 64]
+    shards = {Shard(group, (0,), size, 1, ""): numbered_blocks(1, 6, size) for group, size in enumerate(sizes)}
+    parts = tuple(kvtier.Part(shard.name, shard.page_bytes, last_blocks=int(shard.group < 3)) for shard in shards)
+    ids = {0: [0, 1], 1: [0, 2], 2: [0, 3], 3: [4, 5]}
+
+    def staging_bytes(link: NodeLink) -> int:
+        return sum(mapping.size for mapping in link.client._mappings() if mapping.staging)
+
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(local_client(node, staging_bytes=size)) for size in [4096] * 8 + [0] * 8]
+        links = [NodeLink(client, b"", dataclasses.replace(LAYOUT, parts=parts)) for client in clients]
+        (ns,) = {link.namespace() for link in links}
+        schedulers, workers = links[:8], links[8:]
+
+        failure_masks: list[int] = []
+        for number, link in enumerate(workers):
+            saver = Saver(link, 0, shards, HostCopier(), lambda _, failed, __: failure_masks.append(failed))
+            saver.submit([SaveJob(1, 0, chain(number, 2), ids)], COMPLETED_EVENT)
+            saver.close()
+            with link.client.fetch(ns, chain(number, 2)) as lease:
+                assert lease.usable_blocks == 2
+                for group, blocks in enumerate(shards.values()):
+                    assert np.array_equal(lease.page(1, group), blocks.views[0][ids[group][1], 0])
+
+        assert failure_masks == [0] * 8
+        assert {staging_bytes(link) for link in schedulers} == {4096}
+        assert staging_bytes(workers[-1]) == 1 << 20, "a save must not need its staging to grow"

@@ -13,7 +13,6 @@ import itertools
 import json
 import math
 import mmap
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -26,7 +25,7 @@ import recording_cuda  # isort: split
 import numpy as np
 import pytest
 import torch
-from conftest import BINARY, LAYOUT, Node, Nodes, chain, eventually, local_client, write
+from conftest import LAYOUT, Node, Nodes, chain, eventually, local_client, write
 from vllm.v1 import kv_cache_interface as kv
 from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.worker.extensible_kv_cache import ExtensibleKVCache, pad_kv_cache_segments
@@ -293,12 +292,6 @@ def test_python_calls_do_not_grow_per_block(shared_node: Node, new_rank: Any, re
     assert calls[2] <= 2 * calls[1]
 
 
-def status(node: Node) -> str:
-    return subprocess.run(
-        [BINARY, "status", "--socket", node.socket], capture_output=True, text=True, timeout=60
-    ).stdout
-
-
 # By cause: the driver's configuration, the worker's settings, and what every report must name.
 CPU_COPIES = {
     Cause.SEALED: ({"read_only": False}, {}, "writable-memory"),
@@ -324,7 +317,7 @@ def test_cpu_copies_are_explained(
         assert_within_budget("bytes to device", 60 * blocks.page_bytes)
     assert sum(rank.buffered) == 60 * blocks.page_bytes
 
-    eventually("the node's status to give the cure", lambda: cure in status(node))
+    eventually("the node's status to give the cure", lambda: cure in node.status())
     assert +rank.causes == {cause: 1}
     assert [cure in message for message in caplog.messages] == [True]
     if cause in (Cause.SEALED, Cause.DRIVER):
@@ -334,7 +327,7 @@ def test_cpu_copies_are_explained(
     if cause is Cause.DEVICE_MEMORY:
         recording_cuda.configure()
         rank.wait_until_registered()
-        eventually("the warning to end", lambda: cure not in status(node))
+        eventually("the warning to end", lambda: cure not in node.status())
         assert not +rank.causes
 
 

@@ -235,6 +235,24 @@ def test_failed_load_does_not_block_loaded_requests(start: Start, node: Node, mo
     assert [engine.first_computed[request.request_id] for request in requests] == [0, 96]
 
 
+def test_refused_layout_is_reported_until_its_advice_is_followed(start: Start, nodes: Nodes) -> None:
+    node = nodes(ram="4MiB")
+    engine = start(node, [Layer(head_size=512)] * 4, staging_bytes=0, engine={"num_gpu_blocks_override": 24})
+    scheduler, tokens = engine.connector_scheduler, list(range(BLOCK + 1))
+    eventually("the refusal", lambda: scheduler.link.is_refused)
+    assert engine.run(tokens) == [0]
+    assert engine.metric("attached") == 0
+    assert scheduler.link.announcement, "it must not have been logged"
+    assert node.status().count("raise --ram to 16 times the page size") == 1
+
+    node.stop()
+    node.flags["ram"] = "16MiB"
+    node.start()
+    eventually("a hit", lambda: engine.run(tokens) == [BLOCK])
+    assert engine.metric("attached") == 1
+    assert not scheduler.link.announcement
+
+
 @both_modes
 def test_wrong_page_is_noticed(start: Start, node: Node, mode: str) -> None:
     """Negative control: the simulated model raises when it reads a page with wrong contents."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import re
 import zlib
 from array import array
 from collections.abc import Callable
@@ -56,13 +57,17 @@ def cache_params(kind: str, pool: Any = None) -> CacheInitParams:
     requests = memory_pool.ReqToTokenPool(**rows)
     if kind.startswith("states"):
         sizes = {"intermediate_size": 16, "n_groups": 1, "num_heads": 2, "head_dim": 8, "state_size": 4}
+        state_layers, slots = [0, 2], 16
+        if match := re.fullmatch(r"states of (\d+) Qwen3.5-27B layers", kind):
+            sizes = {"intermediate_size": 6144, "n_groups": 16, "num_heads": 48, "head_dim": 128, "state_size": 128}
+            state_layers, slots = list(range(4, 4 + int(match[1]))), 2
         shape = Mamba2StateShape.create(tp_world_size=1, conv_kernel=4, **sizes)
         requests = memory_pool.HybridReqToTokenPool(
             **rows,
-            mamba_size=16,
+            mamba_size=slots,
             mamba_spec_state_size=4,
-            cache_params=Mamba2CacheParams(shape=shape, layers=[0, 2]),
-            mamba_layer_ids=[0, 2],
+            cache_params=Mamba2CacheParams(shape=shape, layers=state_layers),
+            mamba_layer_ids=state_layers,
             enable_mamba_extra_buffer=True,
         )
         latent = {"use_mla": True, "kv_lora_rank": 32, "qk_rope_head_dim": 8} if "mla" in kind else {}

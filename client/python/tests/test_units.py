@@ -166,14 +166,14 @@ def status_with(detail: types_pb2.ErrorDetail) -> bytes:
 
 
 def test_status_detail_round_trip() -> None:
-    detail = types_pb2.ErrorDetail(code=types_pb2.ERROR_CODE_NO_SPACE, message="full")
+    detail = types_pb2.ErrorDetail(code=types_pb2.ERROR_CODE_OVER_QUOTA, message="full")
     detail.retry_after.FromMilliseconds(250)
     got = errors.status_detail(status_with(detail))
     assert got == detail
     error = errors.from_detail(detail)
-    assert isinstance(error, kvtier.NoSpaceError)
+    assert isinstance(error, kvtier.OverQuotaError)
     assert error.retry_after == 0.25
-    assert "--ram" in str(error), "the error must suggest a fix"
+    assert "raise its quota" in str(error), "the error must suggest a fix"
 
 
 @given(st.lists(st.tuples(st.floats(0.001, 0.1), st.booleans(), st.booleans()), max_size=60))

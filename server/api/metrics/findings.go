@@ -76,6 +76,7 @@ func (m *Monitor) Warnings(remote ...*kvtierv1.EngineNamespaces) (warnings []str
 	}
 	warnings = append(warnings, m.brokenGrants()...)
 	warnings = append(warnings, refusedGrants(m.history.windowStart().grants, m.sampleGrantAnswers())...)
+	warnings = append(warnings, m.Attachments.RefusedLayouts()...)
 	for _, failed := range m.Attachments.FailedAudits() {
 		warnings = append(warnings, failed.String())
 	}

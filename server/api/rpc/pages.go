@@ -47,7 +47,7 @@ func newPagesService(cfg Config, metrics *callMetrics) *pagesService {
 func (p *pagesService) RegisterNamespace(
 	ctx context.Context,
 	m *kvtierv1.RegisterNamespaceRequest,
-) (*kvtierv1.RegisterNamespaceResponse, error) {
+) (_ *kvtierv1.RegisterNamespaceResponse, err error) {
 	caller := auth.CallerFrom(ctx)
 	switch {
 	case m.GetLayout() == nil:
@@ -76,6 +76,11 @@ func (p *pagesService) RegisterNamespace(
 
 	// The tenant is part of the namespace ID, so identical layouts of two tenants never collide.
 	ns := &paging.Namespace{Tenant: caller.Tenant, Layout: decodeLayout(m.GetLayout()), Salt: m.GetSalt()}
+	att := callFrom(ctx).attachment
+	if att != nil {
+		defer func() { att.RecordRegistration(ns, err) }()
+	}
+
 	_, known := p.Hierarchy.Namespace(ns.ID())
 	nsID, err := p.Hierarchy.RegisterNamespace(ns)
 	if err != nil {
@@ -88,7 +93,7 @@ func (p *pagesService) RegisterNamespace(
 	}
 
 	// If the request names an attachment, its staging memory may have to grow to fit the new pages.
-	if att := callFrom(ctx).attachment; att != nil {
+	if att != nil {
 		if err := att.AddNamespace(ctx, nsID, &ns.Layout); err != nil {
 			return nil, err
 		}

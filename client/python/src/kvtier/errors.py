@@ -33,8 +33,6 @@ class NotFoundError(KvtierError):
 class NoSpaceError(KvtierError):
     """The node could not free enough space before the timeout."""
 
-    advice = "raise kvtier serve --ram or the client's staging_bytes"
-
 
 class OverQuotaError(KvtierError):
     """The tenant's quota is used up."""

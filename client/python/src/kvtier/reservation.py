@@ -627,5 +627,10 @@ def _require_stored(outcomes: Sequence[WriteOutcome]) -> None:
     """Raise the error that corresponds to the first block that was not stored."""
     for i, outcome in enumerate(outcomes):
         if not outcome.stored and outcome is not WriteOutcome.REPEATED:  # its first occurrence decides
-            error_type = _OUTCOME_ERRORS.get(outcome, UnavailableError)
-            raise error_type(f"write: stored {i} of {len(outcomes)} blocks, then got {outcome.name}")
+            raise outcome_error(f"write: stored {i} of {len(outcomes)} blocks, then got", outcome)
+
+
+def outcome_error(message: str, outcome: WriteOutcome) -> KvtierError:
+    """Return the error for a block that was not stored. The outcome's name and its cure follow the message."""
+    advice = ": see `kvtier tiers`, and raise kvtier serve --ram" if outcome is WriteOutcome.NO_SPACE else ""
+    return _OUTCOME_ERRORS.get(outcome, UnavailableError)(f"{message} {outcome.name}{advice}")

@@ -23,6 +23,7 @@ MAX_CALL_BLOCKS = 1 << 20
 MAX_CALL_PAGES = 1 << 24  # blocks times parts
 MAX_MESSAGE_BYTES = 37 << 20
 MAX_PARTS = 256
+MAX_PAGE_BYTES = 128 << 20
 MAX_ALIASES = 16
 MAX_ALIAS_BYTES = 256
 UNIT_BYTES = 4096  # alignment of pages in the node's memory

@@ -7,8 +7,9 @@ import dataclasses
 import blake3
 
 from kvtier._integration import reshard
+from kvtier._integration.logs import log, log_failure
 from kvtier.client import Client
-from kvtier.errors import UnavailableError
+from kvtier.errors import InvalidError, NoSpaceError, OverQuotaError, UnavailableError
 from kvtier.types import Layout, Namespace
 
 
@@ -26,6 +27,8 @@ class NodeLink:
         self.layout = layout  # vLLM's is set after its first step
         self._salt = salt
         self.registered: Namespace | None = None  # set by the first successful call to `namespace`
+        self.announcement = ""  # logged once the node has accepted the layout
+        self.is_refused = False  # the node has refused the layout, and not accepted it since
         self._siblings: dict[int, Namespace | None] = {}
 
     def namespace(self) -> Namespace:
@@ -33,7 +36,17 @@ class NodeLink:
         if self.registered is None:
             if self.layout is None:
                 raise UnavailableError("the workers have not described their KV caches yet")
-            self.registered = self.client.register(self.layout, self._salt)
+            try:
+                self.registered = self.client.register(self.layout, self._salt)
+            except (InvalidError, NoSpaceError, OverQuotaError) as e:
+                log_failure("registering the KV cache layout", f"requests run without the cache: {e}")
+                self.is_refused = True
+                raise
+
+            self.is_refused = False
+            announcement, self.announcement = self.announcement, ""
+            if announcement:
+                log.info("%s", announcement)
         return self.registered
 
     def sibling(self, size: int) -> Namespace | None:

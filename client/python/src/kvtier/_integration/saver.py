@@ -15,15 +15,14 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
 from kvtier._integration.blocks import Blocks, Copier, Int64Array, device_of, start_device_pool
 from kvtier._integration.jobs import SaveJob, Shard
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
-from kvtier.errors import ExpiredError, NoSpaceError
-from kvtier.reservation import PendingCommit, Reservation
+from kvtier.errors import ExpiredError
+from kvtier.reservation import PendingCommit, Reservation, outcome_error
 from kvtier.types import WriteOutcome
 
 # The engine cannot reuse a job's blocks until it is reported, so these limit how long a slow node
@@ -56,9 +55,18 @@ class _Save:
         self.written_bytes = 0
         self.began_after = job.began_after
         self.runs: deque[_Run] = deque()
-        self.unsaved: npt.NDArray[np.bool_] = np.zeros(len(job.hashes), np.bool_)
-        for shard_ids in ids.values():
-            self.unsaved |= shard_ids != 0
+        self.unsaved = {shard: shard_ids != 0 for shard, shard_ids in ids.items()}
+
+    def mark_stored(self, shards: Sequence[Shard], rows: Int64Array) -> None:
+        for shard in shards:
+            self.unsaved[shard][rows] = False
+
+    def failed_mask(self) -> int:
+        """Return a mask of the rows that have an unsaved page."""
+        mask = 0
+        for flags in self.unsaved.values():
+            mask |= int.from_bytes(np.packbits(flags, bitorder="little").tobytes(), "little")
+        return mask
 
     def skip_rest(self, cause: Exception) -> None:
         """Leave the rows that have not been reserved unsaved."""
@@ -71,6 +79,7 @@ class _Batch:
     """Reserved rows that are copied and committed together."""
 
     save: _Save
+    shards: list[Shard]
     rows: Int64Array  # of the job
     commit: PendingCommit
     copied: Future[int]  # the bytes written
@@ -130,7 +139,7 @@ class Saver:
         self._calling_thread.submit(self._drain)
 
     def _runs(self, save: _Save) -> Iterator[_Run]:
-        if not save.unsaved.any():
+        if not save.failed_mask():
             return
 
         # A row without a page of some shard goes with the next row that has one, or else the last.
@@ -146,7 +155,18 @@ class Saver:
         changes = np.flatnonzero(np.diff(wanted, axis=1).any(axis=0)) + 1
         for row, end in itertools.pairwise([0, *changes.tolist(), len(rows)]):
             if shards := [shard for shard, flags in zip(save.ids, wanted, strict=True) if flags[row]]:
-                yield _Run(shards, row, end)
+                calls = [shards] if self._fits_staging(shards) else [[shard] for shard in shards]
+                yield from (_Run(together, row, end) for together in calls)
+
+    def _fits_staging(self, shards: Sequence[Shard]) -> bool:
+        """Return whether the staging memory holds a page of each shard at once.
+
+        Registration guarantees room for only one page. The node could add more during a save, but may
+        lack the time or the memory. A page cannot span extents, so only whole slots of the largest count.
+        """
+        sizes = [self._shards[shard].slot_bytes for shard in shards]
+        slots = sum(mapping.size // max(sizes) for mapping in self._link.client._mappings() if mapping.staging)
+        return slots >= len(sizes)
 
     def _drain(self) -> None:
         """Store and report the computed jobs, including those that arrive meanwhile."""
@@ -190,7 +210,7 @@ class Saver:
 
         if commit.outcomes:
             outcomes = np.frombuffer(bytes(commit.outcomes), np.uint8)
-            batch.save.unsaved[batch.rows[np.isin(outcomes, _STORED)]] = False
+            batch.save.mark_stored(batch.shards, batch.rows[np.isin(outcomes, _STORED)])
             batch.save.written_bytes += batch.copied.result()
 
         # Free the rows that have failed, but not while another batch is being copied into the reservation.
@@ -224,7 +244,7 @@ class Saver:
         )
         save.began_after = reservation.began_after
         outcomes = np.frombuffer(bytes(reservation.outcomes), np.uint8)
-        save.unsaved[run.row + np.flatnonzero(np.isin(outcomes, _STORED))] = False
+        save.mark_stored(run.shards, run.row + np.flatnonzero(np.isin(outcomes, _STORED)))
         if reservation.rows:
             self._start_copies(save, run, reservation)
 
@@ -233,7 +253,7 @@ class Saver:
         handled = int(refused[0]) if len(refused) else len(outcomes)
         awaits_staging = after is not None and outcomes[0] == WriteOutcome.STAGING_FULL
         if not handled and not awaits_staging:
-            raise NoSpaceError(f"the node refused a block with {reservation.outcomes[0].name}: see `kvtier tiers`")
+            raise outcome_error("the node refused a block with", reservation.outcomes[0])
 
         run.found_existing = not reservation.rows
         run.row += handled
@@ -249,7 +269,8 @@ class Saver:
         for rows in np.array_split(np.arange(reservation.rows), 2 if is_split else 1):
             pages = {shard: (save.ids[shard][job_rows[rows]], addresses[shard][rows]) for shard in run.shards}
             commit = PendingCommit(reservation, rows.tolist(), save.job.retention)
-            self._batches.append(_Batch(save, job_rows[rows], commit, self._copying_thread.submit(self._copy, pages)))
+            copied = self._copying_thread.submit(self._copy, pages)
+            self._batches.append(_Batch(save, run.shards, job_rows[rows], commit, copied))
 
     def _copy(self, pages: Mapping[Shard, tuple[Int64Array, Int64Array]]) -> int:
         """Copy each shard's block IDs to their addresses, and return the bytes written."""
@@ -263,8 +284,7 @@ class Saver:
 
     def _finish(self, save: _Save) -> None:
         """Report a mask of the blocks that were not stored."""
-        failed_mask = int.from_bytes(np.packbits(save.unsaved, bitorder="little").tobytes(), "little")
-        self._report(save.job.id, failed_mask, save.written_bytes)
+        self._report(save.job.id, save.failed_mask(), save.written_bytes)
 
     def wait_for_jobs(self) -> None:
         """Wait for the jobs submitted so far."""

@@ -23,7 +23,6 @@ from kvtier.errors import (
     IncompatibleError,
     InvalidError,
     KvtierError,
-    NoSpaceError,
     UnavailableError,
     copy_error,
 )
@@ -259,6 +258,4 @@ def _unavailable(error: KvtierError) -> UnavailableError:
     """Convert a connection error to the error that calls raise while disconnected."""
     if isinstance(error, UnavailableError):
         return error
-    if isinstance(error, NoSpaceError):
-        return UnavailableError(f"not attached: {error.args[0]}: lower staging_bytes or raise kvtier serve --ram")
     return UnavailableError(f"not attached: {error}")

@@ -3,6 +3,7 @@
 A group is a set of buffers that share SGLang's slot indices: those of full attention, of a sliding
 window or of recurrent states. A page is one SGLang page, or one state, in each buffer of a group.
 Within a group, the buffers that several ranks hold alike are a separate part, which is stored once.
+A part whose pages would exceed the node's limit is divided into several.
 
 SGLang's modules are imported late, so that the linker can report an incompatible release.
 """
@@ -10,7 +11,7 @@ SGLang's modules are imported late, so that the linker can report an incompatibl
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,9 +22,12 @@ import numpy.typing as npt
 from kvtier._integration.blocks import Blocks
 from kvtier._integration.jobs import Shard
 from kvtier.errors import IncompatibleError, InvalidError
-from kvtier.types import Part
+from kvtier.types import MAX_PAGE_BYTES, Part
 
 GROUPS = ("kv", "swa", "mamba")  # SGLang's pool names, by group number
+
+# Pages of this size fit a copier's device buffer. Changing it changes the namespaces of divided states.
+_DIVIDED_PAGE_BYTES = 32 << 20
 
 # These shard their KV heads with QKVParallelLinear, which gives consecutive ranks the same head if
 # there are fewer heads than ranks. Other models may arrange them differently.
@@ -72,12 +76,12 @@ class DevicePools:
         self.shards: dict[Shard, Blocks] = {}
         self.parts: list[Part] = []
         for (number, replicas), entries in sorted(by_kind.items()):
-            blocks, layers, digest = _view(entries)
-            for first in range(0, self.ranks, replicas):
-                shard = Shard(number, tuple(range(first, first + replicas)), blocks.page_bytes, layers, digest)
-                self.parts.append(Part(shard.name, shard.page_bytes, 1, last_blocks[number], shard.ranks))
-                if self.rank in shard.ranks:
-                    self.shards[shard] = blocks
+            for blocks, layers, digest in _views(entries):
+                for first in range(0, self.ranks, replicas):
+                    shard = Shard(number, tuple(range(first, first + replicas)), blocks.page_bytes, layers, digest)
+                    self.parts.append(Part(shard.name, shard.page_bytes, 1, last_blocks[number], shard.ranks))
+                    if self.rank in shard.ranks:
+                        self.shards[shard] = blocks
 
     def block_ids(self, group: int, indices: npt.NDArray[np.int64], pages: int) -> list[int]:
         """Convert SGLang's slot indices to block IDs. Raises InvalidError unless they are whole pages."""
@@ -89,19 +93,34 @@ class DevicePools:
         return list(ids.tolist())
 
 
-def _view(entries: Sequence[Any]) -> tuple[Blocks, int, str]:
-    """Return the blocks of the entries' buffers, the number of buffers and a digest of their shapes."""
+def _views(entries: Sequence[Any]) -> Iterator[tuple[Blocks, int, str]]:
+    """For each part of the entries' buffers, yield its blocks, its number of buffers and a digest of their shapes."""
     buffers: dict[str, Any] = {}
-    sizes, shapes = {}, []
+    sizes, shapes = {}, {}
     for entry in entries:
         page_sizes = [size for component in entry.buffer_meta for _, _, size in component]
         for buffer, size in zip(entry.kv_buffer, page_sizes, strict=True):
             name = f"{entry.name}.{len(buffers)}"
             buffers[name], sizes[name] = buffer, size
-            shapes.append((name, type(entry.device_pool).__name__, buffer.dtype, buffer.shape[1:], buffer.stride()[1:]))
+            shapes[name] = (name, type(entry.device_pool).__name__, buffer.dtype, buffer.shape[1:], buffer.stride()[1:])
 
     count = min(buffer.nbytes // sizes[name] for name, buffer in buffers.items())
-    return Blocks(sizes, buffers, count), len(buffers), blake3.blake3(repr(shapes).encode()).hexdigest(8)
+    for part in _divide(sizes):
+        digest = blake3.blake3(repr([shapes[name] for name in part]).encode()).hexdigest(8)
+        yield Blocks(part, buffers, count), len(part), digest
+
+
+def _divide(sizes: dict[str, int]) -> list[dict[str, int]]:
+    """Divide buffers, given with their bytes per page, into parts whose pages a node accepts."""
+    if sum(sizes.values()) <= MAX_PAGE_BYTES:
+        return [sizes]
+
+    parts: list[dict[str, int]] = []
+    for name, size in sizes.items():
+        if not parts or sum(parts[-1].values()) + size > _DIVIDED_PAGE_BYTES:
+            parts.append({})
+        parts[-1][name] = size
+    return parts
 
 
 def _find_pools(server_args: Any, params: Any, components: set[Any], ranks: int) -> list[_Buffers]:

@@ -97,6 +97,7 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         )
         weights.report_updates_to(self._client)
         link = NodeLink(self._client, settings.salt, layout)
+        link.announcement = f"kvtier: caching {layout.model}; parts per page: {len(layout.parts)}"
         self.pools = dict.fromkeys(pools.names)
         self._transfers = Transfers(link, pools, _among_workers(pinning, server_args, pools))
         self._sessions = SessionTracker(self._client, link.namespace) if pools.rank == 0 else None
@@ -106,7 +107,6 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._fetch_timeout = settings.fetch_timeout
         self._seconds_per_page = 0 if options.is_set("fetch_timeout") else _LOAD_SECONDS_PER_TOKEN * params.page_size
 
-        log.info("kvtier: caching %s; parts per page: %d", layout.model, len(layout.parts))
         if params.page_size < _MIN_EFFICIENT_PAGE_TOKENS:
             log.warning("kvtier: each page of %d tokens is a separate block: add --page-size 64", params.page_size)
 
