@@ -14,6 +14,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/servertest"
 )
 
 // withoutDisks sets nvme to 0, as the flag does.
@@ -85,6 +86,84 @@ func TestMemberGivesUpItsDisk(t *testing.T) {
 	if _, err := os.Stat(foreign); err != nil || !strings.Contains(strings.Join(warnings, " "), "old pages") {
 		t.Errorf("got warnings %q, and for the foreign file %v", warnings, err)
 	}
+}
+
+// startRAMOnly starts a standalone node as "serve --nvme 0 --dir DIR" does.
+func startRAMOnly(t *testing.T, dir string) storeNode {
+	t.Helper()
+	loaded := must(config.Loader{Env: []string{"KVTIER_NVME=0", "KVTIER_DIR=" + dir}}.Load())
+	cfg := servertest.Config(t)
+	cfg.Dir, cfg.IdleDir = loaded.Dir, loaded.IdleDir
+	withoutDisks(&cfg)
+	return openMember(t, cfg)
+}
+
+func TestPurgeWithoutDisksAppliesWhenTheyReturn(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		hasNVMeDir bool
+		purges     []paging.Selector // each on its own node
+		wantHits   map[string]int
+	}{
+		"no purge":     {false, nil, map[string]int{"a": 10}},
+		"default disk": {false, []paging.Selector{{}}, map[string]int{"a": 0}},
+		"nvme-dir":     {true, []paging.Selector{{Model: "a"}, {Model: "b"}}, map[string]int{"a": 0, "b": 0, "c": 10}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			cfg, prompt := ramAndDiskConfig(t), blockHashes(0, 10)
+			if tc.hasNVMeDir {
+				cfg.NVMeDirs = []string{t.TempDir()}
+			}
+			n := openMember(t, cfg)
+			for model := range tc.wantHits {
+				write(t, n.c, n.register(t, model, 4096), prompt)
+			}
+			n.stop(t)
+
+			// These nodes keep running, also while the disk returns.
+			startRAMOnly(t, cfg.Dir)
+			for _, selector := range tc.purges {
+				startRAMOnly(t, cfg.Dir).purge(t, selector, admin.PurgeDone)
+				if _, err := os.Stat(filepath.Join(cfg.Dir, datadir.NVMeDir)); !os.IsNotExist(err) {
+					t.Errorf("the purged bytes remain: %v", err)
+				}
+			}
+
+			n = openMember(t, cfg)
+			for model, want := range tc.wantHits {
+				n.expectHits(t, n.register(t, model, 4096), prompt, want)
+			}
+		})
+	}
+}
+
+func TestPurgeWithoutDisksReportsWhatItCannotReach(t *testing.T) {
+	t.Parallel()
+	cfg, prompt := ramAndDiskConfig(t), blockHashes(0, 10)
+	ramOnly := startRAMOnly(t, cfg.Dir)
+	ramOnly.purge(t, paging.Selector{}, admin.PurgeDone)
+	if _, err := os.Stat(cfg.Dir); !os.IsNotExist(err) {
+		t.Errorf("the purge created a data directory: %v", err)
+	}
+
+	// A running node keeps its disk.
+	other := openMember(t, cfg)
+	write(t, other.c, other.register(t, "m", 4096), prompt)
+	generation := ramOnly.purge(t, paging.Selector{}, admin.PurgeDone)
+	if status := must(ramOnly.a.PurgeStatus(t.Context(), generation)).Nodes[0]; !strings.Contains(status.Warning, cfg.Dir) {
+		t.Errorf("got %v, want a warning about the other node", status)
+	}
+	other.stop(t)
+	other = openMember(t, cfg)
+	other.expectHits(t, other.register(t, "m", 4096), prompt, len(prompt))
+	other.stop(t)
+
+	// A foreign file keeps the directory from being opened.
+	if err := os.WriteFile(filepath.Join(cfg.Dir, "notes.txt"), nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	ramOnly.purge(t, paging.Selector{}, admin.PurgePending)
 }
 
 // A drain saves everything that the restart of a node without disks would lose.

@@ -184,6 +184,7 @@ func (m *membership) newClusterNode(
 		TLS:                j.tls,
 		Insecure:           j.cfg.AllowsInsecure(config.PeerListener),
 		RDMA:               tiers.rdma,
+		Clock:              tiers.opts.Drivers.Clock,
 		Store:              tiers.store.Carrier(),
 		StoreAccess:        tiers.store.Access,
 		Capacity:           tiers.capacity(),

@@ -393,6 +393,7 @@ func (s *Server) openPurges() error {
 		Cluster:   s.member.peers.cluster.Node,
 
 		ObjectStore: s.tiers.store,
+		IdleDir:     s.cfg.IdleDir,
 
 		// These services are created later, but before the first call.
 		Applied:        func(generation uint64) { s.attachments.Load().NotifyPurged(generation) },

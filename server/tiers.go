@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"syscall"
+	"time"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/release"
@@ -52,6 +53,8 @@ type Drivers struct {
 	RDMA func(cfg config.Config, log *slog.Logger) (_ rdma.Network, loadBuffers []byte, _ error)
 	// Bucket opens Config.ObjectStore. It defaults to bucket.Open.
 	Bucket func(url string) (bucket.Bucket, error)
+	// Clock is optional; see cluster.Config.
+	Clock func() time.Time
 }
 
 // tierSet owns the tier drivers and the hierarchy over them. It does not change after startup.

@@ -2739,7 +2739,11 @@ type NodeStatus struct {
 	// Why its view of the cluster may be out of date. Empty: it is current, or did not respond in time.
 	StaleReason string `protobuf:"bytes,20,opt,name=stale_reason,json=staleReason,proto3" json:"stale_reason,omitempty"`
 	// Absent without an object store.
-	ObjectStore   *ObjectStoreStatus `protobuf:"bytes,21,opt,name=object_store,json=objectStore,proto3" json:"object_store,omitempty"`
+	ObjectStore *ObjectStoreStatus `protobuf:"bytes,21,opt,name=object_store,json=objectStore,proto3" json:"object_store,omitempty"`
+	// How its clock differs from its peers'. Empty unless it is over a minute from most of them.
+	ClockProblem string `protobuf:"bytes,33,opt,name=clock_problem,json=clockProblem,proto3" json:"clock_problem,omitempty"`
+	// Whether any of its tenants has a maximum age.
+	HasMaxAge     bool `protobuf:"varint,34,opt,name=has_max_age,json=hasMaxAge,proto3" json:"has_max_age,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2940,6 +2944,20 @@ func (x *NodeStatus) GetObjectStore() *ObjectStoreStatus {
 		return x.ObjectStore
 	}
 	return nil
+}
+
+func (x *NodeStatus) GetClockProblem() string {
+	if x != nil {
+		return x.ClockProblem
+	}
+	return ""
+}
+
+func (x *NodeStatus) GetHasMaxAge() bool {
+	if x != nil {
+		return x.HasMaxAge
+	}
+	return false
 }
 
 // NodeTraffic holds a node's current load and its counters since startup.
@@ -6719,7 +6737,7 @@ type NodePurgeStatus struct {
 	// Progress of the requested purge: "pending" (it may still serve purged pages), "erasing",
 	// "incomplete" (only offline disks are left) or "done".
 	State string `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`
-	// Why the object store may keep purged pages even once the state is "done".
+	// Why the object store or another node may keep purged pages even once the state is "done".
 	Warning       string `protobuf:"bytes,8,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -7038,7 +7056,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\ahealthy\x18\b \x01(\bR\ahealthy\"\x12\n" +
 	"\x10ListNodesRequest\"@\n" +
 	"\x11ListNodesResponse\x12+\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xa5\x06\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xea\x06\n" +
 	"\n" +
 	"NodeStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
@@ -7068,7 +7086,9 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"neverVotes\x12!\n" +
 	"\fbroken_links\x18\x13 \x03(\tR\vbrokenLinks\x12!\n" +
 	"\fstale_reason\x18\x14 \x01(\tR\vstaleReason\x12?\n" +
-	"\fobject_store\x18\x15 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\"\xef\x02\n" +
+	"\fobject_store\x18\x15 \x01(\v2\x1c.kvtier.v1.ObjectStoreStatusR\vobjectStore\x12#\n" +
+	"\rclock_problem\x18! \x01(\tR\fclockProblem\x12\x1e\n" +
+	"\vhas_max_age\x18\" \x01(\bR\thasMaxAge\"\xef\x02\n" +
 	"\vNodeTraffic\x12 \n" +
 	"\vattachments\x18\x01 \x01(\rR\vattachments\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\x04R\x06leases\x12\x18\n" +

@@ -143,6 +143,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 	}
 	addNodeHealth(out, nodes)
 	out.Problems = append(out.Problems, leaderStoreProblems(nodes)...)
+	out.Problems = append(out.Problems, clockProblems(nodes)...)
 	if n := len(s.Sessions.SingleCopySessions()); n > 0 {
 		out.Problems = append(out.Problems,
 			fmt.Sprintf("the block hashes of %s have only one copy", units.Count(n, "session")))
@@ -191,6 +192,23 @@ func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtier
 
 	slices.Sort(problems)
 	out.Problems = append(out.Problems, problems...)
+}
+
+// clockProblems reports the nodes with a wrong clock if a tenant has a maximum age on any node, because that
+// tenant's pages could then outlive it.
+func clockProblems(nodes map[ids.NodeID]*kvtierv1.NodeStatus) (problems []string) {
+	hasMaxAge := false
+	for _, n := range nodes {
+		hasMaxAge = hasMaxAge || n.GetHasMaxAge()
+		if problem := n.GetClockProblem(); problem != "" {
+			problems = append(problems, fmt.Sprintf("node %s: %s", n.GetName(), problem))
+		}
+	}
+	if !hasMaxAge {
+		return nil
+	}
+	slices.Sort(problems)
+	return problems
 }
 
 // leaderStoreProblems reports a leader that cannot use the object store while another node can. An outage of the

@@ -155,6 +155,9 @@ func (s *Service) unreadDisks() (names []string) {
 			names = append(names, s.Locator.Self().Name+":"+d.Name)
 		}
 	}
+	if dir := s.Purges.IdleDir(); dir != "" {
+		names = append(names, s.Locator.Self().Name+":"+dir)
+	}
 	return names
 }
 

@@ -173,6 +173,12 @@ func (s *Service) FillUsage(status *kvtierv1.NodeStatus) {
 	if node := s.Cluster.Node(); node != nil {
 		status.BrokenLinks = append(s.Monitor.Addresses.Lines(), node.BrokenLinks()...)
 		status.StaleReason = node.Directory().StaleReason()
+		if report, isOutlier := node.ClockReport(); isOutlier {
+			status.ClockProblem = report
+		}
+	}
+	for _, limits := range s.Hierarchy.Limits() {
+		status.HasMaxAge = status.GetHasMaxAge() || limits.MaxAgeSeconds > 0
 	}
 }
 
@@ -207,6 +213,8 @@ func (s *Service) collectUsage(
 				node.NotReady = resp.GetNotReady()
 				node.BrokenLinks = resp.GetBrokenLinks()
 				node.StaleReason = resp.GetStaleReason()
+				node.ClockProblem = resp.GetClockProblem()
+				node.HasMaxAge = resp.GetHasMaxAge()
 			}
 		})
 	}

@@ -111,6 +111,9 @@ type Config struct {
 	// AuthTimeout is how long a connection may stay open without valid credentials. It is not a setting.
 	AuthTimeout time.Duration `yaml:"-"`
 
+	// IdleDir holds the dir setting of a standalone node with nvme 0, whose Dir is empty. Only purges use it.
+	IdleDir string `yaml:"-"`
+
 	// Closed means that the node's last tenant was removed, so it admits no engine. See DetectClosed.
 	Closed bool `yaml:"-"`
 

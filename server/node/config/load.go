@@ -66,7 +66,7 @@ func (l Loader) Load() (*Config, error) {
 	if len(errs) == 0 {
 		// Without disks, only a member needs the data directory: for its identity, Raft log and sessions.
 		if c.isRAMOnly() && !c.isMember() {
-			c.Dir = ""
+			c.IdleDir, c.Dir = c.Dir, ""
 		}
 		c.DetectClosed()
 		errs = c.validateLoaded()

@@ -11,10 +11,12 @@ package purge
 import (
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"log/slog"
 	mathrand "math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -46,6 +48,7 @@ type Config struct {
 	Logger    *slog.Logger
 
 	ObjectStore *objectstore.Store // nil if there is none
+	IdleDir     string             // see config.Config.IdleDir
 
 	// Applied is called with the latest generation after each change of the list.
 	Applied func(generation uint64)
@@ -66,6 +69,7 @@ type Manager struct {
 	mu      sync.Mutex
 	list    paging.PurgeList
 	saveErr error // the error from saving list, or nil if it is saved
+	idleErr error // why the latest purge did not reach the idle directory
 }
 
 // New returns a Manager, and applies the saved purges to a Hierarchy that has no pages yet. On a
@@ -103,6 +107,12 @@ func (m *Manager) Purge(ctx context.Context, s paging.Selector, requester string
 	m.cfg.Hierarchy.SetPurges(list)
 	m.cfg.Applied(list.Latest())
 	m.setList(list, nil)
+
+	// A failure here must not keep the purge from the object store, so Status reports it.
+	err = m.purgeIdleDir(list[len(list)-1])
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.idleErr = err
 	return list.Latest(), nil
 }
 
@@ -347,7 +357,7 @@ func (m *Manager) setList(list paging.PurgeList, saveErr error) {
 // Status returns the purges that this node has applied, and its progress.
 func (m *Manager) Status() (paging.PurgeList, *kvtierv1.NodePurgeStatus) {
 	m.mu.Lock()
-	list, saveErr := m.list, m.saveErr
+	list, saveErr, idleErr := m.list, m.saveErr, m.idleErr
 	m.mu.Unlock()
 
 	progress := m.cfg.Hierarchy.PurgeProgress()
@@ -369,5 +379,12 @@ func (m *Manager) Status() (paging.PurgeList, *kvtierv1.NodePurgeStatus) {
 		status.Error = "cannot save the list of purges: " + saveErr.Error()
 	}
 	m.cfg.ObjectStore.AddPurgeProgress(status)
+
+	if errors.Is(idleErr, paging.ErrUnavailable) {
+		warning := "another node is using the disks of " + m.cfg.IdleDir + "; purge that node too"
+		status.Warning = strings.TrimPrefix(status.GetWarning()+"; "+warning, "; ")
+	} else if idleErr != nil {
+		status.Error = fmt.Sprintf("cannot purge the disks of %s: %v; repair that and purge again", m.cfg.IdleDir, idleErr)
+	}
 	return list, status
 }

@@ -104,7 +104,8 @@ func printNamespaces(out *cli.Output, stderr io.Writer, list *kvtierv1.ListNames
 		fmt.Fprintln(stderr, "the smallest namespaces are not shown; narrow the list with --tenant or --model")
 	}
 	if len(list.UnreadDisks) > 0 {
-		fmt.Fprintln(stderr, "the list does not include failed or loading disks:", strings.Join(list.UnreadDisks, ", "))
+		fmt.Fprintln(stderr, "the list does not include unused, failed or loading disks:",
+			strings.Join(list.UnreadDisks, ", "))
 	}
 	if list.InObjectStore {
 		fmt.Fprintln(stderr, "the list does not include the pages in the object store")

@@ -233,7 +233,7 @@ func (p *purgeCommand) report(matched *kvtierv1.ListNamespacesResponse, status *
 			note = "offline disks: " + strings.Join(n.OfflineDisks, ", ")
 		}
 		if n.Warning != "" {
-			note = cmp.Or(note, "warning: old versions may remain in the object store")
+			note = cmp.Or(note, "warning: copies may remain outside this node")
 			if !warned[n.Warning] {
 				fmt.Fprintln(p.stderr, "warning:", n.Warning)
 			}
