@@ -445,8 +445,11 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 	e.put(ns, tenantBlocks)
 
 	lease := e.fetch(ns, tenantBlocks, time.Hour).GetLeaseId()
-	ticket := must(e.pages.Prefetch(e.ctx,
-		&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: hashes})).GetTicket()
+
+	// The prefetch pins its blocks until its timeout, which must outlast the test.
+	ticket := must(e.pages.Prefetch(e.ctx, &kvtierv1.PrefetchRequest{
+		Attachment: e.id, NamespaceId: ns, BlockHashes: hashes, Timeout: durationpb.New(wire.MaxPrefetchTimeout),
+	})).GetTicket()
 
 	// Register the regions, and keep the ID of the last one.
 	var region uint32
@@ -651,6 +654,11 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 	victim := newTenantResources(t, node, "a", tokenA, "session-a", 2 /* regions */)
 	attacker := newTenantResources(t, node, "b", tokenB, "session-b", 1 /* regions */)
 	control := newTenantResources(t, node, "c", tokenC, "session-c", 1 /* regions */)
+
+	// A write-back pins its block too, so the state is stable only after the last one.
+	testutil.Eventually(t, "the blocks of all three tenants are on disk", func() bool {
+		return node.Hierarchy().Metrics().FlushedBlocks >= int64(3*len(tenantBlocks))
+	})
 	before := victim.describeState(node)
 
 	// Probe every ID field of every RPC that an engine may call.
