@@ -319,3 +319,27 @@ tests:
             exp_annotations:
               summary: "The certificate of a expires within a week."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercertificateexpiring
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_disk_written_bytes_total{job="kvtier", instance="a", disk="/busy"}'
+        values: 0+58x1500
+      - series: 'kvtier_disk_file_system_bytes{job="kvtier", instance="a", disk="/busy"}'
+        values: 14400x1500
+      - series: 'kvtier_disk_written_bytes_total{job="kvtier", instance="a", disk="/calm"}'
+        values: 0+9x1500
+      - series: 'kvtier_disk_file_system_bytes{job="kvtier", instance="a", disk="/calm"}'
+        values: 14400x1500
+      - series: 'kvtier_disk_written_bytes_total{job="kvtier", instance="a", disk="/tmpfs"}'
+        values: 0+58x1500
+      - series: 'kvtier_disk_file_system_bytes{job="kvtier", instance="a", disk="/tmpfs"}'
+        values: 0x1500
+    alert_rule_test:
+      - {alertname: KvtierDiskWearHigh, eval_time: 4h}
+      - alertname: KvtierDiskWearHigh
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a, disk: /busy}
+            exp_annotations:
+              summary: "Disk /busy of a takes 5.8 drive writes per day."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierdiskwearhigh

@@ -272,6 +272,8 @@ var diskSeries = []series[disks.Status]{
 		func(d *disks.Status) float64 { return float64(d.IO.HungReads + d.IO.HungWrites) }),
 	perDisk("io_errors_total", "Reads, writes and syncs of the disk that failed.",
 		func(d *disks.Status) float64 { return float64(d.IO.ReadErrors + d.IO.WriteErrors) }),
+	perDisk("file_system_bytes", "Size of the disk's file system when it was opened; 0 for tmpfs.",
+		func(d *disks.Status) float64 { return float64(d.FileSystemBytes) }),
 	perDisk("write_budget_bytes", "Bytes that may be written to the disk per day; 0 if unlimited.",
 		func(d *disks.Status) float64 { return float64(d.WriteBudgetBytes) }),
 	perDisk("write_budget_spent_bytes", "Bytes charged to the disk's write budget in the last 24 hours.",

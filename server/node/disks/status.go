@@ -15,6 +15,7 @@ type Status struct {
 	Resets         int64   // times the disk was emptied because its index was damaged or another node wrote it
 	Failures       int64   // times the disk went out of service
 
+	FileSystemBytes  int64 // approximates the drive's size; 0 if it is unknown or in memory
 	WriteBudgetBytes int64 // per day; 0 if unlimited
 	WriteBudgetSpent int64 // in the last 24 hours; 0 if unlimited
 }

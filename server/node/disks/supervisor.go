@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
+	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/node/datadir"
@@ -50,6 +51,7 @@ type supervisor struct {
 	resets   int64
 	failures int64
 	pastIO   tier.IO // counters of the drivers that were closed
+	fsBytes  int64   // see Status.FileSystemBytes
 
 	progress float64 // of loading the index, from 0 to 1; guarded by mu
 }
@@ -118,10 +120,12 @@ func (s *supervisor) attach(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	fsBytes := fileSystemBytes(cfg.Dir)
 
 	// Record the driver before loading, so that closeDriver closes it if loading fails.
 	s.mu.Lock()
 	s.driver = driver
+	s.fsBytes = fsBytes
 	s.progress = 0
 	s.mu.Unlock()
 	if err := s.hier.AttachDisk(ctx, s.index, driver, s.reportProgress); err != nil {
@@ -134,6 +138,15 @@ func (s *supervisor) attach(ctx context.Context) error {
 	s.mu.Unlock()
 	s.cfg.Logger.Info("disk is ready", "pages", driver.Usage().Pages, "took", time.Since(start).Round(time.Millisecond))
 	return nil
+}
+
+// fileSystemBytes returns the size of the file system at path, or 0 if it is unknown or in memory.
+func fileSystemBytes(path string) int64 {
+	var st unix.Statfs_t
+	if err := unix.Statfs(path, &st); err != nil || st.Type == unix.TMPFS_MAGIC {
+		return 0
+	}
+	return int64(st.Blocks) * st.Frsize
 }
 
 // reportProgress records the progress of loading the index, and logs it every 10%.
@@ -204,6 +217,7 @@ func (s *supervisor) status() Status {
 	defer s.mu.Unlock()
 
 	status := Status{Path: s.cfg.Dir, LoadedFraction: 1, Resets: s.resets, Failures: s.failures}
+	status.FileSystemBytes = s.fsBytes
 	status.WriteBudgetSpent, status.WriteBudgetBytes = s.budget.Usage(time.Now())
 	if driver, ok := s.driver.(monitoredDriver); ok {
 		status.IO = driver.IO()

@@ -58,6 +58,14 @@ groups:
           summary: "Disk {{ $labels.disk }} of {{ $labels.instance }} cannot store pages."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierdiskfailed
 
+      - alert: KvtierDiskWearHigh
+        expr: increase(kvtier_disk_written_bytes_total[1d]) / (kvtier_disk_file_system_bytes > 0) > 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Disk {{ $labels.disk }} of {{ $labels.instance }} takes {{ printf "%.1f" $value }} drive writes per day.'
+          runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierdiskwearhigh
+
       - alert: KvtierDeviceFailed
         expr: kvtier_device_ready == 0
         for: 5m
