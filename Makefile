@@ -1,6 +1,19 @@
 # Run "make help" for the list of targets.
 # Building needs Go 1.26. The tests also need Python 3.10 or later, gcc and g++.
 
+# On an unsupported system, the demos and tests stop before anything is built. The container works on a copy, so
+# that it leaves no files of root in the clone.
+HOST := $(shell uname -s)/$(shell uname -m)
+ifeq ($(filter Linux/x86_64 Linux/aarch64 Linux/arm64,$(HOST)),)
+ifneq ($(filter demo% test%,$(MAKECMDGOALS)),)
+DOCKER_ARCH  := $(if $(filter %/arm64 %/aarch64,$(HOST)),arm64,amd64)
+DOCKER_SETUP := $(if $(filter-out demo,$(MAKECMDGOALS)),apt-get update && apt-get install -y python3-venv && )
+$(info docker run --rm --init --platform linux/$(DOCKER_ARCH) -v "$(CURDIR)":/src:ro -w /kvtier golang:1.26-bookworm \
+	sh -c '$(DOCKER_SETUP)cp -r /src/. . && make clean $(MAKECMDGOALS)')
+$(error kvtier needs Linux on amd64 or arm64, not $(HOST); run the Docker command above)
+endif
+endif
+
 GO      ?= go
 PYTHON  ?= python3
 VERSION ?= $(shell git describe --always --dirty 2>/dev/null || echo unknown)
@@ -117,18 +130,18 @@ bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
 	$(PLOTS)/bin/python bench/scripts/publish.py
 
-# The stub driver, which only rehearsals need, builds only on and for amd64.
+# The stub driver builds only on and for amd64. Elsewhere, build tags leave out the Go tests that need it.
 TARGET_ARCH    = $(shell $(GO) env GOARCH)
-REHEARSAL_STUB = $(if $(filter amd64-amd64,$(TARGET_ARCH)-$(shell $(GO) env GOHOSTARCH)),$(CUDA_STUB))
+STUB_IF_AMD64  = $(if $(filter amd64-amd64,$(TARGET_ARCH)-$(shell $(GO) env GOHOSTARCH)),$(CUDA_STUB))
 WHEEL_PLATFORM = manylinux2014_$(if $(filter arm64,$(TARGET_ARCH)),aarch64,x86_64)
 
 # Of the client's dependencies, vLLM lacks only xxhash. The package has it for each Python that vLLM supports.
-gpu-check: $(REHEARSAL_STUB) ## Package bin/gpu-check; copy it to a GPU machine and execute its run.sh
+gpu-check: $(STUB_IF_AMD64) ## Package bin/gpu-check; copy it to a GPU machine and execute its run.sh
 	rm -rf $(GPU_CHECK) && mkdir -p $(GPU_CHECK)/kernels
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./bench/gpucheck
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/kvtier ./cmd/kvtier && gzip $(GPU_CHECK)/kvtier
 	$(GO) test -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
-	cp $(REHEARSAL_STUB) bench/gpucheck/*.py bench/gpucheck/run.sh bench/scripts/host_offloading.py $(GPU_CHECK)/
+	cp $(STUB_IF_AMD64) bench/gpucheck/*.py bench/gpucheck/run.sh bench/scripts/host_offloading.py $(GPU_CHECK)/
 	$(PYTHON) -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $(GPU_CHECK)/python ./client/python
 	for version in 3.11 3.12 3.13 3.14; do \
 		$(PYTHON) -m pip download -q --disable-pip-version-check --only-binary :all: --python-version $$version \
@@ -144,8 +157,7 @@ dist: dist-packages $(K8S)/ready ## Build the archives, packages, wheels, chart,
 	$(WITH_RELEASE_TOOLS) PYTHON=$(PYTHON) deploy/packaging/dist.sh
 
 dist-packages:
-	dpkg -s buildah ibverbs-providers >/dev/null 2>&1 || \
-		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends buildah ibverbs-providers; }
+	.ci/need-packages buildah ibverbs-providers
 
 release-draft: ## Upload dist/ as a draft of the GitHub release for the current tag (needs gh)
 	tag=$$(git describe --tags --exact-match) && ls dist/kvtier-$${tag#v}.tgz && \
@@ -172,7 +184,7 @@ PYTEST      := $(WITH_STUB) $(WITH_DAEMON) $(PYENV)/bin/python -m pytest client/
 
 test: test-go test-python ## Run the unit tests of every Go and Python package
 
-test-go: $(CUDA_STUB)
+test-go: $(STUB_IF_AMD64)
 	$(WITH_STUB) $(GO_TEST) -short -parallel 8 $(TESTFLAGS) $(PKGS)
 
 test-python: build $(PYENV)/ready
@@ -187,7 +199,7 @@ RACE_TEST      := $(WITH_STUB) CGO_ENABLED=1 $(GO_TEST) -race -tags pebblegozstd
 RACE_FLAGS     ?= -short -timeout 20m
 FAKE_TIME_PKGS := /server/(cluster(/(directory|member|peer|transport))?|sessions(/plans)?)$$
 
-test-race: $(CUDA_STUB) ## Run the Go unit tests with the race detector and invariant checks
+test-race: $(STUB_IF_AMD64) ## Run the Go unit tests with the race detector and invariant checks
 	$(GO) list $(PKGS) > bin/race-packages
 	grep -Ev '$(FAKE_TIME_PKGS)' bin/race-packages | xargs -r env $(RACE_TEST) $(RACE_FLAGS) $(TESTFLAGS)
 	grep -E '$(FAKE_TIME_PKGS)' bin/race-packages | xargs -r env $(RACE_TEST) $(RACE_FLAGS) $(TESTFLAGS) -cpu 1
@@ -195,7 +207,7 @@ test-race: $(CUDA_STUB) ## Run the Go unit tests with the race detector and inva
 test-e2e: test-e2e-go test-failpoints test-e2e-python test-wheel ## Run multi-process and full-length tests
 
 # -count=1 is needed because the test cache does not notice a rebuilt daemon.
-test-e2e-go: build $(CUDA_STUB)
+test-e2e-go: build $(STUB_IF_AMD64)
 	$(WITH_STUB) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 30m $(TESTFLAGS) $(PKGS)
 
 test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready $(NGINX)
@@ -337,15 +349,13 @@ test-kubernetes: build dist-packages $(K8S)/ready $(K8S_ROOTS)/ready ## Test the
 		$(GO_TEST) -tags kubernetes -count=1 -timeout 0 -v $(TESTFLAGS) ./deploy
 
 test-console: build ## Test the web console in Chromium, and save screenshots in bin/screenshots
-	command -v chromium >/dev/null || \
-		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends chromium fonts-dejavu-core; }
+	command -v chromium >/dev/null || .ci/need-packages chromium fonts-dejavu-core
 	rm -rf bin/screenshots && mkdir bin/screenshots
 	KVTIER_SCREENSHOTS=$(CURDIR)/bin/screenshots $(WITH_DAEMON) \
 		$(GO_TEST) -tags console -count=1 -parallel 3 $(TESTFLAGS) ./server/api/console
 
 test-monitoring: ## Test the dashboard and the alerts with Prometheus
-	{ command -v prometheus && command -v promtool; } >/dev/null || \
-		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends prometheus; }
+	{ command -v prometheus && command -v promtool; } >/dev/null || .ci/need-packages prometheus
 	$(GO_TEST) -tags monitoring -count=1 -run 'AlertRules|EveryPanel' $(TESTFLAGS) ./deploy/monitoring
 
 # The Debian release, architecture and kernel package of each guest.
@@ -510,10 +520,20 @@ $(CUDA_STUB): $(wildcard gpu/cuda/testdata/stub/* gpu/cuda/kernels/*.cu gpu/cuda
 	@mkdir -p bin
 	gpu/cuda/testdata/stub/build.sh $@ gpu/cuda/kernels
 
-$(PYENV)/ready: client/python/pyproject.toml
+PYTHON_PINS := client/python/requirements-dev.txt
+
+# The second installation may download nothing, so it fails if the pins do not cover pyproject.toml.
+$(PYENV)/ready: client/python/pyproject.toml $(PYTHON_PINS)
 	$(PYTHON) -m venv $(PYENV)
-	$(PYENV)/$(PIP_INSTALL) -e 'client/python[dev]'
+	$(PYENV)/$(PIP_INSTALL) --no-deps -r $(PYTHON_PINS)
+	$(PYENV)/$(PIP_INSTALL) --no-index --no-build-isolation -e 'client/python[dev]'
 	touch $@
+
+# hatchling and editables build the editable package.
+.PHONY: python-pins
+python-pins: $(TOOLS)/uv/ready ## Pin the newest Python packages for the tests and linters
+	printf 'hatchling\neditables\n' | $(TOOLS)/uv/bin/uv pip compile -q --upgrade --universal --python-version 3.10 \
+		--no-annotate --custom-compile-command 'make $@' -o $(PYTHON_PINS) --extra dev client/python/pyproject.toml -
 
 $(TOOLS)/buf: .ci/tools/go.mod
 	GOBIN=$(CURDIR)/$(TOOLS) $(GO) install -modfile=.ci/tools/go.mod tool
@@ -537,6 +557,7 @@ $(CUDA_H)/ready: PACKAGES := --no-deps nvidia-cuda-runtime==13.0.96
 $(PTXAS)/ready: PACKAGES := --no-deps nvidia-cuda-nvcc==13.5.37
 $(MKDOCS)/ready: PACKAGES := -r docs/requirements.txt
 $(TOOLS)/pip-audit/ready: PACKAGES := pip-audit
+$(TOOLS)/uv/ready: PACKAGES := uv
 $(PLOTS)/ready: PACKAGES := matplotlib==3.11.2
 
 $(K8S)/ready: deploy/testdata/conda-packages.txt
@@ -552,16 +573,14 @@ $(SEAWEED)/ready:
 K8S_DEBS := buildah mmdebstrap iproute2 openssl debian-archive-keyring
 
 $(K8S_ROOTS)/ready: deploy/testdata/fetch-roots.sh client/python/pyproject.toml
-	dpkg -s $(K8S_DEBS) >/dev/null 2>&1 || \
-		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends $(K8S_DEBS); }
+	.ci/need-packages $(K8S_DEBS)
 	PYTHON=$(PYTHON) $< $(@D) client/python
 	touch $@
 
 GUEST_DEBS := qemu-system-x86 qemu-system-arm cpio kmod xz-utils e2fsprogs xfsprogs debian-archive-keyring
 
 $(GUESTS)/%/ready: bench/platforms/testdata/fetch-guest.sh
-	dpkg -s $(GUEST_DEBS) >/dev/null 2>&1 || \
-		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends $(GUEST_DEBS); }
+	.ci/need-packages $(GUEST_DEBS)
 	$< $(@D) $(guest-$*)
 	touch $@
 
@@ -589,15 +608,14 @@ PEER_DEBS     := redis-server iproute2 $(MOONCAKE_DEBS)
 
 # Mooncake for the engines' environment, which already has its dependencies.
 $(MOONCAKE)/ready: bench/scripts/requirements-peers.txt | $(ENGINES)/ready
-	dpkg -s $(MOONCAKE_DEBS) >/dev/null 2>&1 || { apt-get update -qq && apt-get install -y -qq $(MOONCAKE_DEBS); } || \
+	.ci/need-packages $(MOONCAKE_DEBS) || \
 		echo "if Mooncake does not start, install $(MOONCAKE_DEBS)"
 	rm -rf $(MOONCAKE)
 	$(UV_INSTALL) --no-deps --target $(MOONCAKE) $$(grep ^mooncake $<)
 	touch $@
 
 $(PEERS)/ready: bench/scripts/requirements-peers.txt client/python/pyproject.toml
-	dpkg -s $(PEER_DEBS) >/dev/null 2>&1 || { apt-get update -qq && apt-get install -y -qq $(PEER_DEBS); } || \
-		{ command -v redis-server >/dev/null || { echo "install $(PEER_DEBS) and try again"; exit 1; }; }
+	.ci/need-packages $(PEER_DEBS) || command -v redis-server >/dev/null
 	$(PYTHON) -m venv $(PEERS)
 	$(PEERS)/$(PIP_INSTALL) uv
 	$(PEERS)/bin/uv pip install -q --python $(PEERS)/bin/python -r $< -e client/python

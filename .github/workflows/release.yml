@@ -19,7 +19,7 @@ jobs:
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - uses: mamba-org/setup-micromamba@v2
-      - run: sudo make dist-packages
+      - run: sudo make dist-packages CI=true
       - run: make test-deploy
       - run: make release-draft
         env:
