@@ -1,7 +1,8 @@
 """The entry point that vLLM loads in each of its processes, before it has a configuration.
 
 It gives the adapters two things that vLLM's connector interface does not: the engine core, and a call in
-each worker before that loads its model. An engine without a KV connector is left alone.
+each worker before that loads its model. It also installs the hooks of `inputs`. An engine without a KV connector
+is left alone.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import logging
 import weakref
 from typing import Any
 
+from kvtier.vllm import inputs
 from kvtier.vllm.inplace.plugin import register_backends
 
 log = logging.getLogger("kvtier")
@@ -21,6 +23,7 @@ _cores: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()  #
 @functools.cache
 def register() -> None:
     """Install the hooks. If vLLM does not allow that, the adapters share no pages, and say so."""
+    inputs.keep_closed()
     register_backends()
     try:
         from vllm.v1.engine.core import EngineCore

@@ -13,8 +13,10 @@ _CONFIG: Requirements = {
     "vllm.config:VllmConfig": (
         *("model_config", "cache_config", "parallel_config", "load_config", "lora_config", "attention_config"),
         *("speculative_config", "kv_transfer_config", "num_hash_lookahead_tokens>=0.33"),
-        *("device_config", "ec_transfer_config", "offload_config", "instance_id"),
+        *("device_config", "ec_transfer_config", "offload_config", "instance_id", "_resolve_mm_embedding_inputs"),
     ),
+    "vllm.renderers.online_renderer:>=0.36": ("_has_prompt_token_id_reuse_connector",),
+    "vllm.renderers.base:BaseRenderer>=0.36": ("config",),
     "vllm.config:ModelConfig": (
         *("model", "model_weights", "served_model_name", "revision", "seed", "architectures", "hf_config", "dtype"),
         *("quantization", "quantization_config", "model_class_overrides", "multimodal_config"),
