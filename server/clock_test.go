@@ -31,7 +31,8 @@ func TestWrongClockFailsHealthOnlyWithAMaximumAge(t *testing.T) {
 	for _, asked := range []*admin.Client{first.a, lateAdmin, third.a} {
 		testutil.Eventually(t, "health fails for that node alone", func() bool {
 			health := must(asked.Health(t.Context()))
-			return !health.Healthy && len(health.Problems) == 1 && strings.HasPrefix(health.Problems[0], "node late: clock:")
+			return !health.Healthy && len(health.Problems) == 1 &&
+				strings.HasPrefix(health.Problems[0], "node late: clock:")
 		})
 	}
 }

@@ -46,7 +46,7 @@ func TestSocketsInAContainer(t *testing.T) {
 	if err := os.Rename(dir, mountPath); err != nil {
 		t.Fatal(err)
 	}
-	defer os.Rename(mountPath, dir)
+	defer os.RemoveAll(mountPath)
 	mountedSocket := filepath.Join(mountPath, filepath.Base(cfg.Socket))
 	c := must(client.Open(t.Context(), withLongTimeouts(client.Config{Socket: mountedSocket})))
 	defer c.Close()

@@ -151,7 +151,10 @@ func TestPurgeWithoutDisksReportsWhatItCannotReach(t *testing.T) {
 	other := openMember(t, cfg)
 	write(t, other.c, other.register(t, "m", 4096), prompt)
 	generation := ramOnly.purge(t, paging.Selector{}, admin.PurgeDone)
-	if status := must(ramOnly.a.PurgeStatus(t.Context(), generation)).Nodes[0]; !strings.Contains(status.Warning, cfg.Dir) {
+	if status := must(ramOnly.a.PurgeStatus(t.Context(), generation)).Nodes[0]; !strings.Contains(
+		status.Warning,
+		cfg.Dir,
+	) {
 		t.Errorf("got %v, want a warning about the other node", status)
 	}
 	other.stop(t)

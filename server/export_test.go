@@ -43,3 +43,16 @@ func (s *Server) RAM() attach.RAM { return s.tiers.ram }
 
 // NeedsRestart returns the changed settings that are not in effect.
 func (s *Server) NeedsRestart() []string { return s.live.currentStatus().NeedsRestart }
+
+// RestoreSockets runs the two checks after which the node restores a socket.
+func (s *Server) RestoreSockets() {
+	s.checkSockets()
+	s.checkSockets()
+}
+
+// WithoutSocketChecks runs change between two checks of the sockets.
+func (s *Server) WithoutSocketChecks(change func()) {
+	s.listeners.socketsMu.Lock()
+	defer s.listeners.socketsMu.Unlock()
+	change()
+}

@@ -7,12 +7,15 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"slices"
+	"sync"
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/auth/admission"
 	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/node/sockets"
 )
 
 // Limits on unauthenticated connections. Together they keep the memory of those connections to
@@ -24,19 +27,25 @@ const (
 
 // listeners owns the client-facing sockets.
 type listeners struct {
-	unix    *unixSocket   // gRPC for local clients
-	admin   *unixSocket   // gRPC for root and the node's user; optional
-	fd      *shm.Listener // passes shared memory descriptors to local engines
-	tcp     net.Listener  // gRPC for remote clients; optional
-	http    *httpServer   // optional
-	https   *httpServer   // optional
-	metrics *httpServer   // optional
+	unix    *sockets.Socket // gRPC for local clients
+	admin   *sockets.Socket // gRPC for root and the node's user; optional
+	fd      *sockets.Socket // passes shared memory descriptors to local engines
+	tcp     net.Listener    // gRPC for remote clients; optional
+	http    *httpServer     // optional
+	https   *httpServer     // optional
+	metrics *httpServer     // optional
 
 	gate        *admission.Gate // limits the unauthenticated connections of all gRPC and HTTP listeners
 	httpRefused atomic.Uint64   // HTTP connections that sent data but no valid request
+
+	socketsMu     sync.Mutex   // keeps a check of the Unix sockets apart from close
+	socketMissing bool         // at the last check
+	socketError   atomic.Value // see socketProblem
 }
 
 // open binds all sockets. The caller must call close even if open fails.
+//
+//nolint:contextcheck // binding a Unix socket does not block
 func (l *listeners) open(
 	ctx context.Context,
 	cfg *config.Config,
@@ -63,15 +72,17 @@ func (l *listeners) open(
 	if err := config.CheckSocketDir(cfg.Socket); err != nil {
 		return err
 	}
-	if l.unix, err = listenUnix(cfg.Socket, gid, withLock); err != nil {
+	if l.unix, err = sockets.Listen(cfg.Socket, gid, withLock); err != nil {
 		return fmt.Errorf("--socket: %w", err)
 	}
-	if l.fd, err = shm.ListenFD(cfg.FDSocket, socketMode, gid); err != nil { //nolint:contextcheck // does not block
+	fd, err := shm.ListenFD(cfg.FDSocket, sockets.Mode, gid)
+	if err != nil {
 		return fmt.Errorf("--fd-socket: %w", err)
 	}
+	l.fd = &sockets.Socket{Listener: fd.Listener}
 
 	if cfg.AdminSocket != "" {
-		if l.admin, err = listenUnix(cfg.AdminSocket, -1 /* gid */, true /* withLock */); err != nil {
+		if l.admin, err = sockets.Listen(cfg.AdminSocket, -1 /* gid */, true /* withLock */); err != nil {
 			return fmt.Errorf("admin-socket: %w", err)
 		}
 	}
@@ -104,14 +115,30 @@ func (l *listeners) open(
 	return nil
 }
 
-// publish makes the Unix sockets for gRPC visible to clients.
+// sockets returns the open Unix sockets. The one that clients wait for comes last.
+func (l *listeners) sockets() []*sockets.Socket {
+	return slices.DeleteFunc([]*sockets.Socket{l.fd, l.admin, l.unix}, func(s *sockets.Socket) bool { return s == nil })
+}
+
+// publish makes the Unix sockets for gRPC visible to clients, and records how to restore all sockets.
 func (l *listeners) publish() error {
-	if l.admin != nil {
-		if err := l.admin.publish(); err != nil {
-			return err
+	for _, socket := range l.sockets() {
+		if socket != l.fd {
+			if err := socket.Listener.Publish(); err != nil {
+				return err
+			}
+		}
+		if err := socket.Record(); err != nil {
+			return fmt.Errorf("inspect socket: %w", err)
 		}
 	}
-	return l.unix.publish()
+	return nil
+}
+
+// socketProblem returns why a socket that has vanished cannot be restored, or "".
+func (l *listeners) socketProblem() string {
+	problem, _ := l.socketError.Load().(string)
+	return problem
 }
 
 // adminAddr returns the address of the admin socket, or nil if there is none.
@@ -119,7 +146,7 @@ func (l *listeners) adminAddr() net.Addr {
 	if l.admin == nil {
 		return nil
 	}
-	return l.admin.Addr()
+	return l.admin.Listener.Addr()
 }
 
 // close closes every socket that open bound. Running HTTP requests may finish until ctx ends.
@@ -137,14 +164,10 @@ func (l *listeners) close(ctx context.Context) error {
 		}
 	}
 
-	if l.fd != nil {
-		errs = append(errs, l.fd.Close())
-	}
-	if l.admin != nil {
-		errs = append(errs, l.admin.Close())
-	}
-	if l.unix != nil {
-		errs = append(errs, l.unix.Close())
+	l.socketsMu.Lock()
+	defer l.socketsMu.Unlock()
+	for _, socket := range l.sockets() {
+		errs = append(errs, socket.Close())
 	}
 	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("close listeners: %w", err)

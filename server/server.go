@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/server/api/admin"
 	"github.com/kvtier/kvtier/server/api/locate"
 	"github.com/kvtier/kvtier/server/api/metrics"
@@ -498,7 +500,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Gate:        s.listeners.gate,
 		Denials:     denials,
 		Config:      s.live.currentStatus,
-		NotReady:    s.member.notReadyReason,
+		NotReady:    func() string { return cmp.Or(s.listeners.socketProblem(), s.member.notReadyReason()) },
 		Addresses:   s.member.addresses,
 		Certs:       s.certs,
 		Cluster:     s.member.ref,
@@ -508,6 +510,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		ObjectStore: s.tiers.store,
 
 		ClusterVersion: s.tiers.gate,
+		SocketProblem:  s.listeners.socketProblem,
 	}
 
 	adminService := &admin.Service{
@@ -667,9 +670,9 @@ func (s *Server) Serve(ctx context.Context) error {
 
 	l := &s.listeners
 	s.rpc.SetServing(true)
-	startListener("unix socket", func() error { return s.rpc.Serve(l.unix) })
+	startListener("unix socket", func() error { return s.rpc.Serve(l.unix.Listener) })
 	if l.admin != nil {
-		startListener("admin socket", func() error { return s.rpc.Serve(l.admin) })
+		startListener("admin socket", func() error { return s.rpc.Serve(l.admin.Listener) })
 	}
 	if l.tcp != nil {
 		startListener("tcp listener", func() error { return s.rpc.Serve(l.tcp) })
@@ -684,8 +687,9 @@ func (s *Server) Serve(ctx context.Context) error {
 		startListener("metrics listener", l.metrics.serve)
 	}
 
-	s.attachments.Load().StartFDServer(l.fd) //nolint:contextcheck // runs until Close
+	s.attachments.Load().StartFDServer(&shm.Listener{Listener: l.fd.Listener}) //nolint:contextcheck // runs until Close
 	s.workers.Go(s.sweepLoop)
+	s.workers.Go(func() { s.keepSockets(ctx) })
 	s.workers.Go(func() { s.tiers.grants.saveLoop(s.ctx, s.tiers.hier) })
 	s.log.Info("node is serving", "node", s.identity.Node.Short(), "incarnation", s.identity.Incarnation,
 		"socket", s.cfg.Socket)

@@ -39,6 +39,9 @@ func (m *Monitor) Health() (state string, problems []string) {
 		m.clusterProblems(),
 		m.Attachments.Problems(),
 	)
+	if problem := m.SocketProblem(); problem != "" {
+		problems = append(problems, problem)
+	}
 
 	var cordoned, drained, refused bool
 	if node := m.Cluster.Node(); node != nil {

@@ -52,9 +52,10 @@ type Monitor struct {
 	Gate        *admission.Gate
 	Denials     *auth.Denials
 	Config      func() ConfigStatus
-	NotReady    func() string // why the node is not ready yet, or ""
+	NotReady    func() string // why the node is not ready, or ""
 	Locator     *locate.Locator
 
+	SocketProblem  func() string // why a socket cannot be restored, or ""
 	ClusterVersion *release.Gate
 
 	// These are nil if the node does not have them.

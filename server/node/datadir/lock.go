@@ -27,7 +27,7 @@ func lockDir(path string) (*os.File, error) {
 // Lock creates and exclusively locks a file until it is closed or the process exits. It returns
 // paging.ErrUnavailable if the lock is held.
 func Lock(path string) (*os.File, error) {
-	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDONLY, 0o600)
+	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDONLY|syscall.O_NOFOLLOW, 0o600)
 	if err != nil {
 		return nil, err
 	}
