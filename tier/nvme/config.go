@@ -26,6 +26,9 @@ type Config struct {
 	// BudgetBytes is the hard limit on all segment files. The index needs about 300 bytes per page
 	// and 16 MiB of logs in addition.
 	BudgetBytes int64
+	// KeepFreePercent is the share of the file system that new segments leave free for other
+	// programs. The index may still use that space.
+	KeepFreePercent int64
 	// SegmentBytes is the size of new segment files. The default is 256 MiB, clamped to between
 	// 1/4096 and 1/16 of the budget. It grows to fit the largest page.
 	SegmentBytes int64

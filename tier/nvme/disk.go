@@ -156,15 +156,15 @@ func (v *diskVolume) Rename(oldname, newname string) error {
 
 func (v *diskVolume) Remove(name string) error { return os.Remove(v.path(name)) }
 
-func (v *diskVolume) FreeBytes() (int64, error) {
+func (v *diskVolume) FreeBytes() (free, total int64, err error) {
 	var st unix.Statfs_t
 	if err := unix.Statfs(v.dir, &st); err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 	if st.Blocks == 0 { // no size limit, as on ramfs
-		return math.MaxInt64, nil
+		return math.MaxInt64, 0, nil
 	}
-	return int64(st.Bavail) * st.Frsize, nil
+	return int64(st.Bavail) * st.Frsize, int64(st.Blocks) * st.Frsize, nil
 }
 
 func (v *diskVolume) Warning() string {

@@ -85,7 +85,7 @@ func TestErasedPagesLeaveTheDevice(t *testing.T) {
 			}
 
 			// The tier has kept its space, so whoever fills the file system cannot keep it from writing there.
-			free, err := tr.vol.FreeBytes()
+			free, _, err := tr.vol.FreeBytes()
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -98,11 +98,15 @@ func (t *Tier) grow(timer *ioTimer) (*segment, error) {
 	timer.begin()
 	defer timer.end()
 
-	// Leave enough free space on the file system for the index.
+	// Leave enough free space on the file system for other programs and for the index.
 	name := segmentName(t.growID)
-	free, err := t.vol.FreeBytes()
+	free, total, err := t.vol.FreeBytes()
 	if err != nil {
 		return nil, err
+	}
+	if keep := total / 100 * t.cfg.KeepFreePercent; keep > 0 && free-t.growBytes < keep {
+		return nil, fmt.Errorf("another segment would leave less than %d%% of the file system free; "+
+			"free some space or lower nvme: %w", t.cfg.KeepFreePercent, paging.ErrNoSpace)
 	}
 	if room := free - t.cfg.headroomBytes; room < t.growBytes {
 		return nil, fmt.Errorf("the file system has %d bytes free, a segment needs %d and the index %d: %w",

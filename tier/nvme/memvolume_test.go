@@ -206,13 +206,13 @@ func (v *memVolume) Remove(name string) error {
 	return v.fs.Remove(v.path(name))
 }
 
-func (v *memVolume) FreeBytes() (int64, error) {
+func (v *memVolume) FreeBytes() (free, total int64, err error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.freeBytes != nil {
-		return v.freeBytes(), nil
+		return v.freeBytes(), 0, nil
 	}
-	return math.MaxInt64, nil
+	return math.MaxInt64, 0, nil
 }
 
 func (v *memVolume) Warning() string { return "" }

@@ -186,7 +186,7 @@ func (t *Tier) prepareIndex(dir *directory) error {
 	if !t.cfg.ProbeFirst {
 		return nil
 	}
-	if free, err := t.vol.FreeBytes(); err == nil && free < indexCfg.HeadroomBytes {
+	if free, _, err := t.vol.FreeBytes(); err == nil && free < indexCfg.HeadroomBytes {
 		return fmt.Errorf("%d bytes are free, the index needs %d: %w", free, indexCfg.HeadroomBytes, syscall.ENOSPC)
 	}
 	return t.writeProbe()

@@ -24,8 +24,8 @@ type volume interface {
 	Rename(oldname, newname string) error
 	// Remove deletes a file. It need not be durable.
 	Remove(name string) error
-	// FreeBytes returns the file system's available space.
-	FreeBytes() (int64, error)
+	// FreeBytes returns the file system's available space, and its size or 0 if it has no limit.
+	FreeBytes() (free, total int64, err error)
 	// Warning returns a note for operators, such as missing O_DIRECT support, or "".
 	Warning() string
 }

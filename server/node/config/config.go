@@ -114,6 +114,10 @@ type Config struct {
 	// IdleDir holds the dir setting of a standalone node with nvme 0, whose Dir is empty. Only purges use it.
 	IdleDir string `yaml:"-"`
 
+	// BesideEngine means that "kvtier run" has started the node, which then yields memory and disk space to the
+	// engine. It is not a setting.
+	BesideEngine bool `yaml:"-"`
+
 	// Closed means that the node's last tenant was removed, so it admits no engine. See DetectClosed.
 	Closed bool `yaml:"-"`
 
@@ -162,7 +166,7 @@ type TLS struct {
 
 // Defaults.
 const (
-	defaultSocket           = "/run/kvtier/kvtier.sock"
+	SystemSocket            = "/run/kvtier/kvtier.sock"
 	defaultRAMBytes         = 4 << 30
 	defaultNVMeBytes        = 16 << 30
 	defaultStagingBytes     = 64 << 20
@@ -189,6 +193,14 @@ func (c *Config) MaxStagingBytes() units.Size { return c.RAMBytes / stagingDivis
 
 // MaxPrefetchBytes returns the limit on the prefetches in flight.
 func (c *Config) MaxPrefetchBytes() units.Size { return c.RAMBytes / prefetchDivisor }
+
+// KeepFreePercent returns the share of a file system that the disk tier leaves free when it grows.
+func (c *Config) KeepFreePercent() int64 {
+	if c.BesideEngine {
+		return 5
+	}
+	return 0
+}
 
 // IsOpen reports whether callers without credentials act as the default tenant.
 func (c *Config) IsOpen() bool { return len(c.Tenants) == 0 && !c.Closed }
@@ -221,7 +233,7 @@ func (c *Config) StoreEpochFile() string { return c.statePath(datadir.StoreEpoch
 // statePath returns the path of a file in the data directory or, if there is none, beside the socket.
 func (c *Config) statePath(name string) string {
 	if c.Dir == "" {
-		return cmp.Or(c.Socket, defaultSocket) + "." + name
+		return cmp.Or(c.Socket, SystemSocket) + "." + name
 	}
 	return filepath.Join(c.Dir, name)
 }
@@ -326,8 +338,8 @@ const (
 
 // WithDefaults returns c with every zero field replaced by its default.
 func (c Config) WithDefaults() Config {
-	c.Socket = cmp.Or(c.Socket, defaultSocket)
-	c.FDSocket = cmp.Or(c.FDSocket, filepath.Join(filepath.Dir(c.Socket), fdSocketName))
+	c.Socket = cmp.Or(c.Socket, SystemSocket)
+	c.FDSocket = cmp.Or(c.FDSocket, filepath.Join(filepath.Dir(c.Socket), FDSocketName))
 	c.Listen = cmp.Or(c.Listen, Off)
 	c.HTTPListen = cmp.Or(c.HTTPListen, defaultHTTPListen)
 	c.HTTPSListen = cmp.Or(c.HTTPSListen, Off)

@@ -22,7 +22,7 @@ const DefaultSpillBandwidth = 1 << 30
 // The default names of the sockets in their directory.
 const (
 	socketName   = "kvtier.sock"
-	fdSocketName = "kvtier-fd.sock"
+	FDSocketName = "kvtier-fd.sock"
 )
 
 // ProcessDefaults returns the defaults of the kvtier command, whose paths depend on the user.
@@ -44,7 +44,7 @@ func ProcessDefaults() Config {
 // Python client has the same rules.
 func DefaultSocket() string {
 	if os.Geteuid() == 0 {
-		return defaultSocket
+		return SystemSocket
 	}
 	if runtime := os.Getenv("XDG_RUNTIME_DIR"); runtime != "" && canHoldSockets(filepath.Join(runtime, "kvtier")) {
 		return filepath.Join(runtime, "kvtier", socketName)
@@ -86,7 +86,7 @@ func canHoldSockets(dir string) bool {
 	if _, err := os.Stat(filepath.Join(dir, socketName)); err == nil {
 		return true
 	}
-	if len(filepath.Join(dir, fdSocketName)) > maxSocketPath {
+	if len(filepath.Join(dir, FDSocketName)) > maxSocketPath {
 		return false
 	}
 

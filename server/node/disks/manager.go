@@ -54,6 +54,8 @@ func New(cfg config.Config, open OpenFunc, log *slog.Logger) *Manager {
 				ReadDepth:   cfg.NVMeReadDepth,
 				WriteDepth:  cfg.NVMeWriteDepth,
 				Logger:      log.With("disk", path),
+
+				KeepFreePercent: cfg.KeepFreePercent(),
 			},
 		})
 	}

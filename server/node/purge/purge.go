@@ -384,7 +384,11 @@ func (m *Manager) Status() (paging.PurgeList, *kvtierv1.NodePurgeStatus) {
 		warning := "another node is using the disks of " + m.cfg.IdleDir + "; purge that node too"
 		status.Warning = strings.TrimPrefix(status.GetWarning()+"; "+warning, "; ")
 	} else if idleErr != nil {
-		status.Error = fmt.Sprintf("cannot purge the disks of %s: %v; repair that and purge again", m.cfg.IdleDir, idleErr)
+		status.Error = fmt.Sprintf(
+			"cannot purge the disks of %s: %v; repair that and purge again",
+			m.cfg.IdleDir,
+			idleErr,
+		)
 	}
 	return list, status
 }

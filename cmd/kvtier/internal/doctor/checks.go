@@ -180,17 +180,29 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 	}
 
 	// Only a budget that can never fit is an error. Memory that is in use now may be freed later.
+	tmpfsBytes, tmpfsUsedBytes := disksInMemory(h, c)
 	if total < neededBytes {
 		emulatedHBMBytes := hostDeviceBytes(h, c)
-		maxRAMBytes := max(total-overheadBytes-emulatedHBMBytes, 0) >> 20 << 20 // rounded down to MiB
 		return fail(
-			fmt.Sprintf("lower ram to %s or raise the limit", units.Size(maxRAMBytes)),
+			suggestMemory(total, overheadBytes+emulatedHBMBytes, tmpfsBytes > 0),
 			"%s; ram %s plus %s of overhead need %s, and the index up to %s",
 			totalText,
 			units.FormatBytes(int64(c.RAMBytes)),
 			units.FormatBytes(overheadBytes+emulatedHBMBytes),
 			units.FormatBytes(neededBytes),
 			units.FormatBytes(maxIndexBytes(c)),
+		)
+	}
+	if total < neededBytes+tmpfsBytes {
+		// Such a node works until its disks fill, so it may start.
+		verdict := fail
+		if h.nodeStarting {
+			verdict = warn
+		}
+		return verdict(
+			suggestMemory(total, overheadBytes+hostDeviceBytes(h, c), true /* hasTmpfs */),
+			"%s; the node needs %s, including %s for disks on tmpfs, which is memory",
+			totalText, units.FormatBytes(neededBytes+tmpfsBytes), units.FormatBytes(tmpfsBytes),
 		)
 	}
 	if available < neededBytes {
@@ -212,12 +224,55 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 		fix = "lower index-memory, max-claims or ram, or raise the limit"
 	}
 
+	if tmpfsBytes > 0 {
+		// What the disks hold already is missing from the available memory.
+		growthBytes := h.usable(tmpfsBytes, tmpfsBytes-tmpfsUsedBytes)
+		neededBytes += growthBytes
+		parts += " and " + units.FormatBytes(growthBytes) + " for disks on tmpfs"
+	}
+
 	found := fmt.Sprintf("%s, the node needs %s, including up to %s",
 		availableText, units.FormatBytes(neededBytes), parts)
 	if available < neededBytes {
 		return warn(fix, "%s", found)
 	}
 	return ok("%s", found)
+}
+
+// A suggested size leaves the rest to the engine, which starts after the node and may still download its model.
+const (
+	suggestedDivisor = 2
+	maxModelBytes    = 1 << 40
+)
+
+// suggestMemory returns the fix for a node that does not fit in totalBytes. fixedBytes is what it needs besides
+// its tiers.
+func suggestMemory(totalBytes, fixedBytes int64, hasTmpfs bool) string {
+	bytes := ((totalBytes - fixedBytes) / suggestedDivisor) >> 20 << 20 // rounded down to MiB
+	if bytes <= 0 {
+		return "raise the limit, or lower hbm if it is emulated"
+	}
+	settings := "ram"
+	if hasTmpfs {
+		settings = "the sum of ram and the disks on tmpfs"
+	}
+	return fmt.Sprintf("lower %s to %s, which leaves as much for the engine, or raise the limit",
+		settings, units.Size(bytes))
+}
+
+// disksInMemory returns the budget of the disks that are on tmpfs or ramfs, and how much of it they use.
+func disksInMemory(h *Host, c *config.Config) (budgetBytes, usedBytes int64) {
+	if h.nodeStarting && len(c.NVMeDirs) > 0 {
+		return 0, 0 // a hung disk must not keep the node from starting
+	}
+	for _, path := range c.DiskPaths() {
+		if info, _ := h.statDir(path); info.fsType == "tmpfs" || info.fsType == "ramfs" {
+			used, _ := h.dirBytes(path)
+			budgetBytes += int64(c.NVMeBytes)
+			usedBytes += min(used, int64(c.NVMeBytes))
+		}
+	}
+	return budgetBytes, usedBytes
 }
 
 // directoryBytes estimates the directory's peak memory in a cluster of the supported size whose nodes are
@@ -526,9 +581,12 @@ func checkDiskSpace(_ context.Context, h *Host, c *config.Config, info dirInfo) 
 			verdict = warn
 		}
 
-		suggestedSize := strings.ReplaceAll(units.FormatBytes(bytesPerDisk>>20<<20), " ", "") // in whole MiB
+		room := max(info.free+used-info.total/100*c.KeepFreePercent(), 0)
+		suggested := max(room/suggestedDivisor, room-maxModelBytes) / max(sharingDisks, 1)
+		suggestedSize := strings.ReplaceAll(units.FormatBytes(suggested>>20<<20), " ", "") // in whole MiB
 		return verdict(
-			fmt.Sprintf("lower nvme to %s or free space, or choose another disk with --nvme-dir", suggestedSize),
+			fmt.Sprintf("lower nvme to %s, which leaves room for the engine's model, or free space, or choose "+
+				"another disk with --nvme-dir", suggestedSize),
 			"%s has %s for the tier (%s already in use), nvme is %s",
 			info.path,
 			units.FormatBytes(bytesPerDisk),

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/node/config"
 )
 
@@ -87,6 +88,16 @@ func goodConfig() *config.Config {
 	c.HugePages, c.SealMemory = true, true
 	c.RAMBytes = 1 << 30
 	return &c
+}
+
+// withTmpfsDisks configures two disks of the given size on tmpfs.
+func withTmpfsDisks(size units.Size) func(*Host, *config.Config) {
+	return func(h *Host, c *config.Config) {
+		c.NVMeDirs, c.NVMeBytes = []string{"/a", "/b"}, size
+		h.statDir = func(dir string) (dirInfo, error) {
+			return dirInfo{path: dir, exists: true, writable: true, free: 100 << 30, fsType: "tmpfs"}, nil
+		}
+	}
 }
 
 // makeLarge configures a cluster member with 1 TiB of RAM and 30 TB of disks.
@@ -282,7 +293,7 @@ func TestChecksDetectProblems(t *testing.T) {
 				setFile(h, "proc/meminfo", "MemAvailable: 524288 kB\n")
 			},
 			check: "memory", verdict: verdictFail,
-			found: "512 MiB available", fix: "lower ram to 256MiB",
+			found: "512 MiB available", fix: "lower ram to 128MiB",
 		},
 		{
 			name: "cgroup limit of 2 GiB, ram of 8 GiB",
@@ -292,7 +303,19 @@ func TestChecksDetectProblems(t *testing.T) {
 				setFile(h, "sys/fs/cgroup/app/memory.max", "2147483648\n")
 			},
 			check: "memory", verdict: verdictFail,
-			found: "/sys/fs/cgroup/app/memory.max allows 2 GiB", fix: "lower ram to 1792MiB",
+			found: "/sys/fs/cgroup/app/memory.max allows 2 GiB", fix: "lower ram to 896MiB",
+		},
+		{
+			name:   "disks on tmpfs beyond the memory limit",
+			mutate: withTmpfsDisks(10 << 30),
+			check:  "memory", verdict: verdictFail,
+			found: "20 GiB for disks on tmpfs", fix: "the disks on tmpfs to 8064MiB",
+		},
+		{
+			name:   "disks on tmpfs beyond the free memory",
+			mutate: withTmpfsDisks(15 << 29),
+			check:  "memory", verdict: verdictWarn,
+			found: "15 GiB for disks on tmpfs", fix: "raise the limit",
 		},
 		{
 			name:   "memory temporarily in use",
@@ -563,7 +586,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			name:   "disk too small",
 			mutate: func(_ *Host, c *config.Config) { c.NVMeBytes = 1 << 40 },
 			check:  "disk space", verdict: verdictFail,
-			found: "nvme is 1 TiB", fix: "lower nvme to 100GiB",
+			found: "nvme is 1 TiB", fix: "lower nvme to 50GiB",
 		},
 		{
 			name: "disk too small for existing data",
@@ -572,7 +595,7 @@ func TestChecksDetectProblems(t *testing.T) {
 				setFile(h, strings.TrimPrefix(c.DiskPaths()[0], "/")+"/segments/1", "pages")
 			},
 			check: "disk space", verdict: verdictWarn,
-			found: "already in use), nvme is 1 TiB", fix: "lower nvme to 100GiB",
+			found: "already in use), nvme is 1 TiB", fix: "lower nvme to 50GiB",
 		},
 		{
 			name: "disks that share a file system",
@@ -580,7 +603,7 @@ func TestChecksDetectProblems(t *testing.T) {
 				c.NVMeDirs, c.NVMeBytes = []string{"/a", "/b"}, 60<<30
 			},
 			check: "disk space", verdict: verdictFail,
-			found: "/b has 50 GiB", fix: "lower nvme to 50GiB",
+			found: "/b has 50 GiB", fix: "lower nvme to 25GiB",
 		},
 		{
 			name: "missing disk",
@@ -716,7 +739,7 @@ func TestServeWarnsOfASmallDisk(t *testing.T) {
 	var logged bytes.Buffer
 	logWarnings(slog.New(slog.NewTextHandler(&logged, nil)), findings)
 	if !strings.Contains(logged.String(), "nvme is 1 TiB") ||
-		!strings.Contains(logged.String(), "lower nvme to 100GiB") {
+		!strings.Contains(logged.String(), "lower nvme to 50GiB") {
 		t.Errorf("logged %q, want a warning about the disk size with a fix", logged.String())
 	}
 

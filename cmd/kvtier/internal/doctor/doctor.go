@@ -80,7 +80,9 @@ func printFindings(out *cli.Output, findings []finding) error {
 
 // Preflight runs the checks that must pass before a node starts, and logs relevant warnings.
 func Preflight(ctx context.Context, c config.Config, log *slog.Logger) error {
-	findings := runChecks(ctx, LocalHost(), new(c.WithDefaults()), true /* startupOnly */)
+	host := LocalHost()
+	host.nodeStarting = true
+	findings := runChecks(ctx, host, new(c.WithDefaults()), true /* startupOnly */)
 	if err := startupError(findings); err != nil {
 		return err
 	}

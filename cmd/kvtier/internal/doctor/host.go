@@ -42,6 +42,9 @@ type Host struct {
 	// nodeRunning means that the node under inspection has already taken its memory. The checks then
 	// compare its needs with the limits, not with what is left.
 	nodeRunning bool
+
+	// nodeStarting means that a failed check keeps the node from starting.
+	nodeStarting bool
 }
 
 // dirInfo describes a directory, or its nearest existing ancestor.
@@ -50,6 +53,7 @@ type dirInfo struct {
 	exists    bool // false if path is an ancestor
 	writable  bool
 	free      int64 // bytes
+	total     int64 // bytes
 	unlimited bool  // the file system reports no size
 	device    uint64
 	fsType    string
@@ -108,6 +112,7 @@ func statDir(dir string) (dirInfo, error) {
 
 	// Bavail excludes the blocks that are reserved for root.
 	info.free = int64(st.Bavail) * st.Bsize
+	info.total = int64(st.Blocks) * st.Bsize
 	info.unlimited = st.Blocks == 0
 	info.writable = unix.Access(info.path, unix.W_OK|unix.X_OK) == nil
 	info.fsType = fsName(st.Type)

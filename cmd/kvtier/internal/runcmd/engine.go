@@ -13,6 +13,14 @@ import (
 // missingArgs returns the arguments to append to command so that it uses kvtier: none unless it starts vLLM or
 // SGLang. If the user's arguments prevent that, the error says what to change.
 func missingArgs(command []string) ([]string, error) {
+	if complete, args := findEngine(command); complete != nil {
+		return complete(args)
+	}
+	return nil, nil
+}
+
+// findEngine returns the function that completes the engine's arguments, and those. It returns nil for other commands.
+func findEngine(command []string) (complete func(args []string) ([]string, error), args []string) {
 	program, args := filepath.Base(command[0]), command[1:]
 	if pythonName.MatchString(program) {
 		program, args = pythonProgram(args)
@@ -21,9 +29,9 @@ func missingArgs(command []string) ([]string, error) {
 	serves := len(args) > 0 && args[0] == "serve"
 	switch {
 	case serves && (program == "vllm" || program == "vllm.entrypoints.cli.main"), vllmModule.MatchString(program):
-		return vllmArgs(args)
+		return vllmArgs, args
 	case serves && (program == "sglang" || program == "sglang.cli.main"), program == "sglang.launch_server":
-		return sglangArgs(args)
+		return sglangArgs, args
 	}
 	return nil, nil
 }
@@ -71,13 +79,16 @@ const (
 )
 
 func vllmArgs(args []string) ([]string, error) {
-	given, err := parseOptions(args, transferFlag, hashFlag, offloadingFlag)
+	given, replaced, err := parseOptions(args, transferFlag, hashFlag, offloadingFlag)
 	if err != nil {
 		return nil, err
 	}
 	if given.isOn(offloadingFlag) {
 		return nil, fmt.Errorf("--%s replaces kvtier's connector; remove it, and size the cache with --ram",
 			offloadingFlag)
+	}
+	if err := checkTransferForms(args, given, replaced); err != nil {
+		return nil, err
 	}
 	transfer, err := transferArgs(given)
 	return append(given.unlessGiven(hashFlag, "sha256_cbor"), transfer...), err
@@ -152,8 +163,11 @@ var linkerConflicts = []string{
 
 func sglangArgs(args []string) ([]string, error) {
 	known := []string{pageSizeFlag, linkerFlag, linkerBackendFlag, linkerConfigFlag, storageFlag, storageConfigFlag}
-	given, err := parseOptions(args, append(known, linkerConflicts...)...)
+	given, replaced, err := parseOptions(args, append(known, linkerConflicts...)...)
 	if err != nil {
+		return nil, err
+	}
+	if err := checkReplaced(given, replaced, linkerConfigFlag, storageConfigFlag); err != nil {
 		return nil, err
 	}
 

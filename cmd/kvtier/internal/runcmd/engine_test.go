@@ -21,6 +21,9 @@ func TestMissingArgs(t *testing.T) {
 		sglang = "--page-size 64 " + linker
 		multi  = `{"kv_connector":"MultiConnector","kv_role":"kv_both","kv_connector_extra_config":` +
 			`{"connectors":[` + connector + `]}`
+		dotted   = " --kv-transfer-config.kv_role=kv_both"
+		salted   = `{"kv_connector_extra_config":{"kvtier.salt":"a"}}`
+		lostSalt = "discard kv-transfer-config.kv_connector_extra_config.kvtier.salt,"
 	)
 	for _, c := range []struct{ command, file, want, wantErr string }{
 		{command: "vllm serve m", want: vllm},
@@ -62,6 +65,23 @@ func TestMissingArgs(t *testing.T) {
 		{command: "vllm serve m " + transfer, file: "kv-transfer-config:\n  kv_connector: Other", want: hash},
 		{command: "vllm serve m --config /missing.yaml", wantErr: "/missing.yaml"},
 
+		{command: "vllm serve m --kv-transfer-config " + salted + dotted, wantErr: lostSalt},
+		{command: "vllm serve m --kv_transfer_config " + salted + " " + transfer, wantErr: lostSalt},
+		{command: "vllm serve m" + dotted, file: "kv-transfer-config: " + salted, wantErr: lostSalt},
+		{command: "vllm serve m " + transfer, file: "kv-transfer-config: " + salted, wantErr: lostSalt},
+		{command: "vllm serve m --kv-transfer.kv_connector_extra_config.kvtier.salt=a", wantErr: "in full"},
+		{
+			command: "vllm serve m " + strings.Replace(transfer, "}", `,"kv_connector_extra_config":{"kvtier":{"salt":"b"}}}`, 1),
+			file:    "kv-transfer-config: " + salted,
+			want:    hash,
+		},
+		{
+			command: "sglang serve m " + config,
+			file:    "unified-cache-external-linker-config: {linker_extra_config: {salt: a}}",
+			wantErr: "linker_extra_config.salt",
+		},
+
+		{command: "sglang serve m", file: "enable-hierarchical-cache: no", want: sglang},
 		{command: "sglang serve m --page-size=16", want: linker},
 		{command: "sglang serve m --page-size 1 " + config, want: backend},
 		{command: "sglang serve m", file: "page_size: 16\nenable-lmcache: false", want: linker},

@@ -31,11 +31,14 @@ func notifyForwarded() <-chan os.Signal {
 type job struct {
 	path     string
 	args     []string
-	pid      int      // also the ID of its process group; 0 while it does not run
+	pid      int // 0 while it does not run
+	group    int // the ID of its process group; 0 once that has been killed
+	guardPID int
 	terminal *os.File // the controlling terminal, or nil
 
-	status   syscall.WaitStatus // once it has ended
-	unshared []syscall.Signal   // forwarded to the command, but not to the rest of its group
+	status     syscall.WaitStatus // once it has ended
+	unshared   []syscall.Signal   // forwarded to the command, but not to the rest of its group
+	stopSignal syscall.Signal     // the latest that has told the command to stop, or 0
 }
 
 // start starts the command with the given node's socket in its environment.
@@ -64,12 +67,13 @@ func (j *job) start(socket string) (err error) {
 		}
 		return startError(&os.PathError{Op: "execute", Path: j.path, Err: err})
 	}
+	j.group = j.pid
 	return nil
 }
 
 // guardScript waits for the end of its input, which means that this process has died. SIGTERM lets an engine stop its
 // workers, which would otherwise keep their GPUs. SIGKILL follows, because vLLM can lose a SIGTERM while it starts.
-const guardScript = `trap '' HUP INT QUIT TERM USR1 USR2 TSTP TTIN TTOU
+const guardScript = `trap '' HUP INT QUIT TERM USR1 USR2 ALRM ABRT TSTP TTIN TTOU
 read -r line; kill -TERM "$1"; rm -rf -- "$2"; sleep 10; kill -KILL 0`
 
 // guard starts a shell that ends the command and removes tempDir if this process is killed. It joins the command's
@@ -82,10 +86,14 @@ func (j *job) guard(tempDir string) (dismiss func(), err error) {
 	if _, err := shell.StdinPipe(); err != nil {
 		return nil, err
 	}
+	if err := shell.Start(); err != nil {
+		return nil, err
+	}
+	j.guardPID = shell.Process.Pid
 	return func() {
 		_ = shell.Process.Kill()
 		_ = shell.Wait()
-	}, shell.Start()
+	}, nil
 }
 
 // isForeground reports whether a process group has the terminal.
@@ -122,6 +130,9 @@ func (j *job) forward(sig syscall.Signal) {
 	if sig == syscall.SIGCONT && j.leadsForeground() {
 		j.setForeground(j.pid)
 	}
+	if isStopSignal(sig) {
+		j.stopSignal = sig
+	}
 
 	target := j.pid
 	mayBeTyped := (sig == syscall.SIGINT || sig == syscall.SIGQUIT) && j.isForeground(syscall.Getpgrp())
@@ -133,12 +144,19 @@ func (j *job) forward(sig syscall.Signal) {
 	_ = syscall.Kill(target, sig) // the command may have just ended
 }
 
-// ended handles the end of the command. If a forwarded signal has killed it, the rest of its group gets that signal
-// too, because a script would leave its engine running.
+// ended handles the end of the command.
 func (j *job) ended(status syscall.WaitStatus) {
 	j.takeTerminal()
-	if status.Signaled() && slices.Contains(j.unshared, status.Signal()) {
-		_ = syscall.Kill(-j.pid, status.Signal()) // the group may be empty
+
+	// Any forwarded signal that kills the command counts as a stop. A terminal signals the command directly, so
+	// only the status shows a Ctrl-C or a hangup.
+	sig := status.Signal()
+	if status.Exited() {
+		sig = syscall.Signal(status.ExitStatus() - exitSignalBase)
+	}
+	mayBeFromTerminal := j.terminal != nil && isStopSignal(sig) && sig != syscall.SIGTERM
+	if j.stopSignal == 0 && (mayBeFromTerminal || slices.Contains(j.unshared, sig)) {
+		j.stopSignal = sig
 	}
 	j.pid, j.status = 0, status
 }

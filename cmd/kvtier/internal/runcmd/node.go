@@ -28,13 +28,17 @@ const (
 	pollInterval    = 50 * time.Millisecond
 )
 
+// BesideEngineFlag is the hidden flag of "serve" that sets config.Config.BesideEngine.
+const BesideEngineFlag = "beside-engine"
+
 // privateNode is a "kvtier serve" process that lives as long as the command.
 type privateNode struct {
 	config    *config.Config
 	args      []string // of the process, starting with this program's path
 	socketDir string
-	claim     *os.File // see claimDir; nil without a data directory
-	pid       int      // 0 while no process runs
+	claim     *os.File  // see claimDir; nil without a data directory
+	pid       int       // 0 while no process runs
+	started   time.Time // of the latest process
 }
 
 // privateDefaults returns the settings whose defaults differ from those of "serve".
@@ -67,7 +71,7 @@ func newPrivateNode(flags *pflag.FlagSet, load func() (*config.Config, error)) (
 	if len(tempDir) > maxTempDirBytes || !filepath.IsAbs(tempDir) || unix.Access(tempDir, unix.W_OK) != nil {
 		tempDir = "/tmp"
 	}
-	n := &privateNode{args: []string{program, "serve"}}
+	n := &privateNode{args: []string{program, "serve", "--" + BesideEngineFlag}}
 	if n.socketDir, err = os.MkdirTemp(tempDir, "kvtier-run-"); err != nil {
 		return nil, fmt.Errorf("create a directory for the node's socket: %w; set TMPDIR", err)
 	}
@@ -83,7 +87,7 @@ func (n *privateNode) configure(flags *pflag.FlagSet, load func() (*config.Confi
 	// The flags accept any text, which load validates. Sockets from the environment or a file are meant for "serve".
 	_ = flags.Set("socket", filepath.Join(n.socketDir, "kvtier.sock"))
 	if !flags.Changed("fd-socket") {
-		_ = flags.Set("fd-socket", filepath.Join(n.socketDir, "kvtier-fd.sock"))
+		_ = flags.Set("fd-socket", filepath.Join(n.socketDir, config.FDSocketName))
 	}
 	given, err := load()
 	if err != nil {
@@ -186,6 +190,14 @@ func (n *privateNode) releaseDir() {
 
 // start starts the process. The channel is closed once the node is ready, and never if it fails first.
 func (n *privateNode) start() (<-chan struct{}, error) {
+	// A cleaner may have removed the directory while no node ran, and another user may have taken its name.
+	_ = os.Mkdir(n.socketDir, 0o700)
+	var dir unix.Stat_t
+	if unix.Lstat(n.socketDir, &dir) != nil || dir.Mode&unix.S_IFMT != unix.S_IFDIR || int(dir.Uid) != os.Geteuid() {
+		return nil, fmt.Errorf("start a node: %s is no longer a directory of this user", n.socketDir)
+	}
+
+	n.started = time.Now()
 	output, stdout, err := os.Pipe()
 	if err != nil {
 		return nil, err

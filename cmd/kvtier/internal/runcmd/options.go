@@ -14,10 +14,13 @@ import (
 // options maps an engine's long flags, without the leading dashes, to their values. A switch is "true".
 type options map[string]string
 
+// option is one flag with its value.
+type option struct{ name, value string }
+
 // parseOptions reads an engine's arguments and its --config file, which they take precedence over. Abbreviations
-// of the known flags are expanded.
-func parseOptions(args []string, known ...string) (options, error) {
-	given := options{}
+// of the known flags are expanded. replaced has the values that lose to a different one for the same flag.
+func parseOptions(args []string, known ...string) (given options, replaced []option, _ error) {
+	given = options{}
 	for i, arg := range args {
 		arg, isFlag := strings.CutPrefix(arg, "--")
 		if !isFlag || arg == "" {
@@ -30,10 +33,14 @@ func parseOptions(args []string, known ...string) (options, error) {
 				value = args[i+1]
 			}
 		}
-		given[canonicalName(name, known)] = value
+		name = canonicalName(name, known)
+		if given.has(name) && given[name] != value {
+			replaced = append(replaced, option{name, given[name]})
+		}
+		given[name] = value
 	}
 	if given["config"] == "" {
-		return given, nil
+		return given, replaced, nil
 	}
 
 	var file map[string]any
@@ -42,18 +49,20 @@ func parseOptions(args []string, known ...string) (options, error) {
 		err = yaml.Unmarshal(data, &file)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("read the engine's --config: %w", err)
+		return nil, nil, fmt.Errorf("read the engine's --config: %w", err)
 	}
 	for key, value := range file {
+		text, isText := value.(string)
+		if !isText {
+			text = toJSON(value)
+		}
 		if name := canonicalName(key, known); !given.has(name) {
-			text, isText := value.(string)
-			if !isText {
-				text = toJSON(value)
-			}
 			given[name] = text
+		} else if given[name] != text {
+			replaced = append(replaced, option{name, text})
 		}
 	}
-	return given, nil
+	return given, replaced, nil
 }
 
 // canonicalName spells a flag with dashes and in full. The JSON keys that follow a dot keep their underscores.
@@ -74,7 +83,8 @@ func (o options) has(name string) bool {
 }
 
 func (o options) isOn(name string) bool {
-	return o.has(name) && o[name] != "false" && o[name] != "null"
+	// The engines read YAML 1.1, in which "no" and "off" are false too.
+	return o.has(name) && !slices.Contains([]string{"false", "no", "off", "null"}, strings.ToLower(o[name]))
 }
 
 // unlessGiven returns the flag with its value, or nothing if the user has given that flag.

@@ -325,6 +325,7 @@ func TestRepeatedSIGTERMDoesNotInterruptFlush(t *testing.T) {
 }
 
 func TestNodeRestartsAreBounded(t *testing.T) {
+	t.Parallel()
 	p := start(t, runCommand(t.TempDir()))
 	p.enginePID()
 	node := p.nodePID(0)
@@ -408,12 +409,81 @@ func TestSignalsReachCommandOnce(t *testing.T) {
 	p.expectExit(128 + 15)
 }
 
-func TestSignalThatKillsScriptReachesItsEngine(t *testing.T) {
-	p := start(t, runCommand(t.TempDir(), "sh", "-c", `"$0" `+fakeEngineArg+"; exit", os.Args[0]))
+func TestNoProcessSurvivesStop(t *testing.T) {
+	t.Parallel()
+	const background = `exec 3<&0; "$@" <&3 & wait`
+	for name, c := range map[string]struct {
+		script string
+		sig    syscall.Signal
+		hangs  bool
+		code   int
+	}{
+		"script dies":            {`"$@"; exit`, syscall.SIGTERM, false, 128 + 15},
+		"script has a trap":      {"trap 'exit 0' TERM; " + background, syscall.SIGTERM, false, 0},
+		"engine loses SIGTERM":   {`"$@"; exit`, syscall.SIGTERM, true, 128 + 15},
+		"engine survives SIGINT": {"trap 'exit 3' INT; " + background, syscall.SIGINT, true, 3},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			p := start(t, runCommand(t.TempDir(), "sh", "-c", c.script, "launch", os.Args[0], fakeEngineArg))
+			engine := p.enginePID()
+			if c.hangs {
+				p.send("hang\n")
+				p.expect("hanging")
+			}
+
+			kill(t, p.cmd.Process.Pid, c.sig)
+			expectState(t, engine, "Z") // before expectExit, which closes its input
+			p.expectExit(c.code)
+			if killed := strings.Contains(p.output(), "killing the command's"); killed != c.hangs {
+				t.Errorf("the engine was killed: %t", killed)
+			}
+		})
+	}
+}
+
+func TestCtrlCEndsBackgroundEngine(t *testing.T) {
+	t.Parallel()
+	p := startAtTerminal(t, runCommand(t.TempDir(), "sh", "-c",
+		`sh -c 'trap "" HUP; echo engine pid=$$; exec sleep 600' & wait`))
 	engine := p.enginePID()
-	kill(t, p.cmd.Process.Pid, syscall.SIGTERM)
-	expectState(t, engine, "Z") // before expectExit, which closes its input
-	p.expectExit(128 + 15)
+	p.send("\x03")
+	expectState(t, engine, "Z")
+	p.expectExit(128 + 2)
+}
+
+func TestNoticesPrecedeCommand(t *testing.T) {
+	other := start(t, runCommand(t.TempDir()))
+	other.enginePID()
+	p := start(t, runCommand(t.TempDir(), os.Args[0], fakeEngineArg, "--nnodes=2"))
+	p.expect("(?s)another node is already running.*added no arguments.*do not share one cache.*engine pid")
+	p.finish()
+	other.finish()
+	if strings.Contains(other.output(), "do not share") {
+		t.Error("an engine on one server got the warning about several")
+	}
+}
+
+func TestNodeIsFirstOOMVictim(t *testing.T) {
+	adjustment := func(pid int) string { return string(must(os.ReadFile(fmt.Sprintf("/proc/%d/oom_score_adj", pid)))) }
+	p := start(t, runCommand(t.TempDir()))
+	engine, node := adjustment(p.enginePID()), adjustment(p.nodePID(0))
+	if engine != adjustment(os.Getpid()) || node != "1000\n" {
+		t.Errorf("oom_score_adj is %q for the engine and %q for the node", engine, node)
+	}
+	p.finish()
+}
+
+func TestDiskTierLeavesFreeSpace(t *testing.T) {
+	// The tier fits, but a model has left 4.9% of the file system, and the first segment would be preallocated.
+	const script = `mount -t tmpfs -o size=1g none "$0" && fallocate -l 974M "$0/model" && exec "$@"`
+	dir := t.TempDir()
+	p := start(t, []string{
+		"unshare", "--map-root-user", "--mount", "sh", "-c", script, dir,
+		os.Getenv("KVTIER_BIN"), "run", "--ram=64MiB", "--nvme=32MiB", "--dir=" + dir + "/d", os.Args[0], fakeEngineArg,
+	})
+	p.expect("cannot grow.* allocated_bytes=0 .*less than 5% of the file system free")
+	p.finish()
 }
 
 func TestNodeIsNotRestartedAfterSIGTERMToAllProcesses(t *testing.T) {

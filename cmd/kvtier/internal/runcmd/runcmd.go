@@ -2,7 +2,8 @@
 //
 // engine.go completes the engine's arguments, which options.go parses. node.go runs "kvtier serve" as a private
 // node, job.go gives the engine its signals and the terminal, and supervise.go waits for both processes.
-// summary.go produces the last line.
+// group.go ends what the engine leaves behind. notices.go produces the warnings at startup, and summary.go
+// the last line.
 package runcmd
 
 import (

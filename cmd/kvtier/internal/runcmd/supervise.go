@@ -17,7 +17,29 @@ import (
 const (
 	maxRestarts  = 5
 	restartDelay = time.Second
+	stableUptime = time.Hour // after which a node's earlier restarts no longer count
 )
+
+// restartCount is the number of a node's restarts in a row.
+type restartCount int
+
+// next counts the end of a node, and returns whether and when to restart it. SIGKILL usually comes from the OOM
+// killer, so the delay then doubles: a new node would compete with the engine for the same memory.
+func (n *restartCount) next(status syscall.WaitStatus, uptime time.Duration) (delay time.Duration, ok bool) {
+	if uptime >= stableUptime {
+		*n = 0
+	}
+	if *n == maxRestarts {
+		return 0, false
+	}
+
+	delay = restartDelay
+	if status.Signal() == syscall.SIGKILL {
+		delay <<= *n
+	}
+	*n++
+	return delay, true
+}
 
 // supervisor runs the command and its private node, if any. One goroutine starts, signals and reaps both, so a
 // process ID is never used after it has been freed.
@@ -61,6 +83,7 @@ func (s *supervisor) run(ctx context.Context) error {
 	if err != nil {
 		s.log.Printf("starting the command, but %s", s.unreachable(err))
 	}
+	s.explainCommand(before)
 	if err := s.job.start(s.socket); err != nil {
 		return err
 	}
@@ -73,8 +96,10 @@ func (s *supervisor) run(ctx context.Context) error {
 	s.waitForJob(signals)
 
 	s.node.releaseDir()
+	s.endGroup(ctx, signals)
 	after, err := takeSample(ctx, s.adminSocket)
 	s.stopNode()
+	s.endGroup(ctx, signals) // a signal may have arrived during the flush
 	switch {
 	case err != nil:
 		s.log.Printf("no count of the tokens served from the cache: %s", s.unreachable(err))
@@ -107,6 +132,10 @@ func (s *supervisor) startNode(ctx context.Context) error {
 	if err := s.node.claimDir(ctx, s.log); err != nil {
 		return cmp.Or(context.Cause(ctx), err)
 	}
+	if other := findOtherNode(); other != "" {
+		s.log.Printf("another node is already running here, but this run starts its own, with separate RAM and "+
+			"pages; to use the other one and its cluster, pass --socket %s", shellJoin(other))
+	}
 	ready, err := s.node.start()
 	if err != nil {
 		return err
@@ -130,11 +159,12 @@ func (s *supervisor) startNode(ctx context.Context) error {
 func (s *supervisor) waitForJob(signals <-chan os.Signal) {
 	var restart <-chan time.Time
 	var isStopping bool
-	for restarts := 0; s.job.pid != 0; {
+	var restarts restartCount
+	for s.job.pid != 0 {
 		select {
 		case sig := <-signals:
 			if sig == syscall.SIGTERM {
-				isStopping = true
+				isStopping, restart = true, nil
 				s.node.releaseDir()
 			}
 			number, _ := sig.(syscall.Signal) // the only implementation
@@ -144,14 +174,15 @@ func (s *supervisor) waitForJob(signals <-chan os.Signal) {
 			if !s.reap() || s.job.pid == 0 || isStopping {
 				continue
 			}
-			if restarts == maxRestarts {
+			delay, ok := restarts.next(s.nodeStatus, time.Since(s.node.started))
+			if !ok {
 				s.log.Printf("the node ended (%s) after %d restarts; the command goes on without a cache",
 					describe(s.nodeStatus), restarts)
 				continue
 			}
-			restarts++
-			s.log.Printf("the node ended (%s); restart %d of %d", describe(s.nodeStatus), restarts, maxRestarts)
-			restart = time.After(restartDelay)
+			s.log.Printf("the node ended (%s); restart %d of %d in %v",
+				describe(s.nodeStatus), restarts, maxRestarts, delay)
+			restart = time.After(delay)
 		case <-restart:
 			if _, err := s.node.start(); err != nil {
 				s.log.Printf("%v; the command goes on without a cache", err)
