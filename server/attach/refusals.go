@@ -18,8 +18,13 @@ type layoutRefusal struct {
 func (a *Attachment) RecordRegistration(ns *paging.Namespace, err error) {
 	if err != nil {
 		// The strings of an invalid layout can have any length.
-		warning := fmt.Sprintf("engine %q of tenant %q cannot cache model %.256q, because its layout was refused: %.1024s",
-			a.engine, a.caller.Tenant, ns.Layout.Model, err)
+		warning := fmt.Sprintf(
+			"engine %q of tenant %q cannot cache model %.256q, because its layout was refused: %.1024s",
+			a.engine,
+			a.caller.Tenant,
+			ns.Layout.Model,
+			err,
+		)
 		a.refusal.Store(&layoutRefusal{ns.ID(), warning})
 	} else if r := a.refusal.Load(); r != nil && r.namespace == ns.ID() {
 		a.refusal.CompareAndSwap(r, nil)

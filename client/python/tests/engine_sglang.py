@@ -218,6 +218,15 @@ def test_controller_hit_query(backend: Any, zero_copy: bool) -> None:
     assert HiCacheController._storage_hit_query(controller, query) == (hashes[:6], 6 * PAGE)
 
 
+@pytest.mark.parametrize(("servers", "is_replicated"), [(2, True), (1, True), (2, False)])
+def test_replicated_pages_on_several_servers_need_a_cluster(
+    backend: Any, caplog: pytest.LogCaptureFixture, servers: int, is_replicated: bool
+) -> None:
+    with runtime_context.get_context().override_server_args(model_path="org/none", tp_size=2, nnodes=servers):
+        backend(pool("page_first"), tp_size=2, is_mla_model=is_replicated)
+    assert ("do not share one cache" in caplog.text) == (servers > 1 and is_replicated)
+
+
 def test_ranks_count_each_token_once(backend: Any, node: Node) -> None:
     hashes = keys(10, seed=77)
     for rank in range(2):

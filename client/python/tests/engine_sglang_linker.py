@@ -24,7 +24,7 @@ from sglang_ranks import PAGE, Engine, attention_pool, model_config
 from test_session_tracker import find_session, start_two_nodes
 
 import kvtier
-from kvtier.sglang import keys, weights
+from kvtier.sglang import keys, release, weights
 from kvtier.sglang.device_pools import DevicePools
 
 KINDS = ("gqa", "mla", "indexer", "window", "states", "states and mla", "gqa draft", "mla draft")
@@ -64,6 +64,20 @@ def parts_of(engine: Engine) -> list[tuple[int, ...]]:
 
 def raise_error(*_: Any, **__: Any) -> None:
     raise RuntimeError("injected")
+
+
+def test_ranks_on_separate_nodes_are_reported(
+    node: Node, nodes: Nodes, engines: Callable[..., Engine], monkeypatch: pytest.MonkeyPatch, caplog: Any
+) -> None:
+    servers, rank = iter([node, node, node, nodes()]), sglang_ranks.Rank
+    monkeypatch.setattr(sglang_ranks, "Rank", lambda _, *args: rank(next(servers), *args))
+    for is_split in False, True:
+        release.disabled_gauge().set(0)
+        engines(node, heads=(0, 1))
+        eventually("the comparison", lambda: all(t.name != "kvtier-sharing" for t in threading.enumerate()))
+        assert ("are not in one cluster" in caplog.text) == is_split
+        assert prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_disabled") == is_split
+    release.disabled_gauge().set(0)
 
 
 @pytest.mark.parametrize("heads", [(0,), (0, 1)], ids=["TP=1", "TP=2"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -9,10 +10,11 @@ from conftest import Node
 
 import kvtier
 from kvtier._integration.settings import CommonSettings, Options
+from kvtier.vllm.settings import check_placement
 
 
-def parse(**values: Any) -> CommonSettings:
-    options = Options(values, "the test")
+def parse(prefix: str = "", **values: Any) -> CommonSettings:
+    options = Options(values, "the test", prefix)
     settings = CommonSettings.parse(options)
     options.reject_unknown()
     return settings
@@ -46,3 +48,45 @@ def test_missing_node_is_reported(caplog: pytest.LogCaptureFixture) -> None:
 def test_invalid_settings(values: dict[str, Any], message: str) -> None:
     with pytest.raises(kvtier.InvalidError, match=message):
         parse(**values)
+
+
+def test_nested_keys_apply_and_foreign_keys_pass() -> None:
+    foreign = {"lmcache.mp.port": 1, "other": {"salt": "b"}, "kv_timeout": 1, "tier": 1}
+    settings = parse("kvtier.", **{"kvtier": {"salt": "a"}, "kvtier.token": "t", **foreign})
+    assert (settings.salt, settings.token) == (b"a", "t")
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        *({key: "a"} for key in ("salt", "Stall-Timeout", "kvtier", "kvtier_salt", "KV-Tier.salt", "kvteir.salt")),
+        {"kvtier": {"slat": "a"}},
+        {"kvtier": {"salt": {"a": "b"}}},
+        {"kvtier": {"salt": 1.10}},
+        {"kvtier": {"salt": "a"}, "kvtier.salt": "b"},
+        {"extra": {"kvtier.salt": "a"}},
+    ],
+    ids=str,
+)
+def test_other_spellings_are_refused(values: dict[str, Any]) -> None:
+    with pytest.raises(kvtier.InvalidError):
+        parse("kvtier.", **values)
+
+
+def test_variable_without_effect_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVTIER_SALT", "a")
+    assert parse(salt="a").salt == b"a"
+    with pytest.raises(kvtier.InvalidError, match="KVTIER_SALT has no effect"):
+        parse()
+
+
+@pytest.mark.parametrize("place", ["MultiConnector", "NixlConnector", "OffloadingConnector", "--additional-config"])
+def test_misplaced_keys_are_refused(place: str) -> None:
+    def connector(name: str, **extra: Any) -> dict[str, Any]:
+        return {"kv_connector": name, "kv_connector_extra_config": extra | keys.get(name, {})}
+
+    keys = {name: {"kvtier": {"salt": "a"}} for name in (place, "KvtierConnector")}
+    inner = [connector(name) for name in ("NixlConnector", "OffloadingConnector", "KvtierConnector")]
+    transfer = SimpleNamespace(**connector("MultiConnector", connectors=inner))
+    with pytest.raises(kvtier.InvalidError, match=f"{place}; move them"):
+        check_placement(SimpleNamespace(kv_transfer_config=transfer, additional_config=keys.get("--additional-config")))

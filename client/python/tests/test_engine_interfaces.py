@@ -47,7 +47,7 @@ UNUSED = {
     "connector": ONLY_TIER,
     "middleware": {"state", "engine_client", "serving_render"},  # Starlette's, which it checks by using them
     "LMCache connector": ONLY_TIER,
-    "SGLang linker": {"_compute_prefix_hash"},
+    "SGLang linker": {"_compute_prefix_hash", "is_rank_replicated"},
     "SGLang storage": {
         "prefetch",
         "_start_prefetch_load",
@@ -65,6 +65,7 @@ NOT_CHECKED = {
     # PyTorch's tensors, devices, process groups and stores.
     *("as_strided", "clone", "contiguous", "copy_", "data_ptr", "device", "element_size", "index_copy_", "int"),
     *("is_contiguous", "new_zeros", "numel", "numpy", "pin_memory", "stride", "to", "type", "unflatten", "zero_"),
+    "allgather",
     *("synchronize", "rank", "compare_set", "multi_get", "wait", "dim", "named_modules", "named_parameters", "weight"),
     *("cpu", "double", "modules"),
     *("digest", "hexdigest", "labels", "inc", "set"),  # blake3 and Prometheus

@@ -1210,7 +1210,11 @@ type Welcome struct {
 	// Extent id of the fence page on the fd socket. 0: none.
 	FenceExtent uint32 `protobuf:"varint,13,opt,name=fence_extent,json=fenceExtent,proto3" json:"fence_extent,omitempty"`
 	// Generation of the latest purge that the node has applied. 0: none.
-	LatestPurge   uint64 `protobuf:"varint,16,opt,name=latest_purge,json=latestPurge,proto3" json:"latest_purge,omitempty"`
+	LatestPurge uint64 `protobuf:"varint,16,opt,name=latest_purge,json=latestPurge,proto3" json:"latest_purge,omitempty"`
+	// Id of the node's cluster. Empty: it is standalone, has not joined yet, or runs release 0.2.
+	Cluster string `protobuf:"bytes,17,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	// The node is in no cluster and does not wait to join one. Release 0.2 never sets this.
+	Standalone    bool `protobuf:"varint,18,opt,name=standalone,proto3" json:"standalone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1320,6 +1324,20 @@ func (x *Welcome) GetLatestPurge() uint64 {
 		return x.LatestPurge
 	}
 	return 0
+}
+
+func (x *Welcome) GetCluster() string {
+	if x != nil {
+		return x.Cluster
+	}
+	return ""
+}
+
+func (x *Welcome) GetStandalone() bool {
+	if x != nil {
+		return x.Standalone
+	}
+	return false
 }
 
 // Purged announces a purge of any namespace. See ReserveRequest.began_after.
@@ -5116,7 +5134,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\bstopping\x18\v \x01(\v2\x13.kvtier.v1.StoppingH\x00R\bstopping\x120\n" +
 	"\x05abort\x18\f \x01(\v2\x18.kvtier.v1.AbortResponseH\x00R\x05abort\x12+\n" +
 	"\x06purged\x18\r \x01(\v2\x11.kvtier.v1.PurgedH\x00R\x06purgedB\t\n" +
-	"\amessage\"\x8a\x03\n" +
+	"\amessage\"\xc4\x03\n" +
 	"\aWelcome\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5132,7 +5150,11 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ttl\x18\n" +
 	" \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12!\n" +
 	"\ffence_extent\x18\r \x01(\rR\vfenceExtent\x12!\n" +
-	"\flatest_purge\x18\x10 \x01(\x04R\vlatestPurge\"+\n" +
+	"\flatest_purge\x18\x10 \x01(\x04R\vlatestPurge\x12\x18\n" +
+	"\acluster\x18\x11 \x01(\tR\acluster\x12\x1e\n" +
+	"\n" +
+	"standalone\x18\x12 \x01(\bR\n" +
+	"standalone\"+\n" +
 	"\x06Purged\x12!\n" +
 	"\flatest_purge\x18\x01 \x01(\x04R\vlatestPurge\"\xca\x01\n" +
 	"\x05Arena\x12#\n" +

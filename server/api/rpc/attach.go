@@ -81,6 +81,10 @@ func (p *pagesService) Attach(stream attachServer) error {
 
 	s.att = att
 	welcome.Node = p.Identity.Node[:]
+	welcome.Standalone = p.Locator.Cluster == nil
+	if node := p.Locator.Cluster.Node(); node != nil {
+		welcome.Cluster = node.ID()
+	}
 	welcome.LatestPurge = p.Hierarchy.LatestPurge() // the attachment is notified of later ones
 	reply := &kvtierv1.AttachResponse{
 		RequestId: s.reader.request.GetRequestId(),

@@ -16,6 +16,7 @@ from typing import Any
 
 import blake3
 from lmcache.integration.vllm import lmcache_mp_connector
+from vllm.config import get_current_vllm_config_or_none
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 
 from kvtier._integration.compat import LMCACHE_CONNECTOR, check_engine
@@ -26,6 +27,7 @@ from kvtier.errors import InvalidError
 from kvtier.lmcache import BEGAN_AFTER, MODEL_NAMES, SUPPORTED_VERSIONS
 from kvtier.types import EngineInstance
 from kvtier.vllm import compat, identity, requirements
+from kvtier.vllm.settings import check_placement
 from kvtier.vllm.weights import WeightTracker
 
 
@@ -40,8 +42,10 @@ class LMCacheMPConnector(lmcache_mp_connector.LMCacheMPConnector):  # type: igno
         settings = CommonSettings.parse(options)
         url = options.engine_url()
         options.reject_unknown()
-        if settings.salt:
-            raise InvalidError("kvtier.salt has no effect here: set salt in the LMCache server's adapter_params")
+        check_placement(get_current_vllm_config_or_none() or vllm_config)
+        for key in ("salt", "fetch_timeout", "staging_bytes", "prefill_rate"):
+            if options.is_set(key):
+                raise InvalidError(f"kvtier.{key} has no effect here: set {key} in the LMCache server's adapter_params")
 
         super().__init__(vllm_config, role, kv_cache_config)
         self._client: Client | None = None

@@ -8,11 +8,13 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
+from vllm.config import get_current_vllm_config_or_none
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole, offloading_connector
 
 from kvtier._integration.compat import run_without_cache
 from kvtier._integration.logs import use_vllm_logger
 from kvtier.vllm import release
+from kvtier.vllm.settings import check_placement
 
 _TIER = "KvtierTier"
 
@@ -24,6 +26,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
     """
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+        check_placement(get_current_vllm_config_or_none() or vllm_config)
         self._salts: list[Any] = []  # each tier's RequestSalts
         tiers = vllm_config.kv_transfer_config.kv_connector_extra_config.get("secondary_tiers", [])
         if role == KVConnectorRole.SCHEDULER:  # tiers exist only in the scheduler

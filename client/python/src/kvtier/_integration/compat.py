@@ -36,6 +36,7 @@ SGLANG: Requirements = {
         *("dtype", "quantization", "modelopt_quant", "quantization_param_path", "kv_cache_dtype"),
         *("json_model_override_args", "enable_lora", "lora_paths", "mamba_ssm_dtype", "mm_process_config"),
         *("served_model_name", "model_impl", "speculative_algorithm", "device", "tp_size", "dp_size"),
+        *("pp_size", "nnodes"),
         *("elastic_ep_backend", "enable_memory_saver", "enable_weights_cpu_backup", "disaggregation_mode"),
         *("speculative_draft_model_path", "speculative_draft_model_revision"),
         *("speculative_draft_kv_cache_dtype", "speculative_draft_model_quantization"),

@@ -8,8 +8,9 @@ import blake3
 
 from kvtier._integration import reshard
 from kvtier._integration.logs import log, log_failure
+from kvtier._integration.sharing import CacheIdentity
 from kvtier.client import Client
-from kvtier.errors import InvalidError, NoSpaceError, OverQuotaError, UnavailableError
+from kvtier.errors import InvalidError, KvtierError, NoSpaceError, OverQuotaError, UnavailableError
 from kvtier.types import Layout, Namespace
 
 
@@ -30,6 +31,27 @@ class NodeLink:
         self.announcement = ""  # logged once the node has accepted the layout
         self.is_refused = False  # the node has refused the layout, and not accepted it since
         self._siblings: dict[int, Namespace | None] = {}
+        self._cache = b"", CacheIdentity()  # with the attachment that it describes
+
+    def cache_identity(self) -> CacheIdentity:
+        """Describe the cache that the client is attached to, without calling the node."""
+        attachment, cache = self._cache
+        if attachment == self.client.attachment:
+            return cache
+        try:
+            conn = self.client._connection()
+        except KvtierError:
+            return CacheIdentity()
+
+        cache = CacheIdentity(
+            node=conn.node.hex(),
+            cluster=conn.cluster,
+            standalone=conn.standalone,
+            tenant=conn.tenant,
+            salt=blake3.blake3(self._salt).hexdigest(8),
+        )
+        self._cache = conn.attachment, cache
+        return cache
 
     def namespace(self) -> Namespace:
         """Return the namespace. It may call the node, so use it only on background threads."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import difflib
 import ipaddress
 import math
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,6 +18,31 @@ from kvtier._transport.target import cluster_tls, parse_endpoint
 from kvtier.client import Client
 from kvtier.errors import InvalidError
 
+# The keys whose environment variable, such as KVTIER_TOKEN, is read by an adapter or by the node.
+_KEYS_WITH_VARIABLES = ("token", "engine_url", "tls_ca", "tls_cert", "tls_key", "prefill_rate")
+
+
+def _flatten(values: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield nested values under dotted keys. vLLM turns the flag --a.kvtier.salt into {"kvtier": {"salt": ...}}."""
+    for key, value in values.items():
+        if isinstance(value, Mapping):
+            yield from _flatten(value, f"{path}{key}.")
+        else:
+            yield f"{path}{key}", value
+
+
+def _names_kvtier(key: str) -> bool:
+    """Return whether a key has kvtier's prefix in any spelling, or with one typo."""
+    words = re.findall("[a-z]+", key.lower())
+    return bool(re.search(r"(?i)kv[-_. ]?tier", key) or difflib.get_close_matches("kvtier", words, cutoff=0.81))
+
+
+def reject_misplaced(values: Any, source: str, right_place: str) -> None:
+    """Raise InvalidError if a part of the engine's configuration that no adapter reads has one of kvtier's keys."""
+    keys = dict(_flatten(values)) if isinstance(values, Mapping) else {}
+    if misplaced := [key for key in keys if _names_kvtier(key) or key == "salt"]:
+        raise InvalidError(f"keys {misplaced} have no effect in {source}; move them to {right_place}")
+
 
 class Options:
     """Reads typed values from an engine's configuration, and remembers which keys are valid.
@@ -25,8 +51,17 @@ class Options:
     """
 
     def __init__(self, values: Mapping[str, Any], source: str, prefix: str = "") -> None:
-        """`source` names the configuration in error messages. Keys without `prefix` are ignored."""
-        self._values = {key: value for key, value in values.items() if key.startswith(prefix)}
+        """`source` names the configuration in error messages. Keys without `prefix` may be another program's.
+
+        Raises:
+            InvalidError: A key has different values in its dotted and nested forms.
+        """
+        self._values: dict[str, Any] = {}
+        for key, value in _flatten(values):
+            if key.startswith(prefix) and key in self._values and self._values[key] != value:
+                raise InvalidError(f"{key} is given twice in {source}, with different values")
+            self._values[key] = value
+        self._nested_keys = self._values.keys() - values.keys()
         self._source = source
         self._prefix = prefix
         self._valid_keys: list[str] = []
@@ -40,7 +75,11 @@ class Options:
         return self._values.get(self._prefix + key) is not None
 
     def text(self, key: str, default: str = "") -> str:
-        return str(self._get(key, default))
+        value = self._get(key, default)
+        if isinstance(value, float) and self._prefix + key in self._nested_keys:
+            # vLLM parses a dotted flag's value as JSON, which would make the salts 1.1 and 1.10 equal.
+            raise InvalidError(f"{self._prefix}{key} was read as a number; put its value in double quotes")
+        return str(value)
 
     def number(self, key: str, default: float) -> float:
         """Return a finite, non-negative number."""
@@ -74,12 +113,22 @@ class Options:
             )
         return url
 
+    def _is_meant_for_kvtier(self, key: str) -> bool:
+        lacks_only_prefix = self._prefix + key.lower().replace("-", "_") in self._valid_keys
+        return key.startswith(self._prefix) or _names_kvtier(key) or lacks_only_prefix
+
     def reject_unknown(self) -> None:
-        """Raise InvalidError if the configuration has a key that no getter asked for."""
-        if unknown := sorted(set(self._values) - set(self._valid_keys)):
+        """Raise InvalidError for a key or environment variable that is meant for kvtier, but that nothing reads."""
+        if unknown := sorted(filter(self._is_meant_for_kvtier, self._values.keys() - self._valid_keys)):
             raise InvalidError(
                 f"unknown keys {unknown} in {self._source}; valid keys are {', '.join(self._valid_keys)}"
             )
+
+        # A launch script may use such a variable to fill in the key.
+        for key in (key.removeprefix(self._prefix) for key in self._valid_keys):
+            variable = f"KVTIER_{key.upper()}"
+            if os.environ.get(variable) and key not in _KEYS_WITH_VARIABLES and not self.is_set(key):
+                raise InvalidError(f"{variable} has no effect; set {self._prefix}{key} in {self._source}")
 
 
 def _is_connectable(host: str) -> bool:

@@ -189,6 +189,15 @@ def identify(revision: str, storage_name: str = "") -> Engine:
     )
 
 
+def spans_servers(ranks: int) -> bool:
+    """Return whether a tensor-parallel group of that size has more ranks than one of the engine's servers."""
+    try:
+        args = _context().resolved_server_args_dict()
+    except ValueError:  # not running inside an engine
+        return False
+    return bool(args["nnodes"] > 1 and ranks * args["nnodes"] > args["tp_size"] * args["pp_size"])
+
+
 def _fingerprint(args: dict[str, Any], storage_name: str) -> str:
     """Hash the engine's checkpoints, adapters and settings."""
     from sglang.srt.lora.lora_registry import LoRARef

@@ -36,6 +36,7 @@ from kvtier.sglang import callers, keys, weights
 from kvtier.sglang.device_pools import DevicePools
 from kvtier.sglang.purges import PurgeFence
 from kvtier.sglang.release import Release
+from kvtier.sglang.sharing import compare_ranks
 from kvtier.sglang.transfers import Pages, Transfers, copy_slots, finished
 from kvtier.types import BLOCK_HASH_BYTES, Layout, Retention, unpack_hashes
 
@@ -98,6 +99,8 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         weights.report_updates_to(self._client)
         link = NodeLink(self._client, settings.salt, layout)
         link.announcement = f"kvtier: caching {layout.model}; parts per page: {len(layout.parts)}"
+        if pools.ranks > 1:
+            compare_ranks(params.attn_tp_cache_group or params.tp_cache_group, link.cache_identity())
         self.pools = dict.fromkeys(pools.names)
         self._transfers = Transfers(link, pools, _among_workers(pinning, server_args, pools))
         self._sessions = SessionTracker(self._client, link.namespace) if pools.rank == 0 else None

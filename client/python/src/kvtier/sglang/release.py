@@ -49,15 +49,15 @@ class Release:
             check_engine(adapter, merge(SGLANG, requirements), str(releases.SGLANG), problems)
         except IncompatibleError as e:
             run_without_cache(str(e), self.fatal)
-            _disabled_gauge().set(1)
+            disabled_gauge().set(1)
             return False
         return True
 
 
 @functools.cache
-def _disabled_gauge() -> Any:
+def disabled_gauge() -> Any:
     """Create a series that SGLang's /metrics collects from all its processes."""
     from prometheus_client import Gauge  # imported late, once SGLang has chosen the directory for that
 
-    help_text = "1 if the engine runs without kvtier because its release is untested."
+    help_text = "1 if the engine started without a usable cache: its release is untested, or its ranks share none."
     return Gauge("sglang:kvtier_disabled", help_text, multiprocess_mode="max")

@@ -22,6 +22,7 @@ import torch
 from sglang.srt.mem_cache import hicache_storage
 
 from kvtier._integration.compat import SGLANG_STORAGE
+from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
 from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
@@ -39,6 +40,7 @@ from kvtier.sglang.pool import (
 )
 from kvtier.sglang.purges import PageFence
 from kvtier.sglang.release import Release
+from kvtier.sglang.sharing import check_storage
 from kvtier.types import Mode, Namespace, Tier, unpack_hashes
 
 log = logging.getLogger("kvtier")
@@ -89,6 +91,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         self._is_first_rank = not (storage_config.tp_rank or storage_config.pp_rank or storage_config.attn_cp_rank)
         instance = self._engine.instance(engine_url) if engine_url and self._is_first_rank else None
         self._client = settings.connect("sglang", instance=instance)
+        check_storage(storage_config, NodeLink(self._client, self._salt).cache_identity())
         self._purges = PageFence(self._client)
         self._lock = threading.Lock()
         self._namespaces: dict[str, Namespace] = {}

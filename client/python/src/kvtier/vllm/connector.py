@@ -28,7 +28,7 @@ from kvtier.vllm.inplace.table import AlignedAllocation
 from kvtier.vllm.layout import stored_groups
 from kvtier.vllm.messages import StepPlan, StepReport
 from kvtier.vllm.scheduler import Scheduler
-from kvtier.vllm.settings import Settings
+from kvtier.vllm.settings import Settings, check_placement
 from kvtier.vllm.worker import Worker
 
 _HIT_SOURCES = {Tier.NVME: CacheHitSource.DISK, Tier.REMOTE: CacheHitSource.P2P}  # otherwise HOST
@@ -54,6 +54,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
 
         # Inside a MultiConnector, vllm_config is a copy. Only workers can see the original.
         top_level_config = get_current_vllm_config_or_none() or vllm_config
+        check_placement(top_level_config)
         top_level = top_level_config.kv_transfer_config
         _require_recompute_policy(vllm_config.kv_transfer_config, top_level)
         self._connectors = tuple(handover.connector_names(top_level.kv_connector, top_level.kv_connector_extra_config))

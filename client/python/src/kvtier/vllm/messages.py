@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, fields
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
 from kvtier._integration.jobs import LoadJob, SaveJob
+from kvtier._integration.sharing import CacheIdentity
 from kvtier.types import Layout
 from kvtier.vllm.layout import WorkerShard
 
@@ -51,6 +52,7 @@ class StepReport(base.KVConnectorWorkerMetadata):  # type: ignore[misc]
     revoked_mappings: list[int] = field(default_factory=list)  # their leases were revoked or disconnected
     audits: list[tuple[str, float | None]] = field(default_factory=list)  # request, and relative error if compared
     counts: list[tuple[str, float]] = field(default_factory=list)  # increments of metrics
+    caches: list[tuple[int, CacheIdentity]] = field(default_factory=list)  # rank, and its cache if that has changed
 
     def __bool__(self) -> bool:
         return any(vars(self).values())

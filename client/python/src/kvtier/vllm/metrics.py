@@ -41,7 +41,7 @@ COUNTERS = {
     "skipped_audits": "Audits that ended without a comparison, for example after an abort or an eviction.",
 }
 GAUGES = {
-    "attached": "1 if the scheduler is connected to a responsive kvtier node.",
+    "attached": "1 if the scheduler is connected to a responsive kvtier node, and all workers share its cache.",
     "untested_version": "1 if this vLLM release is untested. The cache is then off unless attached is 1.",
     "private": "1 if the engine shares no pages, because its weights have changed or are unknown.",
     "borrowed_blocks": "Blocks that are read in place from kvtier's memory.",

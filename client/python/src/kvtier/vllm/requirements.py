@@ -12,7 +12,7 @@ _SPECS = "vllm.v1.kv_cache_interface"
 _CONFIG: Requirements = {
     "vllm.config:VllmConfig": (
         *("model_config", "cache_config", "parallel_config", "load_config", "lora_config", "attention_config"),
-        *("speculative_config", "kv_transfer_config", "num_hash_lookahead_tokens>=0.33"),
+        *("speculative_config", "kv_transfer_config", "num_hash_lookahead_tokens>=0.33", "additional_config"),
         *("device_config", "ec_transfer_config", "offload_config", "instance_id", "_resolve_mm_embedding_inputs"),
     ),
     "vllm.renderers.online_renderer:>=0.36": ("_has_prompt_token_id_reuse_connector",),
@@ -32,7 +32,7 @@ _CONFIG: Requirements = {
     "vllm.config:LoRAConfig": ("lora_dtype", "target_modules", "enable_tower_connector_lora"),
     "vllm.config:MultiModalConfig": ("mm_processor_cache_gb",),
     "vllm.config:SpeculativeConfig": ("method", "draft_model_config", "draft_load_config", "kv_cache_dtype"),
-    "vllm.config:KVTransferConfig": ("kv_connector", "kv_connector_extra_config"),
+    "vllm.config:KVTransferConfig": ("kv_connector", "kv_connector_extra_config", "kv_role"),
     "vllm.platforms:current_platform": ("device_name", "get_device_capability"),
     f"{_BASE}:KVConnectorRole": ("SCHEDULER",),
     "vllm.v1.request:Request": (
@@ -124,7 +124,7 @@ _CONNECTOR: Requirements = {
     "vllm.config:SchedulerConfig": ("max_num_seqs",),
     "vllm.config:CompilationConfig": ("static_forward_context", "max_cudagraph_capture_size"),
     "vllm.config:KVEventsConfig": ("enable_kv_cache_events",),
-    "vllm.config:KVTransferConfig": ("kv_role", "engine_id", "kv_load_failure_policy"),
+    "vllm.config:KVTransferConfig": ("engine_id", "kv_load_failure_policy"),
     "vllm.envs:": ("VLLM_SSM_CONV_STATE_LAYOUT",),
     "vllm.platforms:current_platform": ("is_cpu", "is_cuda", "fp8_dtype"),
     "vllm.distributed.parallel_state:": ("get_pp_group", "get_tensor_model_parallel_rank"),

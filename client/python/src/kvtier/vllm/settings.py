@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvtier._integration.pinning import PinSettings
-from kvtier._integration.settings import CommonSettings, Options
+from kvtier._integration.settings import CommonSettings, Options, reject_misplaced
 from kvtier.errors import InvalidError
 from kvtier.types import MAX_LIFETIME
 
@@ -63,3 +63,21 @@ class Settings:
             )
         options.reject_unknown()
         return settings
+
+
+def check_placement(vllm_config: Any) -> None:
+    """Raise InvalidError if an engine's own configuration has one of kvtier's keys where no adapter would see it."""
+    right_place = "the kv_connector_extra_config of kvtier's connector, or without the prefix to KvtierTier's entry"
+    reject_misplaced(getattr(vllm_config, "additional_config", None), "--additional-config", right_place)
+
+    connectors = [vars(vllm_config.kv_transfer_config)]
+    while connectors:
+        connector = connectors.pop()
+        name, extra = connector.get("kv_connector"), connector.get("kv_connector_extra_config") or {}
+        if name == "MultiConnector":
+            connectors += extra.get("connectors", [])
+
+        # A class from another module may be derived from one of kvtier's connectors.
+        is_built_in = connector.get("kv_connector_module_path") in (None, "kvtier.vllm_tier")
+        if is_built_in and "kvtier" not in str(name).lower():
+            reject_misplaced(extra, f"the kv_connector_extra_config of {name}", right_place)

@@ -22,6 +22,7 @@ from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
 from kvtier._integration.pinning import PinSettings
 from kvtier._integration.saver import Saver
+from kvtier._integration.sharing import CacheIdentity
 from kvtier.errors import IncompatibleError, InvalidError, KvtierError
 from kvtier.lease import Lease
 from kvtier.types import UNIT_BYTES, Tier
@@ -121,6 +122,8 @@ class Worker:
         self._described: list[WorkerShard] = []
         self._problem = ""
         self._connectors = connectors
+        self._rank = rank
+        self._reported_cache: CacheIdentity | None = None
         try:
             for group in filter(lambda group: group.specs, groups):
                 group_blocks = blocks.Blocks(group.layer_bytes, caches, block_count)
@@ -211,6 +214,9 @@ class Worker:
         """Begin a step: apply the scheduler's plan and queue its loads."""
         self.finish_step(late=True)  # with speculative decoding, vLLM skips wait_for_save on early pipeline stages
         self._plan = plan
+        if (cache := self.link.cache_identity()) != self._reported_cache:
+            self._reported_cache = cache
+            self._reports.put(StepReport(caches=[(self._rank, cache)]))
         if plan.describe:
             info = WorkerInfo(
                 self._described, self._max_virtual_blocks(), self._problem, self._connectors, self.comparer.obstacle
