@@ -211,6 +211,14 @@ func (s *runbookSite) checkAdvertisedNames() {
 		for node in gpu-1 gpu-2 gpu-3; do grep -F "$node:7440" nodes.json; done`)
 }
 
+func runbookNamespace() paging.Namespace {
+	return paging.Namespace{Layout: paging.Layout{
+		Model: "runbook", DType: "bf16", KVDType: "bf16", Attention: "gqa", EngineLayout: "test/LBNHC",
+		Layers: 2, KVHeads: 2, HeadDim: 64, TP: 1, PP: 1, CP: 1, HashAlgorithm: "vllm/sha256_cbor", BlockTokens: 16,
+		Parts: []paging.Part{{Name: "kv", PageBytes: 16 << 10, BlocksPerPage: 1}},
+	}}
+}
+
 // attach connects to a server's node as an engine of a tenant.
 func (s *runbookSite) attach(server, tenant string) (*client.Client, paging.NamespaceID) {
 	token, err := os.ReadFile(filepath.Join(s.dir, "certs", tenant+".token"))
@@ -227,11 +235,7 @@ func (s *runbookSite) attach(server, tenant string) (*client.Client, paging.Name
 	}
 	s.t.Cleanup(func() { _ = c.Close() })
 
-	ns, err := c.RegisterNamespace(s.t.Context(), paging.Namespace{Layout: paging.Layout{
-		Model: "runbook", DType: "bf16", KVDType: "bf16", Attention: "gqa", EngineLayout: "test/LBNHC",
-		Layers: 2, KVHeads: 2, HeadDim: 64, TP: 1, PP: 1, CP: 1, HashAlgorithm: "vllm/sha256_cbor", BlockTokens: 16,
-		Parts: []paging.Part{{Name: "kv", PageBytes: 16 << 10, BlocksPerPage: 1}},
-	}})
+	ns, err := c.RegisterNamespace(s.t.Context(), runbookNamespace())
 	if err != nil {
 		s.t.Fatal(err)
 	}
