@@ -119,7 +119,7 @@ func TestUnsafeSocketPathIsNotRestored(t *testing.T) {
 				t.Errorf("not ready because %q, with problems %q", reason, problems)
 			}
 
-			must(0, n.Server.Close())
+			must(0, n.Close())
 			if after, _ := os.Lstat(cfg.Socket); after != before && !os.SameFile(after, before) {
 				t.Error("the node has changed what is at the socket's path")
 			}

@@ -23,7 +23,8 @@ func checkTransferForms(args []string, given options, replaced []option) error {
 
 		// vLLM merges dotted keys only if their flag is spelled alike.
 		flag, _, isDotted := strings.Cut(strings.ReplaceAll(name, "_", "-"), ".")
-		isAbbreviated := flag != "--"+transferFlag && strings.HasPrefix("--"+transferFlag, flag)
+		full := "--" + transferFlag
+		isAbbreviated := flag != full && strings.HasPrefix(full, flag)
 		if isDotted && isAbbreviated && strings.HasPrefix(flag, "--kv") {
 			return fmt.Errorf("vLLM may discard %s; spell --%s in full", name, transferFlag)
 		}
