@@ -107,6 +107,7 @@ func TestUnsafeSocketPathIsNotRestored(t *testing.T) {
 			cfg := servertest.Config(t)
 			dir := filepath.Dir(cfg.Socket)
 			n := startNode(t, cfg)
+			must(n.adminClient(t).Health(t.Context())) // Serve fails if Close precedes it
 			n.WithoutSocketChecks(func() {
 				must(0, errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), c.change(t, dir)))
 			})
