@@ -301,7 +301,7 @@ func TestEmptyPacketWithDescriptors(t *testing.T) {
 	requireNoError(t, err)
 	var errno unix.Errno
 	requireNoError(t, raw.Control(func(fd uintptr) { // raw, because WriteMsgUnix would add a byte
-		msg := unix.Msghdr{Control: &rights[0]}
+		msg := unix.Msghdr{Iov: new(unix.Iovec), Iovlen: 1, Control: &rights[0]} // qemu sends nothing without a vector
 		msg.SetControllen(len(rights))
 		_, _, errno = unix.Syscall(unix.SYS_SENDMSG, fd, uintptr(unsafe.Pointer(&msg)), 0)
 	}))

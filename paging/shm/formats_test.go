@@ -8,10 +8,11 @@ import (
 )
 
 func TestFrozenFormats(t *testing.T) {
-	extent := make([]byte, 4*paging.UnitBytes)
+	// On arm64, atomic operations need aligned memory, which a byte slice on the stack may not be.
+	extent := newExtent(t, 4*paging.UnitBytes).Bytes()
 	GenerationsOf(extent).Increment(2 * paging.UnitBytes)
 	frozen.Bytes(t, "generation table", extent[:32])
-	fences := make([]byte, FenceBytes)
+	fences := newExtent(t, FenceBytes).Bytes()
 	FencesOf(fences).Advance(1, 2)
 	frozen.Bytes(t, "fence slots", fences[:32])
 
