@@ -237,7 +237,7 @@ func testInvalidAddresses(e *env) {
 	for name, invalid := range map[string]gpu.Copy{
 		"zero address":        {Dst: mem.Addr(), Src: 0, Bytes: 1},
 		"before the start":    {Dst: mem.Addr() - 1, Src: host.Addr(), Bytes: 2},
-		"past the end":        {Dst: end - 1, Src: host.Addr(), Bytes: 2},
+		"past the end":        {Dst: end - 1, Src: host.Addr() + 16, Bytes: 2}, // host may begin at end
 		"source past the end": {Dst: mem.Addr() + 4096, Src: host.Addr() + 8191, Bytes: 2},
 		"freed source":        {Dst: mem.Addr(), Src: freed.Addr(), Bytes: 16},
 		"freed destination":   {Dst: freed.Addr(), Src: host.Addr(), Bytes: 16},
