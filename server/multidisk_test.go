@@ -189,6 +189,23 @@ func TestWriteBudgetIsReportedAndSurvivesARestart(t *testing.T) {
 	}
 }
 
+// Blocks without a hit may use 16 pages of this budget per hour.
+func TestPacingWarnsButDoesNotDegrade(t *testing.T) {
+	t.Parallel()
+	cfg := ramAndDiskConfig(t)
+	cfg.NVMeWriteBudget = 256 * diskPageBytes
+	n := openMember(t, cfg)
+	ns := must(n.c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart)))
+	write(t, n.c, ns, blockHashes(0, 400)) // more than RAM
+
+	testutil.Eventually(t, "a warning about pacing", func() bool {
+		return strings.Contains(strings.Join(must(n.a.Status(t.Context())).Warnings, " "), "paced writes")
+	})
+	if status := must(n.a.Status(t.Context())); len(status.Problems) > 0 || status.Tiers[1].DroppedWritebacks == 0 {
+		t.Errorf("got problems %q and %v, want none, and dropped write-backs", status.Problems, status.Tiers[1])
+	}
+}
+
 // The status reports a problem when the block index reaches its memory limit.
 func TestIndexMemoryLimitIsReported(t *testing.T) {
 	t.Parallel()

@@ -90,8 +90,9 @@ type Metrics struct {
 	WritebackQueueBlocks int64
 	LoadQueuePages       int64
 	Bypassed             bool // no disk accepts writes
-	WritebackLagging     bool // a dirty block was evicted in the last minute
-	WriteBudgetExhausted bool // the write budgets are holding back dirty blocks
+	WritebackLagging     bool // a dirty block was evicted in the last minute, without WriteBudgetPacing
+	WriteBudgetPacing    bool // a write budget has held back a dirty block in the last hour
+	WriteBudgetExhausted bool // dirty blocks are waiting because the whole day's budgets are spent
 	RAMPolicy            string
 	DiskPolicy           string
 	PartialBlocks        int64 // blocks waiting for more parts
@@ -165,7 +166,10 @@ func (h *Hierarchy) Metrics() Metrics {
 	}
 
 	m.Bypassed = !catalog.disks.anyInState(Ready) && !catalog.disks.anyInState(Loading)
-	m.WritebackLagging = catalog.dirty.droppedWithin(time.Minute)
+
+	// Pacing builds up a backlog that the next hour inherits, so drops then do not show that the disks are too slow.
+	m.WriteBudgetPacing = time.Since(catalog.dirty.lastHeld) < time.Hour
+	m.WritebackLagging = catalog.dirty.droppedWithin(time.Minute) && !m.WriteBudgetPacing
 
 	// The write budget counts as exhausted if the disks work, but none has budget left for the
 	// first block of some queue.
@@ -174,7 +178,7 @@ func (h *Hierarchy) Metrics() Metrics {
 		if queue.front == 0 || m.Bypassed {
 			continue
 		}
-		if !h.flusher.canWriteLocked(catalog.index.at(queue.front), false /* withoutDelay */) {
+		if h.flusher.exceedsBudgetsLocked(catalog.index.at(queue.front)) {
 			m.WriteBudgetExhausted = true
 		}
 	}

@@ -48,6 +48,7 @@ type dirtyQueues struct {
 	byTenant    []*tenantQueues // by tenant number
 	changed     broadcast       // wakes the flusher
 	lastDropped time.Time       // when a dirty block was last evicted
+	lastHeld    time.Time       // when a write budget last held back a block
 }
 
 // tenantQueues holds one tenant's dirty blocks, by urgency.
@@ -306,6 +307,8 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 
 	bytes := ns.slotBytesOf(parts)
 	if !batch.disk.withinBudget(now, ns.tenant, bytes, ramCopy.dirty) {
+		catalog.dirty.lastHeld = now
+
 		// An urgent block that is too large for the remaining budget must not hold up the smaller
 		// ones behind it, so it moves to the least urgent queue.
 		tooLarge := batch.disk.withinBudget(now, ns.tenant, paging.UnitBytes, ramCopy.dirty) &&
@@ -543,6 +546,18 @@ func (f *flusher) canWriteLocked(b *block, withoutDelay bool) bool {
 	return slices.ContainsFunc(c.disks, func(d *disk) bool {
 		usable := d.writable(now) || (!withoutDelay && (d.state == Ready || d.state == Loading))
 		return usable && !c.disks.avoids(d, now) && d.withinBudget(now, ns.tenant, bytes, c.ram.copyOf(b).dirty)
+	})
+}
+
+// exceedsBudgetsLocked reports whether no working disk has enough of its daily budget left for a dirty block,
+// even if the write were not paced.
+func (f *flusher) exceedsBudgetsLocked(b *block) bool {
+	c := f.catalog
+	ns := c.index.namespaceOf(b)
+	bytes := ns.slotBytesOf(c.partsMissingBelow(c.ram, b))
+	unpaced := max(c.ram.copyOf(b).dirty, flushSoon)
+	return !slices.ContainsFunc(c.disks, func(d *disk) bool {
+		return (d.state == Ready || d.state == Loading) && d.withinBudget(time.Now(), ns.tenant, bytes, unpaced)
 	})
 }
 

@@ -74,6 +74,10 @@ func (m *Monitor) Warnings(remote ...*kvtierv1.EngineNamespaces) (warnings []str
 			warnings = append(warnings, report)
 		}
 	}
+	if stats := m.Hierarchy.Metrics(); stats.WriteBudgetPacing && !stats.WriteBudgetExhausted {
+		warnings = append(warnings, "the write budget has paced writes in the last hour, so some blocks may "+
+			"not reach a disk; raise nvme-write-budget to store more")
+	}
 	warnings = append(warnings, m.brokenGrants()...)
 	warnings = append(warnings, refusedGrants(m.history.windowStart().grants, m.sampleGrantAnswers())...)
 	warnings = append(warnings, m.Attachments.RefusedLayouts()...)

@@ -108,7 +108,7 @@ var nodeSeries = []series[Snapshot]{
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.DroppedWritebacks) }),
 	scalar("tier_skipped_writebacks_total", "Blocks not written because the full disks held only better ones.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.SkippedWritebacks) }),
-	scalar("tier_write_budget_exhausted", "1 while the disks' write budgets hold back dirty blocks.",
+	scalar("tier_write_budget_exhausted", "1 while dirty blocks wait because the disks' daily write budgets are spent.",
 		func(m *Snapshot) float64 { return boolValue(m.Hierarchy.WriteBudgetExhausted) }),
 	scalar("tier_expired_blocks_total", "Blocks dropped because of their tenant's max-age or ram-only setting.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.ExpiredBlocks) }),
