@@ -268,5 +268,8 @@ def measure(llm, variant, args):
         metrics = engine.metrics()
         result["metrics"] = {name: value for name, value in metrics.items() if name.startswith("kvtier_")}
         checks["audits_match"] = metrics["kvtier_audits"] > 0 and metrics["kvtier_audit_mismatches"] == 0
+        checks["no_nan"] = metrics["kvtier_nan_blocks"] == metrics["kvtier_audit_nan_pages"] == 0
+        if saved_gib := metrics["kvtier_saved_bytes"] / (1 << 30):
+            result["nan_check_ms_per_gib"] = 1e3 * metrics["kvtier_nan_check_seconds"] / saved_gib
         checks["no_failed_loads"] = metrics["kvtier_failed_loads"] == 0
     return result

@@ -10,11 +10,12 @@ import (
 // FailedAudit describes an engine whose audits have found wrong pages. The node cannot verify that
 // claim, so it is a warning and does not degrade the node.
 type FailedAudit struct {
-	Tenant  string
-	Model   string // empty if the engine has not used a namespace since it attached
-	Engine  string
-	PID     int
-	Stopped bool // the engine no longer loads or saves
+	Tenant    string
+	Model     string // empty if the engine has not used a namespace since it attached
+	Engine    string
+	PID       int
+	Stopped   bool // the engine no longer loads or saves
+	StoredNaN bool // it has found NaN or infinity in a stored page
 }
 
 func (f FailedAudit) String() string {
@@ -23,6 +24,10 @@ func (f FailedAudit) String() string {
 		subject = fmt.Sprintf("model %q", f.Model)
 	}
 	engine := fmt.Sprintf("engine %q (process %d, tenant %q)", f.Engine, f.PID, f.Tenant)
+	if f.StoredNaN && !f.Stopped {
+		return fmt.Sprintf("%s found stored NaN or infinity in its audits of %s, so some hits give wrong output: "+
+			"run kvtier purge --model, and then restart the model's engines", engine, subject)
+	}
 	if !f.Stopped {
 		return fmt.Sprintf("%s found mismatches in its audits of %s, and still uses the cache: "+
 			"the cause may be numerical noise; see its log for the size of the errors", engine, subject)
@@ -39,7 +44,9 @@ func (a *Attachment) SetAuditFailure(f *kvtierv1.AuditFailure) { a.auditFailure.
 func (m *Manager) FailedAudits() (out []FailedAudit) {
 	for _, a := range m.attachments.all() {
 		if f := a.auditFailure.Load(); f != nil && a.Err() == nil {
-			out = append(out, FailedAudit{a.caller.Tenant, a.model(), a.engine, int(a.caller.PID), f.GetStopped()})
+			out = append(out, FailedAudit{
+				a.caller.Tenant, a.model(), a.engine, int(a.caller.PID), f.GetStopped(), f.GetStoredNan(),
+			})
 		}
 	}
 	return out

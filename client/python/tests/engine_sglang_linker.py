@@ -412,3 +412,72 @@ def test_saves_name_their_parents(engines: Any, node: Node, parents: dict[bytes,
     engine.compute(first_turn)
     engine.compute(first_turn + prompt(3))
     assert chain_lengths(parents) == [7]
+
+
+# Numerical faults.
+
+
+def compute_nan(monkeypatch: pytest.MonkeyPatch, rank: Any, buffer: int, row: int) -> None:
+    """Make a rank's forward passes end one row of one buffer with NaN. Both are indexes into `Rank._rows`."""
+
+    def forward(tokens: list[int], slots: Any, state: Any, real: Any = rank.forward) -> None:
+        real(tokens, slots, state)
+        tensor, rows, _ = rank._rows(slots, state)[buffer]
+        tensor.view(torch.uint8).flatten(1)[rows[row], -4:] = 0xFF
+
+    monkeypatch.setattr(rank, "forward", forward)
+
+
+@pytest.mark.parametrize(
+    ("kind", "buffer", "row", "pages"),
+    [
+        ("gqa", 3, 2 * PAGE, 2),
+        ("mla", 1, 2 * PAGE, 2),
+        ("indexer", 1, 2 * PAGE, 2),
+        ("indexer", 2, 0, 4),  # the indexer
+        ("gqa draft", 4, 0, 4),  # the draft
+        ("window", 2, -1, 3),
+        ("states", 5, 0, 0),  # the matrix
+        ("states", 6, 0, 4),  # the convolution
+    ],
+)
+def test_nan_ends_the_stored_prefix(
+    engines: Any, node: Node, monkeypatch: Any, kind: str, buffer: int, row: int, pages: int
+) -> None:
+    writer, tokens = engines(node, kind), prompt(4)
+    compute_nan(monkeypatch, writer.ranks[0], buffer, row)
+    writer.compute(tokens)
+    assert engines(node, kind).restore(tokens, verify=False) == pages * PAGE
+
+
+@pytest.mark.parametrize("check_nan", [True, False])
+@pytest.mark.parametrize("packed", [False, True], ids=["plain", "packed"])
+def test_nan_in_fp8(engines: Any, node: Node, monkeypatch: Any, packed: bool, check_nan: bool) -> None:
+    latent = {"kv_lora_rank": 512, "qk_rope_head_dim": 64, "use_dsa": True, "override_kv_cache_dim": 656}
+    fp8 = torch.float8_e4m3fn
+    pool = sglang_ranks.latent_pool(dtype=fp8, **latent) if packed else attention_pool(dtype=fp8)
+    engine, tokens = engines(node, pool=pool, check_nan=check_nan), prompt(4)
+    compute_nan(monkeypatch, engine.ranks[0], 1, 2 * PAGE - 1)
+    engine.compute(tokens)
+    engine.flush()
+    assert engine.restore(tokens, verify=False) == (PAGE if check_nan else 4 * PAGE)
+
+
+def test_nan_on_one_rank_discards_the_pages_of_all(engines: Any, node: Node, monkeypatch: Any, failures: Any) -> None:
+    """The second chunk is queued before the first has failed, and holds no NaN."""
+    faulty, healthy, reader = (engines(node, "gqa", (0, 1)) for _ in range(3))
+    tokens = prompt(6)
+    counted = prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_nan_blocks_total")
+    healthy.compute(tokens[: 2 * PAGE + 1])
+    faulty.ranks[0].head = 7  # its pages are finite, but wrong
+    compute_nan(monkeypatch, faulty.ranks[1], 0, 0)  # in a block that is stored already
+    compute_nan(monkeypatch, faulty.ranks[1], 0, 2 * PAGE)
+    faulty.on_ranks(lambda rank: rank.insert(rank.request(tokens[: 4 * PAGE + 1])))
+    faulty.compute(tokens)
+    faulty.flush()
+    assert failures() == ["the check for NaN"]
+    assert prometheus_client.REGISTRY.get_sample_value("sglang:kvtier_nan_blocks_total") == counted + 4
+    assert reader.restore(tokens) == 2 * PAGE
+
+    healthy.compute(tokens)
+    assert reader.restore(tokens) == 6 * PAGE

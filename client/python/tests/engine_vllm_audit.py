@@ -187,7 +187,6 @@ FAULTS: dict[str, Change] = {
     "swapped heads": lambda page: page[:, ::-1],
     "swapped layers": lambda page: page[[0, 2, 1]],
     "zeros": np.zeros_like,
-    "one NaN": one_nan,
     "small error": scale_values_of_one_layer,
 }
 
@@ -200,6 +199,17 @@ def test_three_wrong_pages_stop_the_cache(auditing: Start, fault: str) -> None:
         engine.run(*prompts(4))
     assert one_by_one(engine, prompts(4)) == [AUDITED] * 3 + [0]
     assert outcomes(engine) == (3, 3, 0)
+
+
+@pytest.mark.usefixtures("unchecked")
+def test_stored_nan_is_reported_and_stops_nothing(auditing: Start, node: Node, vllm_log: Any, failures: Any) -> None:
+    engine = auditing(check_nan=False)
+    with saving_wrong_pages(one_nan):
+        engine.run(*prompts(4))
+    assert one_by_one(engine, prompts(4) * 2) == [AUDITED] * 4 + [STORED] * 4
+    assert (engine.metric("audit_nan_pages"), engine.metric("audit_stopped")) == (4, 0)
+    assert "purge --model" in vllm_log.text
+    eventually("a warning", lambda: "stored NaN" in status(node) and "purge --model" in status(node))
 
 
 @pytest.mark.usefixtures("unchecked")
@@ -346,15 +356,15 @@ def test_media_and_embeddings_cannot_stop_the_cache(
 @pytest.mark.parametrize(
     ("computed", "stored", "error"),
     [
-        ([math.nan, math.inf, 2], [math.nan, math.nan, 2], 0),
-        ([math.nan, math.nan], [math.nan, math.nan], 0),
-        ([math.nan, 2], [math.nan, 4], 1),
-        ([math.nan, 2], [2, math.nan], math.inf),
+        ([math.nan, math.inf, 2], [math.nan, math.nan, 2], math.nan),
+        ([math.nan, math.nan], [math.nan, math.nan], math.nan),
+        ([2, 2], [-math.inf, 2], math.nan),
+        ([math.nan, 2], [2, math.nan], math.nan),
         ([math.inf, 2], [2, 2], math.inf),
     ],
 )
 def test_values_that_are_not_finite(computed: list[float], stored: list[float], error: float) -> None:
-    assert compare._relative_error(np.array(computed), np.array(stored)) == error
+    assert compare._relative_error(np.array(computed), np.array(stored)) == pytest.approx(error, nan_ok=True)
 
 
 @pytest.mark.usefixtures("unchecked")

@@ -92,7 +92,7 @@ def run_child(weights: str, socket: str, prompts: list[list[int]], **options: An
 
 
 def parse_report(child: subprocess.CompletedProcess[str], label: str) -> Any:
-    """Return the child's SCORES, RESULT or METRICS."""
+    """Return the child's SCORES, RESULT, METRICS or NAN_COVERAGE."""
     lines = [line for line in child.stdout.splitlines() if line.startswith(label)]
     assert lines, f"{child.stdout[-3000:]}\n{child.stderr[-6000:]}"
     return json.loads(lines[0].removeprefix(label))
@@ -112,6 +112,23 @@ def kill_self_on_next_load() -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
     Loader._locate_pages = kill_process  # type: ignore[method-assign]
+
+
+def compute_nan_once(model: Any) -> None:
+    """Make one activation of the next forward pass NaN."""
+
+    def spoil(module: Any, inputs: Any, output: Any) -> None:
+        output[5, 0] = float("nan")
+        hook.remove()
+
+    hook = model.model.layers[1].mlp.register_forward_hook(spoil)
+
+
+def nan_coverage(_: Any) -> str:
+    """Return what the check for NaN covers in the calling worker."""
+    from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+    return str(get_kv_transfer_group().worker.nan_coverage)
 
 
 def scheduler(llm: Any) -> Any:
@@ -136,7 +153,10 @@ def main() -> None:
     kill_during_last_load = options.pop("kill_during_last_load", False)
     force_chunks = options.pop("force_chunks", False)
     score = options.pop("score", False)
+    nan_once = options.pop("nan_once", False)
     llm = start_engine(checkpoint, socket, **options)
+    if nan_once:
+        llm.apply_model(compute_nan_once)
     if force_chunks:  # the CPU platform turns chunked prefill off for MLA
         scheduler(llm).scheduler_config.enable_chunked_prefill = True
         scheduler(llm).max_num_scheduled_tokens = 128
@@ -158,6 +178,7 @@ def main() -> None:
 
     print("RESULT", json.dumps([run_round(), run_round()]))
     print("METRICS", json.dumps(scheduler(llm).connector.scheduler.metrics.values), flush=True)
+    print("NAN_COVERAGE", json.dumps(llm.collective_rpc(nan_coverage)), flush=True)
     if kill_during_last_load:
         kill_self_on_next_load()
         generate(llm, prompts[:1])

@@ -5,6 +5,7 @@ The reference is the same engine's cold run: for some of these models, vLLM and 
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -90,6 +91,7 @@ def check_warm_equals_cold(child: Any, counter: str) -> None:
     metrics = parse_report(child, "METRICS")
     assert not counter or {"in_place_bytes", "copied_bytes"} & set(metrics) == {counter}
     assert "failed_loads" not in metrics
+    assert "nan_blocks" not in metrics
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -103,6 +105,15 @@ def test_warm_tokens_equal_cold(nodes: Nodes, tmp_path: Path, case: str) -> None
     prompts = [prompt(tokens, seed=tokens) for tokens in lengths]
     child = run_child(save_checkpoint(tmp_path, build()), nodes().socket, prompts, max_model_len=512, **options)
     check_warm_equals_cold(child, counter)
+    assert all(re.search(r"\((\d+) of \1 buffers", coverage) for coverage in parse_report(child, "NAN_COVERAGE"))
+
+
+def test_nan_does_not_outlive_the_engines_cache(nodes: Nodes, tmp_path: Path) -> None:
+    weights = save_checkpoint(tmp_path, models.make("gqa"))
+    child = run_child(weights, nodes().socket, [prompt(200, seed=1)], nan_once=True)
+    [(faulty_tokens, _)], [(tokens, cached)] = parse_report(child, "RESULT")
+    assert (cached, tokens != faulty_tokens) == (0, True)
+    assert parse_report(child, "METRICS")["nan_blocks"] > 0
 
 
 def test_two_ranks_read_from_their_own_devices(nodes: Nodes, tmp_path: Path) -> None:

@@ -69,6 +69,7 @@ class Layer:
         shape = {"block_size": BLOCK, "num_kv_heads": kv_heads, "head_size": self.head_size, "dtype": torch.float32}
         shape |= self.extra
         latent = shape | {"num_kv_heads": 1, "max_tp_shards": 1}
+        shape.pop("cache_dtype_str", None)  # only latent attention has it
         indexer = latent | {"head_size": 132, "dtype": torch.uint8, "cache_role": specs.SparseCacheRole.INDEXER}
         state = {"block_size": BLOCK, "shapes": ((3, 50), (500,)), "dtypes": (torch.float32,) * 2}
         state["page_size_padded"] = 4096
@@ -397,7 +398,8 @@ class SimulatedWorker(_Weights):
         # Each expected word depends on the token's prefix, the layer, the head and its own position in the entry.
         offsets = (heads[:, None, None] * words.shape[3] + np.arange(words.shape[3])).astype(np.uint32)
         want = (np.array(digests, np.uint32) ^ np.uint32(zlib.crc32(name.encode())))[None, :, None] + offsets
-        want = (want * want * np.uint32(0x9E3779B1)) & 0x807FFFFF | 0x3F800000  # unrelated floats of magnitude 1 to 2
+        # The words are unrelated floats of magnitude 1 to 2, and are finite in narrower types too.
+        want = (want * want * np.uint32(0x9E3779B1)) & 0x807BFBFB | 0x3F800000
 
         def split_by_block(start: int, stop: int) -> Any:
             """Yield the block index, the slots in that block and the expected values for a range of tokens."""

@@ -164,7 +164,7 @@ class Rank:
             per_page = len(rows) == len(slots) // PAGE and len(buffer) == TOKENS // PAGE + 1
             seeds = digests[PAGE - 1 :: PAGE] if per_page else digests[-len(rows) :]
             mixed = (seeds[:, None] + 7919 * number + 104729 * head) * (np.arange(raw.shape[1]) + 1) % 251
-            contents.append((raw, rows, torch.from_numpy(mixed.astype(np.uint8))))
+            contents.append((raw, rows, torch.from_numpy(mixed.astype(np.uint8) & 0xFB)))  # finite in any type
         return contents
 
     def request(self, tokens: list[int], session: str | None = None, salt: str | None = None, **fields: Any) -> Req:

@@ -649,7 +649,9 @@ func (*PrivateHashes) Descriptor() ([]byte, []int) {
 type AuditFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The engine no longer loads or saves. False: it only reports.
-	Stopped       bool `protobuf:"varint,1,opt,name=stopped,proto3" json:"stopped,omitempty"`
+	Stopped bool `protobuf:"varint,1,opt,name=stopped,proto3" json:"stopped,omitempty"`
+	// A stored page holds NaN or infinity, which noise cannot explain.
+	StoredNan     bool `protobuf:"varint,2,opt,name=stored_nan,json=storedNan,proto3" json:"stored_nan,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -687,6 +689,13 @@ func (*AuditFailure) Descriptor() ([]byte, []int) {
 func (x *AuditFailure) GetStopped() bool {
 	if x != nil {
 		return x.Stopped
+	}
+	return false
+}
+
+func (x *AuditFailure) GetStoredNan() bool {
+	if x != nil {
+		return x.StoredNan
 	}
 	return false
 }
@@ -1710,8 +1719,8 @@ type RegisterNamespaceRequest struct {
 	// namespace. 0: unknown.
 	PrefillTokensPerSecond float64 `protobuf:"fixed64,3,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
 	// Attachment that keeps the namespace registered (up to 1,024 each). Its staging grows to fit
-	// four pages of the largest part. Empty: a namespace without pages expires after a day without
-	// use.
+	// up to four pages of the largest part, unless it has asked for only 4 KiB. Empty: a namespace
+	// without pages expires after a day without use.
 	Attachment []byte `protobuf:"bytes,4,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Other names of the model, which commands and routers then accept within this tenant: at most
 	// 16, of up to 256 bytes each. They are not part of the namespace.
@@ -5094,9 +5103,11 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\n" +
 	"cpu_copies\x18\f \x01(\v2\x14.kvtier.v1.CpuCopiesH\x00R\tcpuCopiesB\t\n" +
 	"\amessage\"\x0f\n" +
-	"\rPrivateHashes\"(\n" +
+	"\rPrivateHashes\"G\n" +
 	"\fAuditFailure\x12\x18\n" +
-	"\astopped\x18\x01 \x01(\bR\astopped\":\n" +
+	"\astopped\x18\x01 \x01(\bR\astopped\x12\x1d\n" +
+	"\n" +
+	"stored_nan\x18\x02 \x01(\bR\tstoredNan\":\n" +
 	"\tCpuCopies\x12-\n" +
 	"\x05cause\x18\x01 \x01(\x0e2\x17.kvtier.v1.CpuCopyCauseR\x05cause\"\xbf\x03\n" +
 	"\x05Hello\x12)\n" +

@@ -393,7 +393,7 @@ class Client:
         """
         self._reconnector.declare(pb.AttachRequest(private_hashes=pb.PrivateHashes()))
 
-    def declare_audit_failure(self, stopped: bool) -> None:
+    def declare_audit_failure(self, stopped: bool, stored_nan: bool = False) -> None:
         """Tell the node that stored pages differ from what this engine computes.
 
         `kvtier status` and the node's metrics then report it until the client is closed. It never
@@ -401,8 +401,11 @@ class Client:
 
         Args:
             stopped: The engine no longer loads or saves.
+            stored_nan: A stored page holds NaN or infinity.
         """
-        self._reconnector.declare(pb.AttachRequest(audit_failure=pb.AuditFailure(stopped=stopped)))
+        self._reconnector.declare(
+            pb.AttachRequest(audit_failure=pb.AuditFailure(stopped=stopped, stored_nan=stored_nan))
+        )
 
     def declare_cpu_copies(self, cause: pb.CpuCopyCause) -> None:
         """Tell the node why this worker's loads lack DMA, or with an unspecified cause that they use it again.

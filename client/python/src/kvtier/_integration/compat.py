@@ -64,14 +64,16 @@ SGLANG: Requirements = {
         *("begin_weight_update", "end_weight_update"),
     ),
     "sglang.srt.model_executor.weight_checker:WeightChecker": ("_reset_tensors",),
-    "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache": ("_checkpoint_into_tree", "tree_core", "page_size"),
+    "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache": (
+        *("_checkpoint_into_tree", "tree_core", "page_size", "_all_reduce_attn_groups"),
+    ),
     "sglang.srt.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore": (
         *("get_prefix_hash_values", "get_hash_values", "is_eagle"),
     ),
     "sglang.srt.mem_cache.radix_cache:RadixKey": ("from_req", "page_aligned"),
     "sglang.srt.mem_cache.utils:get_storage_hash_str": (),
     "sglang.srt.managers.req:Req": (
-        *("full_untruncated_fill_ids", "last_node", "session_id", "sampling_params", "time_stats"),
+        *("full_untruncated_fill_ids", "last_node", "session_id", "sampling_params", "time_stats", "rid"),
     ),
     "sglang.srt.sampling.sampling_params:SamplingParams": ("custom_params",),
 }
@@ -85,8 +87,18 @@ SGLANG_LINKER: Requirements = {
     "sglang.srt.mem_cache.memory_pool:KVCache": (
         *("dtype", "page_size", "layer_num", "start_layer", "follows_target_swa_ids"),
     ),
-    "sglang.srt.mem_cache.memory_pool:MHATokenToKVPool": ("head_num", "head_dim", "kv_cache_layout"),
-    "sglang.srt.mem_cache.memory_pool:MLATokenToKVPool": ("kv_buffer",),
+    "sglang.srt.mem_cache.memory_pool:MHATokenToKVPool": (
+        "head_num",
+        "head_dim",
+        "kv_cache_layout",
+        "k_buffer",
+        "v_buffer",
+    ),
+    "sglang.srt.mem_cache.memory_pool:MLATokenToKVPool": ("kv_buffer", "kv_lora_rank", "qk_rope_head_dim"),
+    "sglang.srt.mem_cache.memory_pool:MambaPool": ("mamba_cache",),
+    "sglang.srt.mem_cache.memory_pool:MambaPool.State": ("temporal",),
+    "sglang.srt.mem_cache.memory_pool:MiniMaxSparseKVPool": ("main_pool",),
+    "sglang.srt.mem_cache.kv.state_storage:StateStorage": ("pool",),
     "sglang.srt.mem_cache.memory_pool:HybridLinearKVPool": ("full_kv_pool",),
     "sglang.srt.mem_cache.swa_memory_pool:SWAKVPool": ("full_kv_pool", "swa_kv_pool"),
     "sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler:DevicePoolGroup": ("entries", "rank_replicated"),
@@ -111,7 +123,7 @@ SGLANG_LINKER: Requirements = {
         *("num_completed_offloads", "pop_completed_offload"),
     ),
     "sglang.srt.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinkerWrapper": (
-        *("cache", "prefetch", "_start_prefetch_load", "_offload_node"),
+        *("cache", "prefetch", "_start_prefetch_load", "_offload_node", "cache_linker", "commit_completed_offloads"),
     ),
     "sglang.srt.observability.req_time_stats:SchedulerReqTimeStats": ("scheduler_recv_time",),
 }

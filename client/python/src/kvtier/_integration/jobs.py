@@ -59,3 +59,4 @@ class SaveJob:
     began_after: int | None = None  # `Client.latest_purge` when the request began
     parent: bytes = b""  # hash of the block before hashes[0]
     handover: bool = False  # a decode engine is about to read the blocks
+    discards: list[bytes] = field(default_factory=list, kw_only=True)  # hashes to drop; see `nans`

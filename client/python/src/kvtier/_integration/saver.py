@@ -20,6 +20,7 @@ from kvtier._integration.blocks import Blocks, Copier, Int64Array, device_of, st
 from kvtier._integration.jobs import SaveJob, Shard
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
+from kvtier._integration.nans import BoolArray, Findings, PageCheck
 from kvtier._util.threads import start_pool
 from kvtier.errors import ExpiredError
 from kvtier.reservation import PendingCommit, Reservation, outcome_error
@@ -29,6 +30,7 @@ from kvtier.types import WriteOutcome
 # can hold them.
 _RESERVE_TIMEOUT = 0.25  # seconds that the node may spend on freeing space, per call
 _MAX_LAG = 30.0  # seconds after submission; the blocks of a job that are left by then are skipped
+_DISCARD_TIMEOUT = 5.0  # seconds that a discard waits for a node that is not responding
 
 _MAX_RESERVE_BLOCKS = 8192  # per call, while the node already has the blocks
 _STORED = [outcome for outcome in WriteOutcome if outcome.stored]
@@ -45,6 +47,10 @@ class _Run:
     found_existing: bool = False  # the last call granted nothing, so the next rows probably need no staging
 
 
+def _to_mask(flags: BoolArray) -> int:
+    return int.from_bytes(np.packbits(flags, bitorder="little").tobytes(), "little")
+
+
 class _Save:
     """One job on one worker. A row is an index into the job's hashes."""
 
@@ -56,6 +62,7 @@ class _Save:
         self.began_after = job.began_after
         self.runs: deque[_Run] = deque()
         self.unsaved = {shard: shard_ids != 0 for shard, shard_ids in ids.items()}
+        self.faulty, self.new, self.written = np.zeros((3, len(job.hashes)), np.bool_)  # see Findings
 
     def mark_stored(self, shards: Sequence[Shard], rows: Int64Array) -> None:
         for shard in shards:
@@ -65,7 +72,7 @@ class _Save:
         """Return a mask of the rows that have an unsaved page."""
         mask = 0
         for flags in self.unsaved.values():
-            mask |= int.from_bytes(np.packbits(flags, bitorder="little").tobytes(), "little")
+            mask |= _to_mask(flags)
         return mask
 
     def skip_rest(self, cause: Exception) -> None:
@@ -82,7 +89,7 @@ class _Batch:
     shards: list[Shard]
     rows: Int64Array  # of the job
     commit: PendingCommit
-    copied: Future[int]  # the bytes written
+    copied: Future[tuple[Int64Array, BoolArray]]  # for each row, the bytes copied and whether they are faulty
 
 
 class Saver:
@@ -95,11 +102,17 @@ class Saver:
         shards: Mapping[Shard, Blocks],
         copier: Copier,
         report: Callable[[int, int, int], None],
+        checks: Mapping[Shard, PageCheck] | None = None,
+        report_findings: Callable[[int, Findings], None] = lambda job_id, findings: None,
     ) -> None:
         """report is called exactly once per job, when its blocks are no longer read.
 
         It receives the job's ID, a mask of the blocks that were not stored, and the bytes written.
+        report_findings is called just before it. Only shards that have one of the checks are searched for NaN.
         """
+        self.check_seconds = 0.0  # spent on the checks so far
+        self._checks = checks or {}
+        self._report_findings = report_findings
         self._link = link
         self._rank = rank
         self._shards = shards
@@ -199,10 +212,11 @@ class Saver:
         """Wait for a batch's copy and commit it. The same call reserves the next rows, if there are any."""
         commit, following = batch.commit, None
         try:
-            batch.copied.result()
-            if following := self._next_to_reserve():
+            sizes, faulty = batch.copied.result()
+            self._withhold_faulty(batch, faulty)
+            if commit.rows and (following := self._next_to_reserve()):
                 self._reserve(following, commit)
-            else:
+            elif commit.rows:
                 commit.send()
         except Exception as e:
             failed = following if following and commit.outcomes else batch.save
@@ -211,11 +225,23 @@ class Saver:
         if commit.outcomes:
             outcomes = np.frombuffer(bytes(commit.outcomes), np.uint8)
             batch.save.mark_stored(batch.shards, batch.rows[np.isin(outcomes, _STORED)])
-            batch.save.written_bytes += batch.copied.result()
+            batch.save.written_bytes += int(sizes[: len(batch.rows)].sum())
 
         # Free the rows that have failed, but not while another batch is being copied into the reservation.
         if not any(other.commit.reservation is commit.reservation for other in self._batches):
             commit.reservation.abort()
+
+    def _withhold_faulty(self, batch: _Batch, faulty: BoolArray) -> None:
+        """Remove the job's first faulty row and all later ones from a batch that is about to be committed.
+
+        The job still reserves its remaining rows, because only that shows which of them are new.
+        """
+        save = batch.save
+        save.faulty[batch.rows] |= faulty
+        if save.faulty.any():
+            batch.rows = batch.rows[batch.rows < save.faulty.argmax()]
+            batch.commit.rows = batch.commit.rows[: len(batch.rows)]
+        save.written[batch.rows] = True
 
     def _batch_rows(self, run: _Run) -> int:
         """Return how many rows fit half of the staging memory."""
@@ -266,24 +292,50 @@ class Saver:
         is_split = not self._batches and reservation.rows > max(self._batch_rows(run), 1)
         job_rows = run.row + np.array(reservation.blocks)
         addresses = {shard: reservation.addresses(self._link.part(shard.name)) for shard in run.shards}
+        self._mark_new(save, job_rows, addresses)
         for rows in np.array_split(np.arange(reservation.rows), 2 if is_split else 1):
             pages = {shard: (save.ids[shard][job_rows[rows]], addresses[shard][rows]) for shard in run.shards}
             commit = PendingCommit(reservation, rows.tolist(), save.job.retention)
-            copied = self._copying_thread.submit(self._copy, pages)
+            copied = self._copying_thread.submit(self._copy, len(rows), pages)
             self._batches.append(_Batch(save, run.shards, job_rows[rows], commit, copied))
 
-    def _copy(self, pages: Mapping[Shard, tuple[Int64Array, Int64Array]]) -> int:
-        """Copy each shard's block IDs to their addresses, and return the bytes written."""
-        written_bytes = 0
+    def _mark_new(self, save: _Save, rows: Int64Array, addresses: Mapping[Shard, Int64Array]) -> None:
+        """Record which granted rows are new blocks.
+
+        A missing window or state does not show that: another request may have stored the block's full attention.
+        """
+        parts = self._link.namespace().layout.parts
+        has_full_page = np.zeros(len(rows), np.bool_)
+        for span in {part.blocks_per_page for part in parts if not part.last_blocks}:
+            has_full_page |= (save.job.first + rows + 1) % span == 0
+        for shard, slots in addresses.items():
+            is_full = not parts[self._link.part(shard.name)].last_blocks
+            save.new[rows] |= (slots != 0) & (is_full | ~has_full_page)
+
+    def _copy(self, rows: int, pages: Mapping[Shard, tuple[Int64Array, Int64Array]]) -> tuple[Int64Array, BoolArray]:
+        """Copy each shard's block IDs to their addresses. Returns each row's bytes, and whether it is faulty."""
+        sizes, faulty = np.zeros(rows, np.int64), np.zeros(rows, np.bool_)
         for shard, (ids, addresses) in pages.items():
             granted = np.flatnonzero(addresses)  # the node grants no slot for a page that it has
             if len(granted):
                 self._copier.save(self._shards[shard], ids[granted], addresses[granted])
-                written_bytes += len(granted) * shard.page_bytes
-        return written_bytes
+                sizes[granted] += shard.page_bytes
+                if shard in self._checks:
+                    started = time.perf_counter()
+                    faulty[granted] |= self._checks[shard].find_faults(addresses[granted])
+                    self.check_seconds += time.perf_counter() - started
+        return sizes, faulty
 
     def _finish(self, save: _Save) -> None:
-        """Report a mask of the blocks that were not stored."""
+        """Drop the job's discards, and report a mask of the blocks that were not stored."""
+        try:
+            if save.job.discards:
+                self._link.client.wait_ready(_DISCARD_TIMEOUT)
+                self._link.client.drop(self._link.namespace(), save.job.discards)
+        except Exception as e:
+            log_failure("discarding the blocks after a NaN", f"{e}; if output is wrong, run `kvtier purge --model`")
+
+        self._report_findings(save.job.id, Findings(*map(_to_mask, (save.faulty, save.new, save.written))))
         self._report(save.job.id, save.failed_mask(), save.written_bytes)
 
     def wait_for_jobs(self) -> None:

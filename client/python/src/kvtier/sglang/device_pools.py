@@ -21,7 +21,9 @@ import numpy.typing as npt
 
 from kvtier._integration.blocks import Blocks
 from kvtier._integration.jobs import Shard
+from kvtier._integration.nans import Field, PageCheck
 from kvtier.errors import IncompatibleError, InvalidError
+from kvtier.sglang import nans
 from kvtier.types import MAX_PAGE_BYTES, Part
 
 GROUPS = ("kv", "swa", "mamba")  # SGLang's pool names, by group number
@@ -49,6 +51,7 @@ class DevicePools:
 
     Attributes:
         shards: This rank's share of each group.
+        checks: The check for NaN of each of those.
         parts: The shards of all ranks, as the namespace lists them.
         names: SGLang's name of each group that is present.
     """
@@ -74,14 +77,17 @@ class DevicePools:
         window = next((slot.window for slot in params.tree_slots if slot.window), 0)
         last_blocks = (0, -(-window // self._page_tokens), 1)  # by group
         self.shards: dict[Shard, Blocks] = {}
+        self.checks: dict[Shard, PageCheck] = {}
         self.parts: list[Part] = []
+        fields = nans.fields_by_address(params)
         for (number, replicas), entries in sorted(by_kind.items()):
-            for blocks, layers, digest in _views(entries):
+            for blocks, check, digest in _views(entries, fields):
                 for first in range(0, self.ranks, replicas):
-                    shard = Shard(number, tuple(range(first, first + replicas)), blocks.page_bytes, layers, digest)
+                    ranks = tuple(range(first, first + replicas))
+                    shard = Shard(number, ranks, blocks.page_bytes, check.layers, digest)
                     self.parts.append(Part(shard.name, shard.page_bytes, 1, last_blocks[number], shard.ranks))
                     if self.rank in shard.ranks:
-                        self.shards[shard] = blocks
+                        self.shards[shard], self.checks[shard] = blocks, check
 
     def block_ids(self, group: int, indices: npt.NDArray[np.int64], pages: int) -> list[int]:
         """Convert SGLang's slot indices to block IDs. Raises InvalidError unless they are whole pages."""
@@ -93,8 +99,8 @@ class DevicePools:
         return list(ids.tolist())
 
 
-def _views(entries: Sequence[Any]) -> Iterator[tuple[Blocks, int, str]]:
-    """For each part of the entries' buffers, yield its blocks, its number of buffers and a digest of their shapes."""
+def _views(entries: Sequence[Any], fields: dict[int, Field]) -> Iterator[tuple[Blocks, PageCheck, str]]:
+    """For each part of the entries' buffers, yield its blocks, its check for NaN and a digest of its shapes."""
     buffers: dict[str, Any] = {}
     sizes, shapes = {}, {}
     for entry in entries:
@@ -107,7 +113,8 @@ def _views(entries: Sequence[Any]) -> Iterator[tuple[Blocks, int, str]]:
     count = min(buffer.nbytes // sizes[name] for name, buffer in buffers.items())
     for part in _divide(sizes):
         digest = blake3.blake3(repr([shapes[name] for name in part]).encode()).hexdigest(8)
-        yield Blocks(part, buffers, count), len(part), digest
+        check = PageCheck((size, fields.get(buffers[name].data_ptr())) for name, size in part.items())
+        yield Blocks(part, buffers, count), check, digest
 
 
 def _divide(sizes: dict[str, int]) -> list[dict[str, int]]:

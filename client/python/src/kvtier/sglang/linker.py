@@ -17,6 +17,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import logging
+import weakref
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -29,11 +30,13 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCache
 from kvtier._integration.compat import SGLANG_LINKER
 from kvtier._integration.link import NodeLink
 from kvtier._integration.logs import log_failure
+from kvtier._integration.nans import Findings, describe_coverage, log_fault
 from kvtier._integration.pinning import PinSettings
 from kvtier._integration.sessions import SessionParams, SessionTracker, low_value_retention, may_store, wants_mirror
 from kvtier._integration.settings import CommonSettings, Options
-from kvtier.sglang import callers, keys, weights
+from kvtier.sglang import callers, keys, metrics, nans, weights
 from kvtier.sglang.device_pools import DevicePools
+from kvtier.sglang.hooks import observe
 from kvtier.sglang.purges import PurgeFence
 from kvtier.sglang.release import Release
 from kvtier.sglang.sharing import compare_ranks
@@ -45,6 +48,27 @@ log = logging.getLogger("kvtier")
 _PAGE_FORMAT_VERSION = 1  # bump when the arrangement of a page changes
 _LOAD_SECONDS_PER_TOKEN = 0.25 / 1024  # what SGLang's default policy lets a request wait
 _MIN_EFFICIENT_PAGE_TOKENS = 16
+_WRAPPER = "mem_cache.unified_cache.unified_cache_linker.UnifiedCacheLinkerWrapper"
+
+
+@dataclasses.dataclass
+class _Offload:
+    """A save that SGLang has queued on every rank. One that could not start has only its number of blocks."""
+
+    blocks: int
+    save: Future[bool] = dataclasses.field(default_factory=lambda: finished(False))
+    chain: callers.Chain = dataclasses.field(default_factory=lambda: callers.Chain([]))
+    hashes: bytes = b""  # of the whole chain
+    findings: Findings = dataclasses.field(default_factory=Findings)  # of this rank
+    follows_fault: bool = False  # this rank has found NaN earlier in the chain
+
+    def set_findings(self, findings: Findings) -> None:
+        self.findings = findings
+
+
+def _on_offloads_committed(wrapper: Any, successes: list[bool]) -> None:
+    if isinstance(wrapper.cache_linker, KvtierLinker):
+        wrapper.cache_linker._settle_offloads(wrapper.cache, successes)
 
 
 class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
@@ -79,17 +103,25 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         engine_url = options.engine_url()
         session_ttl = options.number("session_ttl", 3600)
         self._mirror_sessions = options.choice("mirror_sessions", (False, True))
+        self._checks_nan = options.choice("check_nan", (True, False))
         options.reject_unknown()
 
         self.forward_stream = forward_stream
         self.pools: dict[Any, Any] = {}  # SGLang transfers only the pools named here
-        self._offloads: deque[tuple[Future[bool], SessionParams, bytes]] = deque()  # with their session and chain
+        self._offloads: deque[_Offload] = deque()
+        self._popped: list[_Offload] = []  # until the ranks have compared their results
+        self._faulty_requests: weakref.WeakSet[Any] = weakref.WeakSet()
         self._transfers: Transfers | None = None  # None if the engine runs without the cache
         if not release.is_usable(type(self), SGLANG_LINKER):
             return
 
         weights.watch()
         pools = DevicePools(server_args, params, components)
+        observe(f"{_WRAPPER}.commit_completed_offloads", _on_offloads_committed)
+        if not self._checks_nan:
+            pools.checks.clear()
+        log.info("kvtier: the check for NaN covers %s", describe_coverage(pools.checks.values()))
+        self._rank = pools.rank
         engine = keys.identify(revision)
         layout = _layout(pools, params, engine)
         instance = engine.instance(engine_url, layout.block_tokens) if engine_url and pools.rank == 0 else None
@@ -197,30 +229,66 @@ class KvtierLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if self._transfers is None:
             return False
         job_id = next(self._offload_ids)
+        offload = _Offload(max((len(transfer.keys) for transfer in transfers), default=0))
         try:
             chain = callers.offload_chain(_keys_of(transfers), session_id)
             if not may_store(chain.fields):
                 return False
-            hashes = keys.hash_keys(chain.keys)
-            began_after = self._purges.began_after(chain.request)
-            save = self._transfers.save(
-                job_id, self._pages(chain, hashes, transfers), began_after, low_value_retention(chain.fields)
-            )
-            self._offloads.append((save, self._session_of(chain), hashes if chain.session else b""))
+            if chain.request not in self._faulty_requests:
+                offload.chain, offload.hashes = chain, keys.hash_keys(chain.keys)
+                pages, retention = self._pages(chain, offload.hashes, transfers), low_value_retention(chain.fields)
+                began_after = self._purges.began_after(chain.request)
+                offload.save = self._transfers.save(job_id, pages, began_after, retention, offload.set_findings)
         except Exception as e:
             log_failure("save", e)
-            self._offloads.append((finished(False), SessionParams(), b""))
+        self._offloads.append(offload)
         return True
 
     def num_completed_offloads(self) -> int:
-        return sum(1 for _ in itertools.takewhile(lambda offload: offload[0].done(), self._offloads))
+        return sum(1 for _ in itertools.takewhile(lambda offload: offload.save.done(), self._offloads))
 
     def pop_completed_offload(self) -> bool:
         """Return the oldest offload's result. SGLang asks once all ranks have completed it."""
-        save, params, hashes = self._offloads.popleft()
-        if save.result():
-            self._record(params, hashes)
-        return save.result()
+        offload = self._offloads.popleft()
+        self._popped.append(offload)
+        if offload.follows_fault:
+            offload.findings |= Findings(faulty=1)
+        if offload.findings.faulty:
+            prefix = offload.hashes[: (offload.chain.first + offload.findings.first_fault + 1) * BLOCK_HASH_BYTES]
+            for later in self._offloads:
+                later.follows_fault |= later.hashes.startswith(prefix)
+            return False
+
+        if offload.save.result():
+            self._record(self._session_of(offload.chain), offload.hashes)
+        return offload.save.result()
+
+    def _settle_offloads(self, cache: Any, successes: list[bool]) -> None:
+        """Discard what the popped offloads have stored after a NaN on any rank.
+
+        successes is equal on all ranks, and a NaN fails its offload. So only failures cost a collective.
+        """
+        popped, self._popped = self._popped, []
+        for offload, succeeded in zip(popped, successes, strict=False):
+            if self._checks_nan and not succeeded:
+                findings = nans.combine(cache, offload.findings, offload.blocks)
+                if findings.faulty:
+                    self._on_fault(offload, findings)
+
+    def _on_fault(self, offload: _Offload, findings: Findings) -> None:
+        """End the saves of the offload's request, and drop its new blocks from the faulty one on."""
+        job_id, chain, row = next(self._offload_ids), offload.chain, findings.first_fault
+        try:
+            if self._rank == 0:
+                log_fault(getattr(chain.request, "rid", "(unknown)"), chain.first + row)
+                metrics.count_nan_blocks(findings.count_from(row))
+            if chain.request is not None:
+                self._faulty_requests.add(chain.request)
+            discards = findings.discards_from(row, unpack_hashes(offload.hashes)[chain.first :])
+            if discards and self._transfers is not None:
+                self._transfers.discard(job_id, discards, self.record_transfer_ready())
+        except Exception as e:
+            log_failure("discarding the blocks after a NaN", e)
 
     def _session_of(self, chain: callers.Chain) -> SessionParams:
         mirror = wants_mirror(chain.fields, default=self._mirror_sessions)

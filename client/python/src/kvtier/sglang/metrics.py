@@ -6,10 +6,11 @@ import functools
 from typing import Any
 
 from kvtier._integration.cpu_copies import METRIC_HELP, Cause
+from kvtier._integration.nans import NAN_BLOCKS_HELP
 
 
 @functools.cache
-def _series() -> tuple[Any, Any]:
+def _series() -> tuple[Any, Any, Any]:
     import prometheus_client  # only after SGLang has chosen the directory that its processes share
 
     return (
@@ -20,6 +21,7 @@ def _series() -> tuple[Any, Any]:
         prometheus_client.Gauge(
             "sglang:kvtier_cpu_copying_workers", METRIC_HELP, ["cause", "setting"], multiprocess_mode="livesum"
         ),
+        prometheus_client.Counter("sglang:kvtier_nan_blocks", NAN_BLOCKS_HELP),
     )
 
 
@@ -34,3 +36,7 @@ def count_buffered(size: int) -> None:
 
 def count_cause(cause: Cause, change: int) -> None:
     _series()[1].labels(cause.label, cause.setting).inc(change)
+
+
+def count_nan_blocks(count: int) -> None:
+    _series()[2].inc(count)

@@ -18,6 +18,7 @@ from kvtier._integration.jobs import BlockIDs, LoadJob, SaveJob
 from kvtier._integration.link import NodeLink
 from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
+from kvtier._integration.nans import Findings
 from kvtier._integration.pinning import PinSettings
 from kvtier._integration.saver import Saver
 from kvtier._util.threads import start_pool
@@ -64,13 +65,16 @@ class Transfers:
             blocks.new_copier(pools.device, slot_bytes, self._pinner, metrics.count_buffered)
             for _ in range(1 + _LOAD_THREADS)
         )
-        self._saver = Saver(link, pools.rank, pools.shards, save_copier, self._on_saved)
+        self._findings: dict[int, Findings] = {}  # by job, until its report
+        self._saver = Saver(
+            link, pools.rank, pools.shards, save_copier, self._on_saved, pools.checks, self._findings.__setitem__
+        )
         self._loader = Loader(link, pools.shards, load_copiers, self._on_loaded, device_kind="", in_place_tier=Tier.RAM)
         self._lookup_threads = start_pool(_LOOKUP_THREADS, "kvtier-lookup")
         self._starter = blocks.start_device_pool(1, "kvtier-start", pools.device)  # waits for slot indices
         self._load_ids = itertools.count()
         self._loads: dict[str, Future[bool]] = {}
-        self._saves: dict[int, Future[bool]] = {}
+        self._saves: dict[int, tuple[Future[bool], Callable[[Findings], None]]] = {}
         self._unfinished: set[Future[Any]] = set()
         self._lookup_threads.submit(link.namespace)  # after a failure, the first lookup tries again
 
@@ -121,15 +125,30 @@ class Transfers:
 
         return self._start("load", pages, start)
 
-    def save(self, job_id: int, pages: Pages, began_after: int | None, retention: Retention | None) -> Future[bool]:
-        """Start a save. All ranks must give it the same ID, which selects the writer of replicated pages."""
+    def save(
+        self,
+        job_id: int,
+        pages: Pages,
+        began_after: int | None,
+        retention: Retention | None,
+        report: Callable[[Findings], None],
+    ) -> Future[bool]:
+        """Start a save. All ranks must give it the same ID, which selects the writer of replicated pages.
+
+        If the save starts, report is called on another thread before the result is set.
+        """
 
         def start(hashes: list[bytes], ids: BlockIDs, result: Future[bool]) -> None:
-            self._saves[job_id] = result
+            self._saves[job_id] = result, report
             job = SaveJob(job_id, pages.first, hashes, ids, retention, began_after, pages.parent)
             self._saver.submit([job], pages.ready)
 
         return self._start("save", pages, start)
+
+    def discard(self, job_id: int, hashes: list[bytes], ready: Any) -> None:
+        """Drop blocks in the background, after the saves so far. ready is a TransferReady."""
+        self._saves[job_id] = self._track(Future()), lambda _: None
+        self._starter.submit(self._saver.submit, [SaveJob(job_id, 0, [], {}, discards=hashes)], ready)
 
     def _start(
         self, operation: str, pages: Pages, start: Callable[[list[bytes], BlockIDs, Future[bool]], None]
@@ -159,7 +178,9 @@ class Transfers:
         self._loads.pop(load.job.request).set_result(load.complete)
 
     def _on_saved(self, job_id: int, failed_mask: int, written_bytes: int) -> None:
-        self._saves.pop(job_id).set_result(not failed_mask)
+        result, report = self._saves.pop(job_id)
+        report(self._findings.pop(job_id))
+        result.set_result(not failed_mask)
 
     def _track(self, future: Future[T]) -> Future[T]:
         self._unfinished.add(future)

@@ -123,10 +123,12 @@ class PrivateHashes(_message.Message):
     def __init__(self) -> None: ...
 
 class AuditFailure(_message.Message):
-    __slots__ = ("stopped",)
+    __slots__ = ("stopped", "stored_nan")
     STOPPED_FIELD_NUMBER: _ClassVar[int]
+    STORED_NAN_FIELD_NUMBER: _ClassVar[int]
     stopped: bool
-    def __init__(self, stopped: bool = ...) -> None: ...
+    stored_nan: bool
+    def __init__(self, stopped: bool = ..., stored_nan: bool = ...) -> None: ...
 
 class CpuCopies(_message.Message):
     __slots__ = ("cause",)

@@ -24,6 +24,7 @@ from kvtier._integration.jobs import LoadJob
 from kvtier._integration.logs import log_failure
 from kvtier.client import Client
 from kvtier.vllm import identity
+from kvtier.vllm.compare import worst_error
 from kvtier.vllm.layout import Group
 from kvtier.vllm.matcher import Match, MixedPrefix
 from kvtier.vllm.metrics import Metrics
@@ -119,6 +120,7 @@ class Auditor:
         self._comparing: dict[str, Audit] = {}
         self._mismatched: set[bytes] = set()  # up to MISMATCH_LIMIT pages
         self._wrong: set[bytes] = set()  # pages whose error is large enough to stop the cache
+        self._has_found_nan = False
 
     def start(self, obstacles: Sequence[str]) -> None:
         """Begin auditing if possible. obstacles has each worker's reason why it cannot compare pages, or ""."""
@@ -229,13 +231,17 @@ class Auditor:
             return False
 
         del self._comparing[request_id]
-        worst = max((error for error in audit.errors if error is not None), default=None)
-        if worst is None:
+        errors = [error for error in audit.errors if error is not None]
+        if not errors:
             self._metrics.add("skipped_audits")
             return False
 
+        worst = worst_error(errors)
         self._metrics.add("audits")
         log.debug("the audit of request %s found a relative error of %.4f", request_id, worst)
+        if math.isnan(worst):
+            self._on_stored_nan(audit)
+            return False
         if not audit.is_text:
             if worst > MAX_ERROR:
                 self._metrics.add("audit_media_mismatches")
@@ -244,6 +250,18 @@ class Auditor:
 
         self._metrics.values["audit_max_error"] = max(self._metrics.values["audit_max_error"], worst)
         return worst > MAX_ERROR and self._on_mismatch(audit, worst)
+
+    def _on_stored_nan(self, audit: Audit) -> None:
+        """Warn of a stored page that is not finite. A request can cause one, so it never counts towards a stop."""
+        self._metrics.add("audit_nan_pages")
+        log_failure(
+            "an audit of stored values",
+            f"block {audit.first} ({audit.hashes[-1].hex()[:16]}) is stored with NaN or infinity, so its hits give "
+            "wrong output: run `kvtier purge --model`, and then restart the model's engines",
+        )
+        if audit.is_text:
+            self._has_found_nan = True
+            self._client.declare_audit_failure(len(self._wrong) == MISMATCH_LIMIT, stored_nan=True)
 
     def _on_mismatch(self, audit: Audit, error: float) -> bool:
         """Report a mismatch, and return whether it stops the cache."""
@@ -279,7 +297,7 @@ class Auditor:
             reason = self._report_only_reason or f"only errors above {self._stopping_error:g} stop it"
             log.warning("%s, and this engine still uses the cache, because %s: %s", summary, reason, _REPORT_ADVICE)
         self._metrics.values.update(audit_failed=1, audit_stopped=int(stops))
-        self._client.declare_audit_failure(stops)
+        self._client.declare_audit_failure(stops, self._has_found_nan)
         return stops
 
 

@@ -2,7 +2,7 @@
 
 The model's thread only queues a copy of the block behind the step that computes it, so vLLM may reuse
 the block at once. A background thread then loads the stored page as a hit would, through the same
-loader and copiers, but into a scratch block that is filled with NaN. A faulty load therefore shows
+loader and copiers, but into a scratch block that is filled with huge numbers. A faulty load therefore shows
 directly, and not only through its effect on the computed block.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import queue
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,7 +28,7 @@ from kvtier.errors import IncompatibleError
 from kvtier.vllm.layout import Group, WorkerShard
 
 _FLOATS = (torch.float32, torch.float16, torch.bfloat16)
-_NAN_BYTE = 0xFF  # in each of those, and in FP8
+_FILL_BYTE = 0x7B  # huge in each of those and in FP8, but finite, so that NaN can only come from the page
 
 
 @dataclass(frozen=True)
@@ -43,19 +43,25 @@ class _Layer:
     def error(self, computed: torch.Tensor, stored: torch.Tensor) -> float:
         """Return the larger relative error of keys and values. Large keys would hide wrong values."""
         a, b = (data.view(self.dtype).double().numpy().reshape(-1, self.row) for data in (computed, stored))
-        return max(_relative_error(a[:, part], b[:, part]) for part in (slice(self.keys), slice(self.keys, None)))
+        return worst_error(
+            _relative_error(a[:, part], b[:, part]) for part in (slice(self.keys), slice(self.keys, None))
+        )
+
+
+def worst_error(errors: Iterable[float]) -> float:
+    """Return the largest of some errors, or NaN if one of them is NaN."""
+    return float(np.max(list(errors)))
 
 
 def _relative_error(a: npt.NDArray[np.float64], b: npt.NDArray[np.float64]) -> float:
-    """Return the distance of two arrays relative to the smaller norm.
+    """Return the distance of a computed array from a stored one, relative to the smaller norm.
 
-    Places where neither array is finite are left out, because a request can cause those. The result is
-    infinite if there is a place where only one is.
+    The result is NaN if the stored array is not finite, and otherwise infinite if the computed one is not.
     """
-    finite = np.isfinite(a)
-    if not np.array_equal(finite, np.isfinite(b)):
+    if not np.isfinite(b).all():
+        return math.nan
+    if not np.isfinite(a).all():
         return math.inf
-    a, b = a[finite], b[finite]
     distance, norm = np.square(a - b).sum(), min(np.square(a).sum(), np.square(b).sum())
     return math.sqrt(distance / norm) if norm else math.inf if distance else 0.0
 
@@ -140,7 +146,7 @@ class Comparer:
             copied.synchronize()
             if (stored := self._load(job)) is not None:
                 errors = (self._error(shard, page, stored[shard][row + 1]) for (shard, row), page in computed.items())
-                error = max(errors, default=None)
+                error = worst_error(errors) if computed else None
         except Exception as e:
             log_failure("comparing pages", e)
         self._report(job.request, error)
@@ -151,7 +157,7 @@ class Comparer:
         pages: dict[Shard, torch.Tensor] = {}
         targets: dict[Shard, Blocks] = {}
         for shard, layers in self._layers.items():
-            pages[shard] = torch.full((count, shard.page_bytes), _NAN_BYTE, dtype=torch.uint8, device=self._device)
+            pages[shard] = torch.full((count, shard.page_bytes), _FILL_BYTE, dtype=torch.uint8, device=self._device)
             sizes = {str(i): layer.size for i, layer in enumerate(layers)}
             caches = dict(zip(sizes, pages[shard].split(list(sizes.values()), dim=1), strict=True))
             targets[shard] = Blocks(sizes, caches, count)
@@ -165,7 +171,7 @@ class Comparer:
         """Return the relative error of a page's worst layer."""
         layers = self._layers[shard]
         sizes = [layer.size for layer in layers]
-        return max(map(_Layer.error, layers, computed.cpu().split(sizes), stored.cpu().split(sizes)))
+        return worst_error(map(_Layer.error, layers, computed.cpu().split(sizes), stored.cpu().split(sizes)))
 
     def wait_for_jobs(self) -> None:
         """Wait for the jobs submitted so far."""

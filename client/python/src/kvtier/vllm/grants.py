@@ -148,10 +148,11 @@ class Grants:
         grant = delivery.answer.result() if delivery.answer.done() else None
         has_prefilled = state.finished or state.request.num_output_tokens > 1  # saving can begin a token late
         is_incomplete = has_prefilled and (state.next_block_to_save < len(delivery.hashes) or state.owed_states)
+        is_faulty = state.fault.block is not None and state.fault.block < len(delivery.hashes)
 
         if grant is not None and not grant.lifetime:
             self._give_up(state)
-        elif state.purged or state.salt != delivery.salt or is_incomplete:
+        elif state.purged or is_faulty or state.salt != delivery.salt or is_incomplete:
             if state.request.num_output_tokens:  # otherwise it was aborted
                 log_failure("granting a lifetime", "the engine cannot store the whole prompt")
             self._give_up(state)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, fields
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
 from kvtier._integration.jobs import LoadJob, SaveJob
+from kvtier._integration.nans import Findings
 from kvtier._integration.sharing import CacheIdentity
 from kvtier.types import Layout
 from kvtier.vllm.layout import WorkerShard
@@ -47,6 +48,7 @@ class StepReport(base.KVConnectorWorkerMetadata):  # type: ignore[misc]
 
     workers: list[WorkerInfo] = field(default_factory=list)
     saves: list[tuple[int, int]] = field(default_factory=list)  # job ID, and mask of the hashes not stored
+    findings: list[tuple[int, Findings]] = field(default_factory=list)  # by job ID; never later than its save
     short_loads: list[tuple[str, int]] = field(default_factory=list)  # request, and blocks before the missing one
     mapped: list[tuple[str, bool]] = field(default_factory=list)  # request, and whether its pages were mapped
     revoked_mappings: list[int] = field(default_factory=list)  # their leases were revoked or disconnected

@@ -9,6 +9,7 @@ from typing import Any
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
 from kvtier._integration.cpu_copies import METRIC_HELP, Cause
+from kvtier._integration.nans import NAN_BLOCKS_HELP
 from kvtier.vllm import release
 
 
@@ -30,12 +31,15 @@ COUNTERS = {
     "buffered_bytes": "Bytes that the CPU copied for a GPU, because their memory was not registered.",
     "skipped_blocks": "Blocks that were not saved at the first attempt.",
     "retried_blocks": "Skipped blocks that a later attempt saved.",
+    "nan_blocks": NAN_BLOCKS_HELP,
+    "nan_check_seconds": "Time that the workers' save threads spent on the check for NaN.",
     "failed_fetches": "Lookups that became misses because the node was unavailable or slow.",
     "failed_loads": "Loads that a worker could not complete.",
     "failed_handovers": "Prefill handovers that did not arrive completely.",
     "refused_tokens": "Prompt tokens whose lifetime the node or the engine refused, or the engine gave up.",
     "audits": "Stored pages that were compared with a block that vLLM computed.",
-    "audit_mismatches": "Audits of text that found a relative error above 0.1, or NaN in only one page.",
+    "audit_mismatches": "Audits of text that found a relative error above 0.1, or NaN in only the computed page.",
+    "audit_nan_pages": "Audits that found NaN or infinity in the stored page.",
     "audit_media_mismatches": "The same for requests with media or embeddings, whose clients can cause them.",
     "audit_tokens": "Stored tokens that vLLM computed for audits instead of loading them.",
     "skipped_audits": "Audits that ended without a comparison, for example after an abort or an eviction.",

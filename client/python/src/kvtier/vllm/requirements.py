@@ -111,7 +111,7 @@ _CONNECTOR: Requirements = {
     "vllm.config:VllmConfig": ("scheduler_config", "compilation_config", "kv_events_config"),
     "vllm.config:ModelConfig": (
         *("runner_type", "hf_text_config", "model_arch_config", "get_total_num_kv_heads", "attention_chunk_size"),
-        *("enable_sleep_mode", "is_attention_free", "is_hybrid", "use_mla"),
+        *("enable_sleep_mode", "is_attention_free", "is_hybrid", "use_mla", "get_total_num_hidden_layers"),
     ),
     "vllm.config:CacheConfig": ("cache_dtype", "prefix_caching_hash_algo"),
     "vllm.config:ParallelConfig": (
@@ -160,6 +160,8 @@ _CONNECTOR: Requirements = {
         *("dtype", "num_kv_heads", "head_size", "head_size_v", "num_head_slots", "state_content_bytes"),
         *("tokens_per_state", "kv_quant_mode", "max_tp_shards"),
     ),
+    f"{_SPECS}:MLAAttentionSpec": ("cache_role", "cache_dtype_str", "model_version"),
+    f"{_SPECS}:MambaSpec": ("shapes", "dtypes", "mamba_type"),
     f"{_SPECS}:KVQuantMode": ("is_per_token_head",),
     f"{_SPECS}:SlidingWindowSpec<0.35": ("sliding_window", "extra_retained_tokens"),
     f"{_SPECS}:ChunkedLocalAttentionSpec<0.35": ("attention_chunk_size",),

@@ -25,6 +25,7 @@ class Settings:
     pinning: PinSettings
     reshard: bool
     audit: str
+    check_nan: bool
     allow_untested_version: bool
     fail_on_untested_version: bool
     engine_url: str  # empty if the engine does not register for routing
@@ -49,6 +50,7 @@ class Settings:
             pinning=PinSettings.parse(options),
             reshard=options.choice("reshard", (True, False)),
             audit=options.choice("audit", ("enforce", "report", "off")),
+            check_nan=options.choice("check_nan", (True, False)),
             allow_untested_version=options.choice("allow_untested_version", (False, True)),
             fail_on_untested_version=options.choice("fail_on_untested_version", (False, True)),
             engine_url=options.engine_url(),

@@ -20,13 +20,14 @@ from kvtier._integration.cpu_copies import Cause
 from kvtier._integration.jobs import Shard
 from kvtier._integration.loader import Load, Loader
 from kvtier._integration.logs import log_failure
+from kvtier._integration.nans import Findings, PageCheck, describe_coverage
 from kvtier._integration.pinning import PinSettings
 from kvtier._integration.saver import Saver
 from kvtier._integration.sharing import CacheIdentity
 from kvtier.errors import IncompatibleError, InvalidError, KvtierError
 from kvtier.lease import Lease
 from kvtier.types import UNIT_BYTES, Tier
-from kvtier.vllm import metrics, release
+from kvtier.vllm import metrics, nans, release
 from kvtier.vllm.compare import Comparer
 from kvtier.vllm.inplace import support
 from kvtier.vllm.inplace.table import PageTable
@@ -157,7 +158,14 @@ class Worker:
             for _ in range(1 + _LOAD_THREADS)
         )
         self._plan: StepPlan | None = None  # of the running step
-        self.saver = Saver(self.link, rank, self._shards, save_copier, self._report_save)
+        checks: dict[Shard, PageCheck] = {}
+        if settings.check_nan:
+            by_index = {group.index: group for group in groups}
+            checks = {shard: nans.page_check(vllm_config, by_index[shard.group]) for shard in self._described}
+        self._reported_check_seconds = 0.0
+        self.nan_coverage = describe_coverage(checks.values())
+        log.info("the check for NaN covers %s", self.nan_coverage)
+        self.saver = Saver(self.link, rank, self._shards, save_copier, self._report_save, checks, self._report_findings)
         self._finished_loads: queue.SimpleQueue[Load] = queue.SimpleQueue()
         self._in_place_tier = Tier[settings.in_place_tier.upper()]
         self._loader = Loader(
@@ -320,6 +328,11 @@ class Worker:
 
     def _report_save(self, job_id: int, failed_mask: int, written_bytes: int) -> None:
         self._reports.put(StepReport(saves=[(job_id, failed_mask)], counts=[("saved_bytes", written_bytes)]))
+
+    def _report_findings(self, job_id: int, findings: Findings) -> None:
+        before, self._reported_check_seconds = self._reported_check_seconds, self.saver.check_seconds
+        counts = [("nan_check_seconds", self._reported_check_seconds - before)]
+        self._reports.put(StepReport(findings=[(job_id, findings)], counts=counts))
 
     def _report_audit(self, request: str, error: float | None) -> None:
         self._reports.put(StepReport(audits=[(request, error)]))
