@@ -132,6 +132,20 @@ func (l *Layout) UsablePrefix(first, blocks int, parts PartSet, have func(block 
 	return usable
 }
 
+// ChainStep returns the distance from a block to its parent: the fewest blocks per page among the parts that
+// need all their pages for every usable prefix to hit. The positions in between have pages at most now and then,
+// so a chain that ran through them would have gaps.
+func (l *Layout) ChainStep() int {
+	granularity := l.prefixGranularity(l.AllParts())
+	step := granularity
+	for i := range l.Parts {
+		if p := &l.Parts[i]; p.LastBlocks == 0 || int(p.LastBlocks) >= granularity {
+			step = min(step, int(max(1, p.BlocksPerPage)))
+		}
+	}
+	return step
+}
+
 // classifyParts returns the parts without a sliding window, and the parts whose pages span several
 // blocks.
 func (l *Layout) classifyParts(parts PartSet) (unwindowed, sparse PartSet) {

@@ -288,7 +288,7 @@ func (idx *index) remove(b *block) {
 	delete(idx.upcoming, b.id)
 
 	// Otherwise the parent would look forked when its only child is stored again.
-	if parent := idx.resolve(b.parent); parent != nil && !parent.has(forked) {
+	if parent := idx.resolve(b.parent); parent != nil && !parent.has(forked) && !b.isPartial() {
 		parent.flags &^= hadChild
 	}
 

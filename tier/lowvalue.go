@@ -1,6 +1,8 @@
 package tier
 
 import (
+	"time"
+
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -84,9 +86,10 @@ func (l *level) lowValueVictim(s *tenantShare, exclude func(*block) bool) *block
 	for tries := 0; id != 0 && tries < maxHoldCost; tries++ {
 		b := l.index.at(id)
 		id = s.lowValue.entries[id].prev
+		isBeingRead := b.isPartial() && l.awaitsWindow(b, time.Now()) // see movePartial
 		if !l.evictable(b) {
 			s.lowValue.remove(b.id) // makeEvictable lists it again
-		} else if exclude == nil || !exclude(b) {
+		} else if !isBeingRead && (exclude == nil || !exclude(b)) {
 			return b
 		}
 	}

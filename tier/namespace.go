@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // namespace is the Hierarchy's state for one registered namespace: a tenant, a cache salt and a
@@ -21,6 +22,7 @@ type namespace struct {
 	numParts       int
 	allParts       paging.PartSet
 	simpleLayout   bool     // one page per block and part, and no sliding window
+	step           int      // Layout.ChainStep
 	pageBytes      []uint32 // page size by part
 	slotBytes      []int64  // slot size by part: the page size rounded up to 4 KiB
 	blockSlotBytes int64    // sum of slotBytes
@@ -64,6 +66,7 @@ func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *te
 		numParts:     len(ns.Layout.Parts),
 		allParts:     ns.Layout.AllParts(),
 		simpleLayout: true,
+		step:         ns.Layout.ChainStep(),
 	}
 
 	for i := range ns.Layout.Parts {
@@ -89,6 +92,14 @@ func (n *namespace) partsOrAll(parts paging.PartSet) paging.PartSet {
 		return n.allParts
 	}
 	return parts
+}
+
+// locate sets the Position of an access to b, and converts its Length from blocks. The policies count both in
+// steps of the chain, since they recognize a request by its consecutive positions.
+func (n *namespace) locate(b *block, a policy.Access) policy.Access {
+	step := int32(n.step)
+	a.Position, a.Length = int32(b.position)/step, (a.Length+step-1)/step
+	return a
 }
 
 // spareParts returns the parts of b that no request is likely to need; see windowTracker.

@@ -14,8 +14,9 @@ import (
 // the links to shorten a prompt from its end.
 //
 // Parents are hints from clients. Writes and transfers name them, and every read of consecutive blocks
-// fills in the missing ones. A link stays within one namespace and leads to the previous position, so
-// links cannot form a cycle.
+// fills in the missing ones. A link stays within one namespace and leads to an earlier position, so
+// links cannot form a cycle. If pages span several blocks, only the blocks that end one are linked; see
+// Layout.ChainStep.
 
 // evictedParent is the parent of a block that arrived after its parent was evicted. It resolves to nil.
 var evictedParent = blockRef{version: 1}
@@ -25,16 +26,25 @@ const maxAwaitedParents = 1 << 16
 
 // link makes parent, which may be nil, the parent of b, unless b has one or cannot follow it.
 func (idx *index) link(b, parent *block) {
-	follows := parent != nil && parent.ns == b.ns && parent.position+1 == b.position
-	if follows && idx.resolve(b.parent) == nil {
-		b.parent, parent.child = parent.ref(), b.id
+	step := uint32(idx.namespaceOf(b).step)
+	follows := parent != nil && parent.ns == b.ns && parent.position+step == b.position && idx.isInChain(b)
+	if !follows || idx.resolve(b.parent) != nil {
+		return
+	}
+
+	b.parent = parent.ref()
+	if !b.isPartial() {
+		parent.child = b.id
 		if parent.has(hadChild) {
 			parent.flags |= forked
 		}
 		parent.flags |= hadChild
-		idx.onLink(b)
 	}
+	idx.onLink(b)
 }
+
+// isInChain reports whether b is at a position that is linked.
+func (idx *index) isInChain(b *block) bool { return (int(b.position)+1)%idx.namespaceOf(b).step == 0 }
 
 // childOf returns the block that was linked to b last, or nil if that has left the index.
 func (idx *index) childOf(b *block) *block {
@@ -85,7 +95,7 @@ func (idx *index) hasLostParent(b *block) bool {
 // linkByHash links b to the block with the given hash, now or when that arrives. A zero hash does nothing.
 func (c *catalog) linkByHash(b *block, hash *paging.BlockHash) {
 	idx := c.index
-	if *hash == (paging.BlockHash{}) || idx.resolve(b.parent) != nil {
+	if *hash == (paging.BlockHash{}) || idx.resolve(b.parent) != nil || !idx.isInChain(b) {
 		return
 	}
 

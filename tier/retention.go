@@ -52,7 +52,7 @@ func secondsOf(d time.Duration) uint32 {
 func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 	if want.LowValue {
 		r.catalog.endUploadHold(b)
-		if b.hits == 0 && r.catalog.index.rankOf(b, now).rank <= 0 {
+		if b.mayLower() && r.catalog.index.rankOf(b, now).rank <= 0 {
 			r.catalog.lower(b)
 		}
 		return

@@ -84,7 +84,7 @@ func (u *uploadQueues) addTenant() {
 // push adds b to one of u's queues, and reports whether it is new there. A queue has room for all of a
 // tenant's blocks. Entries of evicted blocks can still fill it, and then the oldest entry goes.
 func (u *uploadQueues) push(q *uploadQueue, idx *index, b *block) bool {
-	if u.policy == UploadNone || idx.namespaceOf(b).tenant.quota.RAMOnly || !q.mark(b) {
+	if u.policy == UploadNone || idx.namespaceOf(b).tenant.quota.RAMOnly || b.isPartial() || !q.mark(b) {
 		return false
 	}
 

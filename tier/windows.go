@@ -31,9 +31,11 @@ type windowTracker struct {
 // and need not name the parent block, so a write is matched to its chain by position and prompt.
 type chainKey struct {
 	ns     *namespace
-	length int
+	length int    // in whole steps, because writers skip the blocks in between
 	prompt uint32 // number in the promptTable; 0 if unknown, as during decoding
 }
+
+func newChainKey(n *namespace, blocks int) chainKey { return chainKey{ns: n, length: blocks / n.step} }
 
 // chainEnds holds the last windows of the chains with one key. The chains cannot be told apart, so
 // none of these blocks becomes spare until all the chains have been continued.
@@ -60,11 +62,11 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 		return
 	}
 
-	index := w.catalog.index
-	startKey, endKey := chainKey{ns: n, length: first}, chainKey{ns: n, length: first + len(blocks)}
+	index, end := w.catalog.index, first+len(blocks)
+	startKey, endKey := newChainKey(n, first), newChainKey(n, end)
 	if p != nil {
 		startKey.prompt = p.number
-		if endKey.length < int(p.length) {
+		if endKey.length < int(p.length)/n.step {
 			endKey.prompt = p.number
 		}
 
@@ -95,7 +97,7 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 			continue
 		}
 
-		successors := endKey.length - 1 - int(b.position)
+		successors := endKey.length*n.step - 1 - int(b.position)
 		if successors > 0 {
 			b.flags |= continued
 		}
@@ -126,7 +128,8 @@ func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
 // setInterior records whether b is further than a window from the end of its chain. Blocks just
 // before a checkpoint or a branch point never become interior.
 func (w *windowTracker) setInterior(b *block, isInterior bool) {
-	window := w.catalog.index.namespaceOf(b).windowBlocks
+	n := w.catalog.index.namespaceOf(b)
+	window := max(n.windowBlocks, n.step)
 	interval := max(checkpointWindows*window, minCheckpointBlocks)
 	beforeCheckpoint := int(b.position)%interval >= interval-window
 	if beforeCheckpoint || b.has(beforeBranch) {

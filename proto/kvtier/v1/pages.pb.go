@@ -2791,7 +2791,7 @@ type ReserveRequest struct {
 	// been purged since, every block is PURGED. Absent: the work begins with this call.
 	BeganAfter *uint64 `protobuf:"varint,13,opt,name=began_after,json=beganAfter,proto3,oneof" json:"began_after,omitempty"`
 	// Hash of the block before the first requested one, so that the prompt is evicted from its end. Empty:
-	// there is none, or it is unknown.
+	// there is none, or it is unknown. If pages span several blocks, it is the last earlier block that ends one.
 	ParentHash []byte `protobuf:"bytes,14,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
 	// Another engine is about to read these blocks and their parent. For a minute, they rank above every
 	// priority, within half of the tenant's RAM. This includes the blocks that are stored already, and overrides
