@@ -51,7 +51,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 	dist dist-packages release-draft vulncheck lint-workflows \
 	bench bench-scale bench-record bench-peers bench-vllm bench-cluster bench-cluster-check bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
-	test-engines test-vllm-releases test-budgets test-console test-s3 test-deploy test-monitoring test-platforms \
+	test-engines test-vllm-releases test-budgets test-shapes test-console test-s3 test-deploy test-monitoring test-platforms \
 	test-kubernetes test-all test-llmd-picker soak torture fuzz engines \
 	lint lint-go lint-python lint-cuda fmt docs docs-reference proto proto-python proto-check ptx ptx-check
 
@@ -265,7 +265,7 @@ test-wheel: wheel
 ENGINE_GROUPS      := scheduling vllm inplace audit models transformers tier lmcache sglang run examples sessions events pinned
 tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py engine_vllm_parallel.py engine_vllm_identity.py \
 	engine_vllm_weights.py engine_vllm_inputs.py engine_vllm_usage.py engine_vllm_audit.py engine_vllm_grants.py \
-	engine_vllm_sharing.py engine_vllm_nans.py
+	engine_vllm_sharing.py engine_vllm_nans.py engine_vllm_hybrid.py
 tests-audit        := engine_vllm_audit_model.py
 tests-inplace      := engine_vllm_inplace.py
 tests-models       := engine_vllm_models.py
@@ -335,6 +335,12 @@ test-budgets: build $(PINNED)/ready $(ENGINES)/ready ## Check what the vLLM conn
 		$(addprefix client/python/tests/engine_vllm_,traffic_budgets.py budgets.py waits.py)
 	$(WITH_DAEMON) PYTHONPATH=$(ENGINES)/sglang $(ENGINE_PYTHON) -m pytest $(PYTESTFLAGS) \
 		client/python/tests/engine_sglang_budgets.py
+
+# The replays with nodes of 1 GiB take several minutes, so .ci/run leaves them out.
+test-shapes: build $(PINNED)/ready ## Test public models at their real size, and the hits of recurrent hybrids
+	$(WITH_DAEMON) PYTHONDONTWRITEBYTECODE= $(PINNED)/bin/python -m pytest $(PYTESTFLAGS) \
+		client/python/tests/engine_vllm_shapes.py
+	$(call wheel-pytest,$(PINNED)) $(addprefix client/python/tests/engine_vllm_,hybrid.py hybrid_prefill.py)
 
 # Needs micromamba, to install SeaweedFS.
 test-s3: $(SEAWEED)/ready ## Test the object store on SeaweedFS, behind a proxy that injects faults
@@ -423,7 +429,7 @@ test-bench-plots:
 
 # test-e2e-go includes the tests of test-go, at full length.
 SUITES ?= lint lint-workflows test-python test-e2e-go test-failpoints test-e2e-python test-wheel test-race \
-	test-upgrade test-s3 test-console test-monitoring test-deploy ptx-check test-budgets $(ENGINE_SUITES) \
+	test-upgrade test-s3 test-console test-monitoring test-deploy ptx-check test-budgets test-shapes $(ENGINE_SUITES) \
 	$(BENCH_SUITES) test-platforms test-kubernetes test-engine-latest
 
 test-all: ## Run every suite that has not passed on these sources yet, and print each one's result and time

@@ -69,6 +69,7 @@ nav:
       - reference/engines.md
       - reference/formats.md
       - reference/object-store.md
+      - reference/models.md
       - reference/vllm.md
       - reference/cluster.md
       - reference/operations.md

@@ -11,6 +11,9 @@ import (
 	"strings"
 )
 
+// sizeAdvice ends the error for a model whose size does not follow from its configuration.
+const sizeAdvice = "use --bytes-per-token, with the size from docs/reference/models.md"
+
 // modelConfig is a Hugging Face config.json. Model families use different keys for the same thing.
 type modelConfig map[string]any
 
@@ -284,10 +287,10 @@ func BytesPerToken(configJSON []byte, kvDType string) (int64, error) {
 
 	values, err := c.valuesPerToken()
 	if err != nil {
-		return 0, fmt.Errorf("%w; use --bytes-per-token", err)
+		return 0, fmt.Errorf("%w; %s", err, sizeAdvice)
 	}
 	if values <= 0 {
-		return 0, errors.New("found no attention layers, KV heads or head size; use --bytes-per-token")
+		return 0, errors.New("found no attention layers, KV heads or head size; " + sizeAdvice)
 	}
 
 	if kvDType == "" || kvDType == "auto" {

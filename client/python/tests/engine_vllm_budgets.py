@@ -23,7 +23,7 @@ from kvtier.vllm.connector import KvtierConnector
 
 # ruff: noqa: F811
 
-BLOCK = 16  # vLLM's default on a GPU
+BLOCK = 16  # the default on a GPU in vLLM 0.33, which costs more per token than today's 64
 each_model = pytest.mark.parametrize("model", ["full", "mla", "full+window", "full+mamba"])
 
 

@@ -59,7 +59,7 @@ MAX_ADAPTERS = 2  # that a worker keeps
 class Layer:
     """A layer of the simulated model."""
 
-    kind: str = "full"  # or mla, indexer, window, chunked or mamba
+    kind: str = "full"  # or mla, indexer, window, dflash, chunked or mamba
     head_size: int = 8
     is_draft: bool = False  # as with EAGLE and MTP, a token's entry depends on the next token too
     extra: tuple[tuple[str, Any], ...] = ()  # further fields of its spec
@@ -84,6 +84,8 @@ class Layer:
             }[self.kind]
 
         spec = specs.AttentionSpec(**shape)
+        if self.kind == "dflash":
+            return managers.DFlashSlidingWindowManager.layer_config(spec, sliding_window=WINDOW)
         return {
             "full": managers.FullAttentionManager.layer_config(spec),
             "mla": managers.FullAttentionManager.layer_config(specs.MLAAttentionSpec(**latent)),
@@ -330,6 +332,8 @@ class SimulatedWorker(_Weights):
         # Like vLLM's runner, overwrite new blocks before the connector sees the step.
         for cache in self.caches.values():
             cache[step.new_block_ids_to_zero or []] = 0
+        for (source, target), cache in itertools.product(step.kv_cache_block_copies or (), self.caches.values()):
+            cache[target] = cache[source]
         self.hooks.pre_forward(step)
         names = list(step.num_scheduled_tokens)
         self.model.scratch += 1
@@ -410,7 +414,10 @@ class SimulatedWorker(_Weights):
                 yield index, slots, want[:, positions[slots]]
 
         entries = self.builders[name].build(table).block_table[0].tolist()
-        for index, slots, values in split_by_block(layer.first_read(computed), computed):
+        first_read = layer.first_read(computed)
+        if layer.kind == "dflash":  # it reads only after the last known token
+            first_read = max(len(digests) - WINDOW + 1, 0)
+        for index, slots, values in split_by_block(first_read, computed):
             block = self.modules[name].impl.forward(None, None, None, None, cache, entries[index])
             if not np.array_equal(block[:, slots], values):
                 if not self.mixes:
@@ -508,15 +515,16 @@ class SimulatedEngine:
         config.scheduler_config.async_scheduling = overlap  # the CPU platform turns it off
         if any(layer.kind == "mamba" for layer in model):
             config.cache_config.mamba_cache_mode = "align"
-            config.cache_config.mamba_block_size = BLOCK
+            config.cache_config.mamba_block_size = config.cache_config.block_size
+        ranks = range(config.parallel_config.world_size)
+        self._start(config, [self.worker_class(config, rank, model, order) for rank in ranks])
 
+    def _start(self, config: Any, workers: list[Any]) -> None:
         self.requests: dict[str, Any] = {}
         self.params: dict[str, Any] = {}  # the kv_transfer_params of each response
         self.last_outputs: dict[str, Any] = {}  # each request's latest EngineCoreOutput
         self.first_computed: dict[str, int] = {}  # by request, the tokens cached at its first step
-        self.workers = [
-            self.worker_class(config, rank, model, order) for rank in range(config.parallel_config.world_size)
-        ]
+        self.workers = workers
         self.core = EngineCore(config, lambda c: _SimulatedExecutor(c, self.workers, self._tokens), True)
         self.scheduler = self.core.scheduler
         self.pool = self.scheduler.kv_cache_manager.block_pool

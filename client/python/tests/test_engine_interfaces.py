@@ -67,7 +67,7 @@ NOT_CHECKED = {
     *("is_contiguous", "new_zeros", "numel", "numpy", "pin_memory", "stride", "to", "type", "unflatten", "zero_"),
     "allgather",
     *("synchronize", "rank", "compare_set", "multi_get", "wait", "dim", "named_modules", "named_parameters", "weight"),
-    *("cpu", "double", "modules"),
+    *("cpu", "double", "modules", "is_floating_point"),
     *("digest", "hexdigest", "labels", "inc", "set"),  # blake3 and Prometheus
     *("to_dict", "architectures", "_commit_hash", "resolved"),  # Hugging Face's, and optional if private
     *("page_table", "read_through", "weights", "prepare_step"),  # kvtier's own, passed through vLLM

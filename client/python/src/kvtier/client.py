@@ -452,15 +452,23 @@ class Client:
     # Reading.
 
     def peek(
-        self, ns: Namespace, hashes: Hashes, *, first_block: int = 0, counted: bool = True, all_tiers: bool = False
+        self,
+        ns: Namespace,
+        hashes: Hashes,
+        parts: int = 0,
+        *,
+        first_block: int = 0,
+        counted: bool = True,
+        all_tiers: bool = False,
     ) -> Prefix | None:
-        """Look up a prefix of all parts in the node's presence index. Never blocks or makes an RPC.
+        """Look up a prefix in the node's presence index. Never blocks or makes an RPC.
 
         A miss is final. A hit is a hint that `fetch` confirms.
 
         Args:
             ns: A registered namespace.
             hashes: Block hashes from the start of the chain.
+            parts: Required parts, or 0 for all.
             first_block: The caller has the blocks before this one, so they need not be stored.
             counted: Count the misses in the node's hit rate, in the background.
             all_tiers: Report the tiers of blocks beyond the usable prefix too. Otherwise they may be NONE.
@@ -476,9 +484,11 @@ class Client:
             return Prefix(0, 0, ())
 
         request = {"namespace_id": ns.id, "block_hashes": packed, "first_block": first_block}
+        if parts:
+            request["parts"] = encode_parts(parts)
         preceding = _pack_preceding(hashes, first_block)
         return self._lookup_in_index(
-            ns, request, preceding, 0, report=counted, prefix_only=not all_tiers, is_chain=True
+            ns, request, preceding, parts, report=counted, prefix_only=not all_tiers, is_chain=True
         )
 
     def touch(self, ns: Namespace, hashes: Hashes) -> None:

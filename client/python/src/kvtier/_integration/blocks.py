@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Protocol
 
@@ -35,6 +37,33 @@ _COPIES_PER_CALL = 250  # so that one call's copies can wait while another's run
 _MAX_CALLS_PER_BATCH = 5  # where the driver takes many copies in one call
 
 
+@dataclass(frozen=True)
+class TokenOrder:
+    """Where the tokens of a block are in one rank's page."""
+
+    # For each run of equal layers: (layers, kernel blocks, heads, tokens, bytes). Heads count as 1 if they
+    # follow the token.
+    shapes: tuple[tuple[int, ...], ...] = ()
+
+    # Under context parallelism, `ranks` ranks take turns at holding `interleave` tokens.
+    ranks: int = 1
+    rank: int = 0
+    interleave: int = 1
+
+    def later_tokens(self, pages: Iterable[Any], tokens: int) -> Iterator[Any]:
+        """Yield views of all but a block's first tokens. Each page is a flat tensor or array of bytes."""
+        turns, rest = divmod(tokens, self.ranks * self.interleave)
+        held = turns * self.interleave + min(max(rest - self.rank * self.interleave, 0), self.interleave)
+        for page in pages:
+            start = 0
+            for shape in self.shapes:
+                layers = page[start : start + math.prod(shape)].reshape(shape)
+                block, token = divmod(held, shape[3])
+                yield layers[:, block : block + 1, :, token:]
+                yield layers[:, block + 1 :]
+                start += math.prod(shape)
+
+
 class Blocks:
     """The blocks of one group in an engine's KV cache.
 
@@ -47,7 +76,11 @@ class Blocks:
             them all, even if each layer has its own storage. Rows between layers must not be touched.
         first_pieces: The row of each piece of block 0, in the order of a page.
         piece_strides: For each of those, the distance in rows to the same piece of the next block.
+        token_order: Set by an engine that saves partial blocks. It has no shapes for recurrent states.
     """
+
+    token_order = TokenOrder()
+    _valid_tokens = 0  # see `partial`
 
     def __init__(self, layers: Mapping[str, int], caches: Mapping[str, torch.Tensor], count: int) -> None:
         """Build the views.
@@ -71,6 +104,20 @@ class Blocks:
                 self.views[-1] = extended
             else:
                 self.views.append(rows[:, None])
+
+    def partial(self, tokens: int) -> Blocks:
+        """Return the same blocks for a save that keeps only the first tokens of each, or all if tokens is 0."""
+        blocks = copy.copy(self)
+        blocks._valid_tokens = tokens
+        return blocks
+
+    def invalid_bytes(self, pages: Iterable[Any]) -> Iterable[Any]:
+        """Return the views that a save must zero in the pages that it has copied.
+
+        The engine appends to a partial block during the copy. Those tokens belong to another request than
+        the reader's, and some kernels let a NaN spread even from the entries that they mask.
+        """
+        return self.token_order.later_tokens(pages, self._valid_tokens) if self._valid_tokens else ()
 
     def check(self, ids: Int64Array) -> None:
         """Raise InvalidError unless all IDs are blocks of the engine's own tensors."""
@@ -198,6 +245,8 @@ class HostCopier:
     def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
         for cache, pages in self._paired_views(blocks, ids, addresses):
             pages[:] = cache
+        for view in blocks.invalid_bytes(_view_memory(address, 1, blocks.page_bytes)[0] for address in addresses):
+            view[:] = 0
 
     def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, on_device: bool = False) -> None:
         for cache, pages in self._paired_views(blocks, ids, addresses):
@@ -283,8 +332,7 @@ class DeviceCopier:
     def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
         with self._copying(addresses) as direct:
             for index, batch, targets in self._batches(blocks, ids[direct], addresses[direct]):
-                self._limit.admit(1)
-                torch.index_select(blocks.pieces, 0, index, out=batch)
+                self._gather(blocks, index, batch)
                 starts, buffered, sizes = self._runs(blocks.page_bytes, targets)
                 self._transfer(starts, buffered, sizes)
 
@@ -292,8 +340,8 @@ class DeviceCopier:
             previous = None
             for index, batch, targets in self._batches(blocks, ids[~direct], addresses[~direct]):
                 pinned = self._next_pinned_buffer(batch)
-                self._limit.admit(3)
-                torch.index_select(blocks.pieces, 0, index, out=batch)
+                self._gather(blocks, index, batch)
+                self._limit.admit(2)
                 pinned.copy_(batch, non_blocking=True)
                 current = record_event(self._device), pinned, targets
                 if previous is not None:
@@ -360,6 +408,14 @@ class DeviceCopier:
             index = torch.addcmul(first, batch_ids, strides).view(-1)
             yield index, buffer[: len(index)], addresses[i * count : (i + 1) * count]
 
+    def _gather(self, blocks: Blocks, index: torch.Tensor, batch: torch.Tensor) -> None:
+        """Queue the copy of a batch into the device buffer."""
+        self._limit.admit(1)
+        torch.index_select(blocks.pieces, 0, index, out=batch)
+        for view in blocks.invalid_bytes(batch.view(torch.uint8).view(-1, blocks.page_bytes)):
+            self._limit.admit(1)
+            view.zero_()
+
     def _upload(self, values: Int64Array) -> torch.Tensor:
         """Queue a copy to the device. One from pageable memory would wait for the stream."""
         tensor = torch.from_numpy(values)
@@ -423,14 +479,14 @@ class DeviceCopier:
         pages = _view_memory(addresses.min(), rows.max() + 1, row_bytes)
         buffer = _view_memory(pinned.data_ptr(), len(rows), row_bytes)
 
-        def copy(share: Int64Array, data: ByteArray) -> None:
+        def copy_share(share: Int64Array, data: ByteArray) -> None:
             if to_pages:
                 pages[share] = data
             else:
                 pages.take(share, axis=0, out=data, mode="clip")  # the default mode copies twice
 
         shares = zip(np.array_split(rows, _CPU_THREADS), np.array_split(buffer, _CPU_THREADS), strict=True)
-        for done in futures.wait([self._threads.submit(copy, *share) for share in shares]).done:
+        for done in futures.wait([self._threads.submit(copy_share, *share) for share in shares]).done:
             done.result()
         self._on_buffered(pinned.nbytes)
 

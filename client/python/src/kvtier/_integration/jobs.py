@@ -45,11 +45,12 @@ class LoadJob:
     mapping_id: int = 0  # if nonzero, the pages are mapped at virtual_blocks and nothing is copied
     virtual_blocks: BlockIDs = field(default_factory=dict)
     sources: tuple[int, ...] = ()  # if any hash is resharded: each one's tensor-parallel size, or 0 for the engine's
+    first_needed: dict[int, int] = field(default_factory=dict)  # by group, a block before which it needs no page
 
 
 @dataclass
 class SaveJob:
-    """Full blocks to store after this step. The engine does not reuse them until every worker has reported."""
+    """Blocks to store after this step. The engine does not reuse them until every worker has reported."""
 
     id: int
     first: int  # index of hashes[0] in the request's block hashes
@@ -57,6 +58,13 @@ class SaveJob:
     blocks: BlockIDs
     retention: Retention | None = None
     began_after: int | None = None  # `Client.latest_purge` when the request began
-    parent: bytes = b""  # hash of the block before hashes[0]
+    parent: bytes = b""  # hash of the last block before hashes[0] that ends a step
     handover: bool = False  # a decode engine is about to read the blocks
     discards: list[bytes] = field(default_factory=list, kw_only=True)  # hashes to drop; see `nans`
+    step: int = 1  # distance from a block to its parent, if pages span several blocks
+    partial_tokens: int = 0  # if nonzero, only that many of the tokens in each attention page are valid
+
+    def parent_of(self, row: int) -> bytes:
+        """Return the parent for a write that starts at hashes[row]."""
+        parent_row = row - (self.first + row) % self.step - 1
+        return self.hashes[parent_row] if parent_row >= 0 else self.parent

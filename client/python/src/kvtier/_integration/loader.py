@@ -156,11 +156,15 @@ class Loader:
     def _copy_rest(self, load: Load, first_row: int) -> bool:
         """Load the rows from first_row on. Raises NotFoundError if a page does not arrive."""
         # The node serves a prefix in windows only if it needs every page. Sliding windows and
-        # recurrent states need just the last ones, so they are fetched separately.
-        parts = self._link.namespace().layout.parts
-        trailing = [shard for shard in self._shards if parts[self._link.part(shard.name)].last_blocks]
-        for shards in ([shard for shard in self._shards if shard not in trailing], trailing):
-            row = first_row
+        # recurrent states need just the last ones, so they are fetched separately. A draft may need
+        # only the end of its window, and the node may lack the rest, so that fetch starts later.
+        fetches: dict[tuple[bool, int], list[Shard]] = {}
+        for shard in self._shards:
+            is_trailing = self._link.namespace().layout.parts[self._link.part(shard.name)].last_blocks > 0
+            start = max(load.job.first_needed.get(shard.group, 0) - load.job.first, first_row)
+            fetches.setdefault((is_trailing, start), []).append(shard)
+
+        for (_, row), shards in sorted(fetches.items()):
             while any(load.missing[shard].any() for shard in shards):
                 if row == len(load.job.hashes):
                     raise NotFoundError("the node served a prefix without a page that the engine needs")

@@ -261,7 +261,7 @@ class Saver:
             self._link.namespace(),
             job.hashes[run.row : min(run.row + count, run.end)],
             first_block=job.first + run.row,
-            parent=job.hashes[run.row - 1] if run.row else job.parent,
+            parent=job.parent_of(run.row),
             parts=sum(1 << self._link.part(shard.name) for shard in run.shards),
             timeout=_RESERVE_TIMEOUT,
             began_after=save.began_after,
@@ -296,7 +296,7 @@ class Saver:
         for rows in np.array_split(np.arange(reservation.rows), 2 if is_split else 1):
             pages = {shard: (save.ids[shard][job_rows[rows]], addresses[shard][rows]) for shard in run.shards}
             commit = PendingCommit(reservation, rows.tolist(), save.job.retention)
-            copied = self._copying_thread.submit(self._copy, len(rows), pages)
+            copied = self._copying_thread.submit(self._copy, save.job, len(rows), pages)
             self._batches.append(_Batch(save, run.shards, job_rows[rows], commit, copied))
 
     def _mark_new(self, save: _Save, rows: Int64Array, addresses: Mapping[Shard, Int64Array]) -> None:
@@ -312,13 +312,15 @@ class Saver:
             is_full = not parts[self._link.part(shard.name)].last_blocks
             save.new[rows] |= (slots != 0) & (is_full | ~has_full_page)
 
-    def _copy(self, rows: int, pages: Mapping[Shard, tuple[Int64Array, Int64Array]]) -> tuple[Int64Array, BoolArray]:
+    def _copy(
+        self, job: SaveJob, rows: int, pages: Mapping[Shard, tuple[Int64Array, Int64Array]]
+    ) -> tuple[Int64Array, BoolArray]:
         """Copy each shard's block IDs to their addresses. Returns each row's bytes, and whether it is faulty."""
         sizes, faulty = np.zeros(rows, np.int64), np.zeros(rows, np.bool_)
         for shard, (ids, addresses) in pages.items():
             granted = np.flatnonzero(addresses)  # the node grants no slot for a page that it has
             if len(granted):
-                self._copier.save(self._shards[shard], ids[granted], addresses[granted])
+                self._copier.save(self._shards[shard].partial(job.partial_tokens), ids[granted], addresses[granted])
                 sizes[granted] += shard.page_bytes
                 if shard in self._checks:
                     started = time.perf_counter()

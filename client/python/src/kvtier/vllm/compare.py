@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import queue
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -102,7 +102,7 @@ class Comparer:
     def __init__(
         self,
         vllm_config: Any,
-        groups: Sequence[Group],
+        groups: Mapping[WorkerShard, Group],
         shards: Mapping[WorkerShard, Blocks],
         caches: Mapping[str, torch.Tensor],
         loader: Loader,
@@ -118,11 +118,9 @@ class Comparer:
         self._device = next((cache.device for cache in caches.values()), torch.device("cpu"))
         self._thread = start_device_pool(1, "kvtier-audit", self._device)
         self.obstacle = ""
-        by_index, cache_dtype = {group.index: group for group in groups}, vllm_config.cache_config.cache_dtype
+        cache_dtype = vllm_config.cache_config.cache_dtype
         try:
-            self._layers = {
-                shard: _describe_layers(by_index[shard.group], shard, caches, cache_dtype) for shard in shards
-            }
+            self._layers = {shard: _describe_layers(groups[shard], shard, caches, cache_dtype) for shard in shards}
         except (IncompatibleError, AttributeError) as e:  # a spec of an unknown kind may lack a field
             self.obstacle = str(e)
 

@@ -9,7 +9,7 @@ from vllm.v1 import kv_cache_interface
 
 from kvtier._integration.compat import Requirements, check_engine
 from kvtier.vllm import requirements
-from kvtier.vllm.release import SUPPORTED_VERSIONS
+from kvtier.vllm.release import SUPPORTED_VERSIONS, current
 
 CONNECTOR = requirements.CONNECTOR
 TIER = requirements.TIER
@@ -91,6 +91,25 @@ def has_extensible_cache(vllm_config: Any) -> bool:
 def hash_lookahead(vllm_config: Any) -> int:
     """Return how many tokens after a block its hash covers. Since 0.33, some do with EAGLE and MTP."""
     return int(getattr(vllm_config, "num_hash_lookahead_tokens", 0))
+
+
+def hashes_cover_drafts() -> bool:
+    """Return whether a block's hash covers every token on which a draft's entries in it depend."""
+    return current() >= (0, 33)
+
+
+def spread_kernel_blocks(layer: str, spec: Any, backend: Any) -> int:
+    """Return over how many kernel blocks a backend spreads a padded page that connectors see as one block.
+
+    This follows AttentionGroup.map_kv_cache_to_kernel_blocks. In 0.32, all padding comes after the last one.
+    """
+    from vllm.v1.worker.utils import select_common_block_size
+
+    is_mappable = spec.tokens_per_state > 1 or not getattr(spec, "uses_slot_mapping", True)
+    if current() == (0, 32) or not is_mappable:
+        return 1
+    by_layer = {"layer_names": [[layer]]} if hasattr(backend, "get_supported_kernel_block_sizes_for_layers") else {}
+    return int(spec.block_size // select_common_block_size(spec.block_size, [backend], [spec], **by_layer))
 
 
 def cache_reply_state(manager: Any, group: int, request: Any) -> None:

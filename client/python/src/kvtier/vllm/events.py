@@ -19,7 +19,7 @@ from vllm.v1.core import kv_cache_utils
 
 from kvtier.client import Client
 from kvtier.types import Namespace, Tier
-from kvtier.vllm.layout import Group
+from kvtier.vllm.layout import Group, chain_step
 from kvtier.vllm.poller import MAX_PUBLISHED, POLL_BATCH, TierPoller
 
 _MAX_PENDING_CHANGES = 65_536  # polling pauses until vLLM collects them
@@ -56,8 +56,12 @@ class EventPublisher:
     def __init__(
         self, client: Client, namespace: Callable[[], Namespace], groups: Sequence[Group], block_size: int
     ) -> None:
-        self._groups = groups
-        self._block_size = block_size
+        # vLLM keeps few recurrent states, so a router must not expect one for each block.
+        self._groups = [group for group in groups if not group.recurrent]
+
+        # The node stores nothing under most hashes inside a page, so an event's block is a whole step.
+        self._step = chain_step(groups)
+        self._block_size = block_size * self._step
         self._lock = threading.Lock()
         self._published: OrderedDict[bytes, _Block] = OrderedDict()  # least recently polled first
         # (block, old location, new location). None means that the block is not stored.
@@ -67,7 +71,7 @@ class EventPublisher:
     def stored(self, request: Any, first: int, hashes: Sequence[bytes], stored_mask: int) -> None:
         """Queue BlockStored for hashes[i], the request's block first + i, for each bit i set in stored_mask."""
         for offset, block_hash in enumerate(hashes):
-            if stored_mask >> offset & 1:
+            if stored_mask >> offset & 1 and (first + offset + 1) % self._step == 0:
                 with self._lock:
                     if block_hash not in self._published:
                         self._publish_locked(block_hash, self._describe_block(request, first + offset))
@@ -87,14 +91,14 @@ class EventPublisher:
 
     def _describe_block(self, request: Any, block_idx: int) -> _Block:
         hashes = request.block_hashes
-        start = block_idx * self._block_size
-        end = (block_idx + 1) * self._block_size
+        start = block_idx // self._step * self._block_size
+        end = start + self._block_size
         lora = request.lora_request
         extra, _ = kv_cache_utils.generate_block_hash_extra_keys(request, start, end, 0)
         to_event_keys = getattr(kv_cache_utils, "to_event_extra_keys", list)
         return _Block(
             kv_cache_utils.maybe_convert_block_hash(hashes[block_idx]),
-            kv_cache_utils.maybe_convert_block_hash(hashes[block_idx - 1]) if block_idx else None,
+            kv_cache_utils.maybe_convert_block_hash(hashes[block_idx - self._step]) if start else None,
             list(request.all_token_ids[start:end]),
             to_event_keys([extra])[0],
             (lora.adapter_id, lora.name) if lora is not None else None,

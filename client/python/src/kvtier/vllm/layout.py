@@ -15,7 +15,7 @@ import functools
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import blake3
@@ -34,6 +34,8 @@ _PAGE_FORMAT_VERSION = 2  # bump when the arrangement of a page changes
 # The layouts in which each layer's block is contiguous. Their last three letters give its order.
 CONTIGUOUS_LAYOUTS = ("LBHNC", "LBNHC", "BLHNC", "BLNHC")
 
+_WINDOW_MANAGERS = ("SlidingWindowManager", "DFlashSlidingWindowManager")
+
 
 @dataclass(frozen=True)
 class Group:
@@ -46,6 +48,8 @@ class Group:
     window: int | None  # sliding window in tokens
     specs: dict[str, Any]  # KVCacheSpec by layer; exact only in a worker
     order: str  # of heads (H), tokens (N) and contents (C) in a layer's block
+    is_draft_window: bool = False  # as in DFlash and DSpark, only the window at the end of a prompt is read
+    padded: dict[str, int] = field(default_factory=dict)  # kernel blocks per page, by layer that uses its padding
 
     @property
     def recurrent(self) -> bool:
@@ -54,8 +58,9 @@ class Group:
 
     @property
     def layer_bytes(self) -> dict[str, int]:
-        """Each layer's bytes per block, without padding."""
-        return {name: math.prod(compute_layer_kv_cache_shape_bytes(spec, 1)) for name, spec in self.specs.items()}
+        """Each layer's bytes per block. Padding counts only if kernels use it."""
+        sizes = {name: math.prod(compute_layer_kv_cache_shape_bytes(spec, 1)) for name, spec in self.specs.items()}
+        return sizes | {name: self.specs[name].page_size_bytes for name in self.padded}
 
     def block_ids(self, table: Sequence[Any], first: int, end: int) -> list[int]:
         """For each hash block in [first, end), return the ID of the group's block that ends with it, or 0."""
@@ -71,6 +76,19 @@ class WorkerShard(Shard):
 
     kv_heads: int  # of all ranks together; 0 if it is not known how they are divided
     backends: frozenset[str]  # of its layers; "" stands for any format other than plain attention
+    first_layer: str = ""  # tells the shards of one group apart
+    token_shapes: tuple[tuple[int, ...], ...] = ()  # see TokenOrder.shapes; empty if they are not known
+
+
+def alignment(groups: Sequence[Group]) -> int:
+    """Return the distance between page boundaries that all groups have in common, in hash blocks."""
+    return math.lcm(*(group.span for group in groups))
+
+
+def chain_step(groups: Sequence[Group]) -> int:
+    """Return the distance from a block to its parent, as the node's Layout.ChainStep does."""
+    common = alignment(groups)
+    return min((group.span for group in groups if not 0 < group.last_blocks < common), default=common)
 
 
 def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
@@ -102,10 +120,9 @@ def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
         block_tokens = group.block_tokens * _context_shards(group, parallel.decode_context_parallel_size)
         span = block_tokens // kv_cache_config.hash_block_size
         last_blocks = -(-_trailing_tokens_needed(group) // block_tokens) * span
-        window = group.policy.sliding_window if group.manager == "SlidingWindowManager" else None
-        groups.append(
-            Group(index, group.kind, span, last_blocks, window, group.specs, kv_cache_config.kv_cache_layout[2:])
-        )
+        window = group.policy.sliding_window if group.manager in _WINDOW_MANAGERS else None
+        order, is_draft_window = kv_cache_config.kv_cache_layout[2:], group.manager == "DFlashSlidingWindowManager"
+        groups.append(Group(index, group.kind, span, last_blocks, window, group.specs, order, is_draft_window))
 
     ranks = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
     if not groups:
@@ -136,7 +153,7 @@ def _trailing_tokens_needed(group: compat.CacheGroup) -> int:
     match group.manager:
         case "FullAttentionManager":
             return 0
-        case "SlidingWindowManager":
+        case manager if manager in _WINDOW_MANAGERS:
             return max(int(group.policy.sliding_window - 1 + group.policy.extra_retained_tokens), 1)
         case "ChunkedLocalAttentionManager":
             return int(group.policy.attention_chunk_size)
@@ -210,8 +227,8 @@ def _add_parts(
     layout: Layout, groups: Mapping[int, Group], architectures: Sequence[str], shards: Sequence[WorkerShard]
 ) -> Layout:
     """Complete a layout with one part per distinct shard."""
-    distinct = sorted(set(shards), key=lambda shard: (shard.group, shard.ranks))
-    if len({(shard.group, shard.ranks) for shard in distinct}) < len(distinct):
+    distinct = sorted(set(shards), key=lambda shard: (shard.group, shard.ranks, shard.first_layer))
+    if len({(shard.first_layer, shard.group, shard.ranks) for shard in distinct}) < len(distinct):
         raise IncompatibleError("ranks that should hold the same KV heads have different scales or backends")
     parts = [
         Part(shard.name, shard.page_bytes, groups[shard.group].span, groups[shard.group].last_blocks, shard.ranks)

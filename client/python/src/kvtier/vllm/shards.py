@@ -7,6 +7,7 @@ vLLM's own description of how ranks divide a block is in its offloading connecto
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -14,15 +15,57 @@ from typing import Any
 import blake3
 import torch
 from vllm import envs
+from vllm.platforms import current_platform
 
 from kvtier._integration import reshard
-from kvtier.vllm import identity, release
+from kvtier._integration.blocks import TokenOrder
+from kvtier.vllm import compat, identity, release
 from kvtier.vllm.layout import Group, WorkerShard
 
 # These GPU backends store a token's keys and then its values, head by head, in the layout's order.
 _PACKED_BACKENDS = ("FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
+# MiniMax-M3 divides the heads of its sparse attention as usual, but every rank computes the same index keys.
+_MINIMAX_BACKENDS = ("MINIMAX_M3_SPARSE", "CUTLASS_MSA", "TRITON_MSA")
+_MINIMAX_INDEXER = "MINIMAX_M3_SPARSE_INDEXER"
 _PLAIN_SPECS = ("AttentionSpec", "FullAttentionSpec", "SlidingWindowSpec", "ChunkedLocalAttentionSpec")
+_LATENT_SPECS = ("MLAAttentionSpec", "SelfAddressedMLASpec")
 _KV_HEADS_KEY = re.compile(r"(key_value|kv)_heads?(_num)?$|heads_in_group$|query_groups$|query_group_num$")
+
+
+def divide_group(vllm_config: Any, group: Group, caches: Mapping[str, torch.Tensor]) -> list[Group]:
+    """Return the sets of a worker's layers in a group that each form a shard, with `Group.padded` filled in.
+
+    Layers that every rank has in full are separated from divided ones, so that they are stored only once.
+    """
+    modules = vllm_config.compilation_config.static_forward_context
+    padded = {}
+    for name, size in group.layer_bytes.items():
+        spec = group.specs[name]
+        if not group.recurrent and size < spec.page_size_bytes and name in caches:
+            kernel_blocks = size // caches[name][0].nbytes
+            if kernel_blocks == 1:
+                kernel_blocks = compat.spread_kernel_blocks(name, spec, modules[name].get_attn_backend())
+            if kernel_blocks > 1:
+                padded[name] = kernel_blocks
+
+    replicated = {name: spec for name, spec in group.specs.items() if _is_replicated(spec, _backend(modules.get(name)))}
+    divided = {name: spec for name, spec in group.specs.items() if name not in replicated}
+    has_heads = all(type(spec).__name__ in _PLAIN_SPECS for spec in divided.values())
+    is_separated = has_heads and vllm_config.parallel_config.tensor_parallel_size > 1
+    return [
+        dataclasses.replace(group, specs=specs, padded={name: padded[name] for name in specs if name in padded})
+        for specs in filter(None, (divided, replicated) if is_separated else (group.specs,))
+    ]
+
+
+def whole_pages(group: Group, caches: Mapping[str, torch.Tensor], count: int) -> dict[str, torch.Tensor]:
+    """Return caches, with a view of shape (count, elements) for each layer whose kernels use its padding."""
+    views = dict(caches)
+    for name in group.padded:
+        cache, spec = caches[name], group.specs[name]
+        stride = cache.stride(0) * (spec.num_states // cache.shape[2])
+        views[name] = cache.as_strided((count, spec.page_size_bytes // cache.element_size()), (stride, 1))
+    return views
 
 
 def describe_shard(vllm_config: Any, group: Group, rank: int, caches: Mapping[str, torch.Tensor]) -> WorkerShard:
@@ -30,7 +73,8 @@ def describe_shard(vllm_config: Any, group: Group, rank: int, caches: Mapping[st
     modules = vllm_config.compilation_config.static_forward_context
     backends = {name: _backend(modules.get(name)) for name in group.specs}
     plain = {name: backend if _is_plain(group.specs[name], backend) else "" for name, backend in backends.items()}
-    kv_heads = _total_kv_heads(vllm_config, group, plain)
+    plain |= dict.fromkeys(group.padded, "")
+    kv_heads = _total_kv_heads(vllm_config, group, backends)
 
     # A backend may divide a block into smaller ones, which matters if heads come before tokens.
     formats, runs = [], set()
@@ -38,10 +82,10 @@ def describe_shard(vllm_config: Any, group: Group, rank: int, caches: Mapping[st
         spec = group.specs[name]
         sub_blocks = size // caches[name][0].nbytes if name in caches else 1
         layer_runs = spec.block_size if group.order == "NHC" else max(sub_blocks, 1)
-        runs.add(layer_runs)
+        runs.add(layer_runs if plain[name] or not kv_heads else 0)
         scales = _scales(spec, modules.get(name))
         formats.append((name, _spec_format(spec, backends[name], bool(plain[name]), kv_heads), layer_runs, scales))
-    formats_text = repr([formats, envs.VLLM_SSM_CONV_STATE_LAYOUT if group.recurrent else None])
+    formats_text = repr([formats, envs.VLLM_SSM_CONV_STATE_LAYOUT if group.recurrent else group.padded or None])
 
     return WorkerShard(
         group=group.index,
@@ -52,7 +96,52 @@ def describe_shard(vllm_config: Any, group: Group, rank: int, caches: Mapping[st
         head_runs=1 if kv_heads == 1 else runs.pop() if len(runs) == 1 else 0,
         kv_heads=kv_heads,
         backends=frozenset(plain.values()),
+        first_layer=next(iter(group.specs)),
+        token_shapes=_token_shapes(group, plain, caches),
     )
+
+
+def token_order(parallel: Any, group: Group, shard: WorkerShard, rank: int) -> TokenOrder:
+    """Return where a worker's pages have the tokens of a block."""
+    is_sharded = all(spec.dcp_sharded for spec in group.specs.values())
+    ranks = parallel.decode_context_parallel_size if is_sharded else 1
+    return TokenOrder(shard.token_shapes, ranks, rank % ranks, parallel.cp_kv_cache_interleave_size)
+
+
+def _token_shapes(
+    group: Group, plain: Mapping[str, str], caches: Mapping[str, torch.Tensor]
+) -> tuple[tuple[int, ...], ...]:
+    """Return `TokenOrder.shapes`, or () unless every layer's kernels keep each token's bytes where its view does."""
+    shapes = []
+    for name, size in group.layer_bytes.items():
+        is_known = plain[name] in _PACKED_BACKENDS or _is_plain_latent(group.specs[name], size)
+        if not is_known or name not in caches:
+            return ()
+        kernel_block = caches[name][0]
+        heads, tokens = len(kernel_block) if group.order == "HNC" else 1, kernel_block.shape[1]
+        shapes.append((size // kernel_block.nbytes, heads, tokens, kernel_block.nbytes // heads // tokens))
+    return tuple((len(list(run)), *shape) for shape, run in itertools.groupby(shapes))
+
+
+def _is_plain_latent(spec: Any, size: int) -> bool:
+    """Return whether a layer of `size` bytes per block is one MLA vector per token, with no scales in the page."""
+    if type(spec).__name__ not in _LATENT_SPECS or not (current_platform.is_cuda() or current_platform.is_cpu()):
+        return False
+    is_indexer = getattr(spec.cache_role, "name", "") == "INDEXER"
+    has_numbers = spec.dtype.is_floating_point or spec.kv_quant_mode.name == "FP8_PER_TENSOR"
+    return has_numbers and not is_indexer and size == spec.block_size * spec.head_size * spec.dtype.itemsize
+
+
+def _is_replicated(spec: Any, backend: str) -> bool:
+    """Return whether all tensor-parallel ranks have the same bytes of a layer."""
+    is_minimax = backend == _MINIMAX_INDEXER and current_platform.is_cuda() and release.is_tested()
+    return is_minimax or getattr(spec, "max_tp_shards", None) == 1
+
+
+def _has_whole_heads(spec: Any, backend: str) -> bool:
+    """Return whether ranks with the same heads of a layer have the same bytes."""
+    is_minimax = backend in _MINIMAX_BACKENDS and current_platform.is_cuda() and release.is_tested()
+    return is_minimax or _is_plain(spec, backend)
 
 
 def _backend(module: Any) -> str:
@@ -89,12 +178,12 @@ def _scales(spec: Any, module: Any) -> list[Any]:
     return [scale.tolist() for name in ("_k_scale", "_v_scale") if (scale := getattr(module, name, None)) is not None]
 
 
-def _total_kv_heads(vllm_config: Any, group: Group, plain: Mapping[str, str]) -> int:
+def _total_kv_heads(vllm_config: Any, group: Group, backends: Mapping[str, str]) -> int:
     """Return the KV heads that the ranks divide in every layer of a group, or 0 if that is not certain."""
     specs = group.specs.values()
-    if all(getattr(spec, "max_tp_shards", None) == 1 for spec in specs):
+    if all(map(_is_replicated, specs, backends.values())):
         return 1
-    if not all(plain.values()):
+    if not all(map(_has_whole_heads, specs, backends.values())):
         return 0
 
     # A rank with one head cannot see whether other ranks have the same one. So every count in the

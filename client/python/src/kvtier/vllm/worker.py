@@ -35,7 +35,7 @@ from kvtier.vllm.layout import Group, WorkerShard
 from kvtier.vllm.link import connect
 from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.settings import Settings
-from kvtier.vllm.shards import describe_shard
+from kvtier.vllm.shards import describe_shard, divide_group, token_order, whole_pages
 
 log = logging.getLogger("kvtier")
 
@@ -120,17 +120,19 @@ class Worker:
         rank = current_rank(vllm_config)
         self._device = next((cache.device for cache in caches.values()), torch.device("cpu"))
         self._shards: dict[Shard, blocks.Blocks] = {}
-        self._described: list[WorkerShard] = []
+        self._described: dict[WorkerShard, Group] = {}  # each with only its own layers
         self._problem = ""
         self._connectors = connectors
         self._rank = rank
         self._reported_cache: CacheIdentity | None = None
         try:
-            for group in filter(lambda group: group.specs, groups):
-                group_blocks = blocks.Blocks(group.layer_bytes, caches, block_count)
-                self._check_copies(group_blocks, [caches[name] for name in group.specs])
-                self._described.append(describe_shard(vllm_config, group, rank, caches))
-                self._shards[self._described[-1]] = group_blocks
+            for group in (part for whole in groups for part in divide_group(vllm_config, whole, caches)):
+                pages = whole_pages(group, caches, block_count)
+                group_blocks = blocks.Blocks(group.layer_bytes, pages, block_count)
+                self._check_copies(group_blocks, [pages[name] for name in group.specs])
+                shard = describe_shard(vllm_config, group, rank, caches)
+                group_blocks.token_order = token_order(vllm_config.parallel_config, group, shard, rank)
+                self._described[shard], self._shards[shard] = group, group_blocks
         except Exception as e:
             if release.is_tested():
                 raise
@@ -160,8 +162,7 @@ class Worker:
         self._plan: StepPlan | None = None  # of the running step
         checks: dict[Shard, PageCheck] = {}
         if settings.check_nan:
-            by_index = {group.index: group for group in groups}
-            checks = {shard: nans.page_check(vllm_config, by_index[shard.group]) for shard in self._described}
+            checks = {shard: nans.page_check(vllm_config, group) for shard, group in self._described.items()}
         self._reported_check_seconds = 0.0
         self.nan_coverage = describe_coverage(checks.values())
         log.info("the check for NaN covers %s", self.nan_coverage)
@@ -177,7 +178,7 @@ class Worker:
             in_place_tier=self._in_place_tier,
         )
         described = {shard: self._shards[shard] for shard in self._described}
-        self.comparer = Comparer(vllm_config, groups, described, caches, self._loader, self._report_audit)
+        self.comparer = Comparer(vllm_config, self._described, described, caches, self._loader, self._report_audit)
         self._short_loads: dict[str, int] = {}  # by request, the ID of the first missing block
         self._short_loads_reported: set[str] = set()  # vLLM knows their missing blocks
 
@@ -227,7 +228,11 @@ class Worker:
             self._reports.put(StepReport(caches=[(self._rank, cache)]))
         if plan.describe:
             info = WorkerInfo(
-                self._described, self._max_virtual_blocks(), self._problem, self._connectors, self.comparer.obstacle
+                list(self._described),
+                self._max_virtual_blocks(),
+                self._problem,
+                self._connectors,
+                self.comparer.obstacle,
             )
             self._reports.put(StepReport(workers=[info]))
         if plan.layout is not None:

@@ -1,0 +1,127 @@
+"""Tests the connector with public models at their real size, on vLLM's CUDA platform.
+
+It also keeps the table in docs/reference/models.md true. A failure prints the row that the page should have.
+"""
+
+from __future__ import annotations
+
+from engine_vllm_cuda import CudaEngine, select_gpu  # isort: split
+
+import contextlib
+import dataclasses
+import json
+import random
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from conftest import ROOT, Nodes
+from engine_vllm_sim import WrongPageError
+from model_shapes import DEEPSEEK_V4, FP8, MODELS, QWEN3_5, QWEN3_DFLASH, Model
+
+from kvtier.vllm import compat
+
+Start = Callable[..., CudaEngine]
+each_model = pytest.mark.parametrize("model", MODELS, ids=lambda model: model.name)
+SMALL_V4 = Model("", "B200", DEEPSEEK_V4 | {"num_hidden_layers": 4, "compress_ratios": [0, 0, 4, 128]}, FP8, 0, 0)
+
+
+@pytest.fixture
+def start(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    """A factory of engines, which share one node."""
+    monkeypatch.setattr("kvtier._integration.saver._RESERVE_TIMEOUT", 60)  # a busy machine must not skip saves
+    node = nodes(ram="8GiB")
+
+    def checkpoint(name: str, config: dict[str, Any]) -> str:
+        (tmp_path / name).mkdir(exist_ok=True)
+        (tmp_path / name / "config.json").write_text(json.dumps(config))
+        return str(tmp_path / name)
+
+    with contextlib.ExitStack() as stack:
+
+        def create(model: Model, **flags: Any) -> CudaEngine:
+            select_gpu(model.gpu)
+            flags = {"max_model_len": model.tokens + 200} | model.flags | flags
+            if draft := dict(model.draft):
+                flags["speculative_config"] = {"method": draft.pop("method"), "num_speculative_tokens": 3}
+                flags["speculative_config"] |= {"model": checkpoint("draft", draft)} if draft else {}
+            engine = CudaEngine(checkpoint("model", model.config), node.socket, **flags)
+            stack.callback(engine.close)
+            engine.wait_attached()
+            return engine
+
+        yield create
+
+
+def prompt(tokens: int) -> list[int]:
+    return random.Random(0).choices(range(500), k=tokens)
+
+
+def save_and_load(engine: CudaEngine, tokens: int) -> float:
+    """Check that a prompt hits in a wiped cache, and return the KiB that were saved per token."""
+    assert engine.run(prompt(tokens + 5), new=2) == [0]
+    saved = engine.metric("saved_bytes")
+    assert engine.run(prompt(tokens + 5), new=1) == [tokens]
+    assert (engine.metric("saved_bytes"), engine.metric("skipped_blocks")) == (saved, 0)
+    return saved / tokens / 1024
+
+
+def documented_row(model: Model, engine: CudaEngine, saved: float) -> str:
+    scheduler, worker = engine.connector_scheduler, engine.workers[0].connector.worker
+    layout = scheduler.link.layout
+    flags = [
+        f"`--{name.replace('_', '-')} {repr(json.dumps(value)) if isinstance(value, dict) else value}`"
+        for name, value in model.flags.items()
+    ]
+    hits, size = f"{scheduler._alignment * layout.block_tokens:,}", f"{saved:.1f} KiB"
+    if scheduler._matcher.has_partial_blocks:
+        lasting = sum(part.page_bytes / part.blocks_per_page for part in layout.parts if not part.last_blocks)
+        hits += f"; {layout.block_tokens} at a prompt's end"
+        size = f"{lasting / layout.block_tokens / 1024:.1f} KiB"
+        size += f", and {sum(part.page_bytes for part in layout.parts) >> 20} MiB per prompt"
+    audited = "no" if worker.comparer.obstacle else "yes"
+    cells = [model.name, "vLLM", " ".join(flags) or "none", model.draft.get("method", "none"), hits, size, audited]
+    cells.append(worker.nan_coverage.partition(" (")[0])
+    return f"| {' | '.join(cells)} | shapes, {model.gpu} |"
+
+
+@each_model
+def test_model_hits_within_its_budget(start: Start, model: Model) -> None:
+    engine = start(model)
+    saved = save_and_load(engine, model.tokens)
+    row = documented_row(model, engine, saved)
+    assert saved <= model.budget
+    assert row in (ROOT / "docs/reference/models.md").read_text().splitlines(), row
+
+
+@each_model
+def test_model_hits_with_another_block_size(start: Start, model: Model) -> None:
+    save_and_load(start(model, block_size=model.other_block_size), model.tokens)
+
+
+def test_pages_without_their_padding_are_wrong_and_never_shared(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(compat, "spread_kernel_blocks", lambda *_: 1)  # as in release 0.2
+        old_default, old_large = start(SMALL_V4), start(SMALL_V4, block_size=512)
+    with pytest.raises(WrongPageError):
+        save_and_load(old_large, 512)
+    save_and_load(start(SMALL_V4, block_size=512), 512)
+
+    assert old_default.run(prompt(520)) + start(SMALL_V4).run(prompt(520)) == [0, 512]
+
+
+def test_skipped_window_pages_cost_no_hit(start: Start) -> None:
+    engine = start(dataclasses.replace(SMALL_V4, tokens=1024))
+    request = engine.add(prompt(880), new=150)
+    engine.drain()
+    for shared in (1024, 768, 512, 256):
+        assert engine.run([*request.all_token_ids[:shared], 501, 501], new=1) == [shared]
+
+
+def test_hybrid_with_a_draft_whose_pages_are_padded_and_divided(start: Start) -> None:
+    draft = QWEN3_DFLASH | {"num_hidden_layers": 1, "num_attention_heads": 24, "num_key_value_heads": 6}
+    draft |= {"hidden_size": 5120, "dflash_config": draft["dflash_config"] | {"use_swa": False}}
+    engine = start(Model("", "B200", QWEN3_5 | {"num_hidden_layers": 4}, {}, 0, 0, draft, tokens=1664))
+    assert any(group.padded for group in engine.workers[0].connector.worker._described.values())
+    save_and_load(engine, 1664)
