@@ -1,8 +1,10 @@
 package runcmd
 
 import (
+	"bytes"
 	"context"
 	"os"
+	"os/exec"
 	"slices"
 	"syscall"
 	"time"
@@ -16,6 +18,36 @@ const groupGrace = 10 * time.Second
 // isStopSignal reports whether supervisors or terminals use sig to stop a program.
 func isStopSignal(sig syscall.Signal) bool {
 	return sig == syscall.SIGTERM || sig == syscall.SIGINT || sig == syscall.SIGHUP || sig == syscall.SIGQUIT
+}
+
+// witnessScript prints a line at the end of its input, unless one of a terminal's stop signals has ended it before.
+const witnessScript = `trap exit HUP INT QUIT; trap '' TERM USR1 USR2 ALRM ABRT TSTP TTIN TTOU; read -r line; echo`
+
+// watchTerminal starts a shell in the command's process group, to notice a Ctrl-C or a hangup. A terminal sends
+// those to that group only, and a script that traps them can exit with any code. Call finish once the command has
+// ended; it ends the shell and records such a signal as a stop.
+func (j *job) watchTerminal() (finish func(), err error) {
+	shell := exec.Command("/bin/sh", "-c", witnessScript, "kvtier-witness")
+	shell.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pgid: j.pid}
+	var output bytes.Buffer
+	shell.Stdout = &output
+	input, err := shell.StdinPipe()
+	if err != nil {
+		return nil, err
+	}
+	if err := shell.Start(); err != nil {
+		return nil, err
+	}
+
+	return func() {
+		_ = input.Close()
+		timeout := time.AfterFunc(groupGrace, func() { _ = shell.Process.Kill() }) // it may have got SIGSTOP
+		defer timeout.Stop()
+		_ = shell.Wait() // fails if the supervisor has reaped it
+		if output.Len() == 0 && j.stopSignal == 0 {
+			j.stopSignal = syscall.SIGINT
+		}
+	}, nil
 }
 
 // endGroup ends what the command has left in its process group, if this run was told to stop. A launch script often

@@ -148,8 +148,8 @@ func (j *job) forward(sig syscall.Signal) {
 func (j *job) ended(status syscall.WaitStatus) {
 	j.takeTerminal()
 
-	// Any forwarded signal that kills the command counts as a stop. A terminal signals the command directly, so
-	// only the status shows a Ctrl-C or a hangup.
+	// Any forwarded signal that kills the command counts as a stop. The status also shows a Ctrl-C or a hangup
+	// that came too early for watchTerminal.
 	sig := status.Signal()
 	if status.Exited() {
 		sig = syscall.Signal(status.ExitStatus() - exitSignalBase)

@@ -350,12 +350,18 @@ func TestSharedNode(t *testing.T) {
 
 	dir := filepath.Join(t.TempDir(), "unused")
 	p := start(t, append([]string{"env", "KVTIER_SOCKET=" + owner.socket()}, runCommand(dir)...))
+	p.input.Close()
+	p.expectExit(2)
+	p.expect("--dir, --nvme, --ram would have no effect, because KVTIER_SOCKET")
+
+	program := os.Getenv("KVTIER_BIN")
+	p = start(t, []string{"env", "KVTIER_SOCKET=" + owner.socket(), program, "run", os.Args[0], fakeEngineArg})
 	p.finish()
-	p.expect("ignoring --dir, --nvme, --ram,")
 	p.expect(allHit)
 	owner.finish()
 
-	p = start(t, runCommand(dir, "--socket", owner.socket(), "true"))
+	start(t, runCommand(dir, "--socket", owner.socket(), "true")).expectExit(2)
+	p = start(t, []string{program, "run", "--socket", owner.socket(), "true"})
 	p.expectExit(0)
 	p.expect("starting the command, but .*: connect: no such file or directory; check that kvtier serve runs")
 	if _, err := os.Stat(dir); err == nil {
@@ -450,6 +456,34 @@ func TestCtrlCEndsBackgroundEngine(t *testing.T) {
 	p.send("\x03")
 	expectState(t, engine, "Z")
 	p.expectExit(128 + 2)
+}
+
+func TestScriptThatExitsCleanlyAtTerminal(t *testing.T) {
+	t.Parallel()
+	const script = `trap 'exit 0' INT QUIT; trap 'echo forwarding' WINCH
+		sh -c 'trap "" HUP; echo engine pid=$$; exec sleep 600' & until read -r line; do :; done`
+	for name, c := range map[string]struct{ key, engineStates string }{
+		"interrupt": {"\x03", "Z"},
+		"quit":      {"\x1c", "Z"},
+		"no stop":   {"\n", "RS"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			p := startAtTerminal(t, runCommand(t.TempDir(), "sh", "-c", script))
+			engine := must(os.FindProcess(p.enginePID()))
+			t.Cleanup(func() { _ = engine.Kill() })
+
+			// The run watches the terminal by the time it forwards signals. A shell can miss a signal that
+			// arrives just before it reads, so the test repeats the signal and sends a line after the key.
+			testutil.Eventually(t, "a forwarded signal", func() bool {
+				kill(t, p.cmd.Process.Pid, syscall.SIGWINCH)
+				return strings.Contains(p.output(), "forwarding")
+			})
+			p.send(c.key + "\n")
+			p.expectExit(0)
+			expectState(t, engine.Pid, c.engineStates)
+		})
+	}
 }
 
 func TestNoticesPrecedeCommand(t *testing.T) {

@@ -101,7 +101,7 @@ Signals, the terminal and the exit code are the command's.`,
 	return cmd
 }
 
-// useSharedNode selects the node at socket, and reports the flags that therefore have no effect.
+// useSharedNode selects the node at socket, and refuses the flags that would therefore have no effect.
 func (s *supervisor) useSharedNode(socket string, flags *pflag.FlagSet) (err error) {
 	if s.socket, err = filepath.Abs(socket); err != nil {
 		return err
@@ -113,7 +113,6 @@ func (s *supervisor) useSharedNode(socket string, flags *pflag.FlagSet) (err err
 		s.adminSocket = cmp.Or(os.Getenv("KVTIER_ADMIN_SOCKET"), s.socket)
 	}
 
-	s.log.Printf("using the node at %s, because %s is set", s.socket, source)
 	var ignored []string
 	for _, f := range nodeFlags(flags) {
 		if f.Name != "socket" {
@@ -121,8 +120,10 @@ func (s *supervisor) useSharedNode(socket string, flags *pflag.FlagSet) (err err
 		}
 	}
 	if len(ignored) > 0 {
-		s.log.Printf("ignoring %s, because that node has its own settings", strings.Join(ignored, ", "))
+		return cli.Usagef("%s would have no effect, because %s selects a running node; configure that node instead, "+
+			"or drop %[2]s for a private one", strings.Join(ignored, ", "), source)
 	}
+	s.log.Printf("using the node at %s, because %s is set", s.socket, source)
 	return nil
 }
 

@@ -157,6 +157,14 @@ func (s *supervisor) startNode(ctx context.Context) error {
 
 // waitForJob forwards signals and restarts the node until the command ends.
 func (s *supervisor) waitForJob(signals <-chan os.Signal) {
+	if s.job.terminal != nil {
+		if finish, err := s.job.watchTerminal(); err != nil {
+			s.log.Printf("the command's children may survive a Ctrl-C: %v", err)
+		} else {
+			defer finish()
+		}
+	}
+
 	var restart <-chan time.Time
 	var isStopping bool
 	var restarts restartCount
