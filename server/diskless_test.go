@@ -142,7 +142,10 @@ func TestPurgeWithoutDisksReportsWhatItCannotReach(t *testing.T) {
 	t.Parallel()
 	cfg, prompt := ramAndDiskConfig(t), blockHashes(0, 10)
 	ramOnly := startRAMOnly(t, cfg.Dir)
-	ramOnly.purge(t, paging.Selector{}, admin.PurgeDone)
+	first := ramOnly.purge(t, paging.Selector{}, admin.PurgeDone)
+	if status := must(ramOnly.a.PurgeStatus(t.Context(), first)).Nodes[0]; !strings.Contains(status.Warning, "mount") {
+		t.Errorf("got %v, want a warning that the directory may not be mounted", status)
+	}
 	if _, err := os.Stat(cfg.Dir); !os.IsNotExist(err) {
 		t.Errorf("the purge created a data directory: %v", err)
 	}
@@ -161,6 +164,12 @@ func TestPurgeWithoutDisksReportsWhatItCannotReach(t *testing.T) {
 	other = openMember(t, cfg)
 	other.expectHits(t, other.register(t, "m", 4096), prompt, len(prompt))
 	other.stop(t)
+
+	// The list that precedes the confirmation says that a selective purge deletes more.
+	unread := must(ramOnly.a.Namespaces(t.Context(), paging.Selector{Model: "typo"})).UnreadDisks
+	if len(unread) != 1 || !strings.Contains(unread[0], "deletes all pages") {
+		t.Errorf("the unread disks are %q", unread)
+	}
 
 	// A foreign file keeps the directory from being opened.
 	if err := os.WriteFile(filepath.Join(cfg.Dir, "notes.txt"), nil, 0o600); err != nil {

@@ -156,7 +156,7 @@ func (s *Service) unreadDisks() (names []string) {
 		}
 	}
 	if dir := s.Purges.IdleDir(); dir != "" {
-		names = append(names, s.Locator.Self().Name+":"+dir)
+		names = append(names, s.Locator.Self().Name+":"+dir+" (any purge deletes all pages in it)")
 	}
 	return names
 }

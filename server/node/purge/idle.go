@@ -19,6 +19,9 @@ import (
 // idleLockWait is how long another node's purge may keep the idle directory locked.
 const idleLockWait = 2 * time.Second
 
+// errNoIdleData means that the idle directory is unused, unmounted or another user's. The node cannot tell which.
+var errNoIdleData = errors.New("no data directory")
+
 // IdleDir returns Config.IdleDir if a node has used it, so that its disks may hold pages, and otherwise "".
 func (m *Manager) IdleDir() string {
 	if m.cfg.IdleDir == "" {
@@ -35,11 +38,14 @@ func (m *Manager) IdleDir() string {
 }
 
 // purgeIdleDir applies p to the idle directory, if there is one. It returns paging.ErrUnavailable if another
-// node is running there.
+// node is running there, and errNoIdleData if it finds no trace of an earlier run.
 func (m *Manager) purgeIdleDir(p paging.Purge) error {
+	if m.cfg.IdleDir == "" {
+		return nil
+	}
 	path := m.IdleDir()
 	if path == "" {
-		return nil
+		return errNoIdleData
 	}
 
 	dir, err := datadir.Open(path)

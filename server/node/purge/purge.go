@@ -380,15 +380,17 @@ func (m *Manager) Status() (paging.PurgeList, *kvtierv1.NodePurgeStatus) {
 	}
 	m.cfg.ObjectStore.AddPurgeProgress(status)
 
-	if errors.Is(idleErr, paging.ErrUnavailable) {
-		warning := "another node is using the disks of " + m.cfg.IdleDir + "; purge that node too"
+	var warning string
+	switch dir := m.cfg.IdleDir; {
+	case errors.Is(idleErr, paging.ErrUnavailable):
+		warning = "another node is using the disks of " + dir + "; purge that node too"
+	case errors.Is(idleErr, errNoIdleData):
+		warning = "found no data in " + dir + "; if this node has had disks, mount that directory and purge again"
+	case idleErr != nil:
+		status.Error = fmt.Sprintf("cannot purge the disks of %s: %v; repair that and purge again", dir, idleErr)
+	}
+	if warning != "" {
 		status.Warning = strings.TrimPrefix(status.GetWarning()+"; "+warning, "; ")
-	} else if idleErr != nil {
-		status.Error = fmt.Sprintf(
-			"cannot purge the disks of %s: %v; repair that and purge again",
-			m.cfg.IdleDir,
-			idleErr,
-		)
 	}
 	return list, status
 }
