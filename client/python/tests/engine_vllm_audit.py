@@ -201,6 +201,22 @@ def test_three_wrong_pages_stop_the_cache(auditing: Start, fault: str) -> None:
     assert outcomes(engine) == (3, 3, 0)
 
 
+@pytest.mark.parametrize("value", [math.nan, math.inf])
+def test_computed_nan_is_reported_and_stops_nothing(
+    auditing: Start, monkeypatch: pytest.MonkeyPatch, vllm_log: Any, failures: Any, value: float
+) -> None:
+    def overflow(self: Any, shard: Any, computed: Any, stored: Any, real: Any = compare.Comparer._error) -> Any:
+        computed.numpy().view(np.float32)[-1] = value
+        return real(self, shard, computed, stored)
+
+    monkeypatch.setattr(compare.Comparer, "_error", overflow)
+    engine = auditing()
+    engine.run(*prompts(4))
+    assert one_by_one(engine, prompts(4)) == [AUDITED] * 4
+    assert (engine.metric("audit_failed"), engine.metric("audit_stopped")) == (1, 0)
+    assert "computed with NaN" in vllm_log.text
+
+
 @pytest.mark.usefixtures("unchecked")
 def test_stored_nan_is_reported_and_stops_nothing(auditing: Start, node: Node, vllm_log: Any, failures: Any) -> None:
     engine = auditing(check_nan=False)
@@ -365,6 +381,12 @@ def test_media_and_embeddings_cannot_stop_the_cache(
 )
 def test_values_that_are_not_finite(computed: list[float], stored: list[float], error: float) -> None:
     assert compare._relative_error(np.array(computed), np.array(stored)) == pytest.approx(error, nan_ok=True)
+
+
+def test_overflow_hides_no_wrong_layer() -> None:
+    assert compare.worst_error([0.01, math.inf]) == math.inf
+    assert compare.worst_error([1.4, math.inf]) == 1.4
+    assert math.isnan(compare.worst_error([1.4, math.nan, math.inf]))
 
 
 @pytest.mark.usefixtures("unchecked")

@@ -273,10 +273,17 @@ class Auditor:
         finding = (
             f"block {audit.first} ({page.hex()[:16]}) differs from its stored page by a relative error of {error:.3g}"
         )
+        if math.isinf(error):
+            finding = (
+                f"block {audit.first} ({page.hex()[:16]}) was computed with NaN or infinity; an earlier stored page "
+                "may hold them, so if output is wrong, run `kvtier purge --model`"
+            )
         is_new = page not in self._mismatched and len(self._mismatched) < MISMATCH_LIMIT
         if is_new:
             self._mismatched.add(page)
-        if error > self._stopping_error and not self._report_only_reason and page not in self._wrong:
+
+        # A request can make the model overflow, so a computed block that is not finite never counts towards a stop.
+        if self._stopping_error < error < math.inf and not self._report_only_reason and page not in self._wrong:
             is_new = True
             self._wrong.add(page)
         if not is_new:
@@ -294,7 +301,7 @@ class Auditor:
         if stops:
             log.error("%s, and this engine has stopped loading and saving: %s", summary, _REMEDY)
         else:
-            reason = self._report_only_reason or f"only errors above {self._stopping_error:g} stop it"
+            reason = self._report_only_reason or f"only finite errors above {self._stopping_error:g} stop it"
             log.warning("%s, and this engine still uses the cache, because %s: %s", summary, reason, _REPORT_ADVICE)
         self._metrics.values.update(audit_failed=1, audit_stopped=int(stops))
         self._client.declare_audit_failure(stops, self._has_found_nan)

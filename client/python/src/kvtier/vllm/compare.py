@@ -28,6 +28,7 @@ from kvtier.errors import IncompatibleError
 from kvtier.vllm.layout import Group, WorkerShard
 
 _FLOATS = (torch.float32, torch.float16, torch.bfloat16)
+_MIN_SQUARED_NORM = 1e-100  # below that of any FP32 number but 0; keeps the error of a page of zeros finite
 _FILL_BYTE = 0x7B  # huge in each of those and in FP8, but finite, so that NaN can only come from the page
 
 
@@ -49,21 +50,25 @@ class _Layer:
 
 
 def worst_error(errors: Iterable[float]) -> float:
-    """Return the largest of some errors, or NaN if one of them is NaN."""
-    return float(np.max(list(errors)))
+    """Return the largest of some errors, or NaN if one of them is NaN.
+
+    Infinity ranks as 1. A wrong load can make the deeper layers overflow, which must not hide that the first
+    ones are unrelated to their stored values.
+    """
+    return max(errors, key=lambda error: (math.isnan(error), 1.0 if math.isinf(error) else error))
 
 
 def _relative_error(a: npt.NDArray[np.float64], b: npt.NDArray[np.float64]) -> float:
     """Return the distance of a computed array from a stored one, relative to the smaller norm.
 
-    The result is NaN if the stored array is not finite, and otherwise infinite if the computed one is not.
+    The result is NaN if the stored array is not finite, and otherwise infinite only if the computed one is not.
     """
     if not np.isfinite(b).all():
         return math.nan
     if not np.isfinite(a).all():
         return math.inf
     distance, norm = np.square(a - b).sum(), min(np.square(a).sum(), np.square(b).sum())
-    return math.sqrt(distance / norm) if norm else math.inf if distance else 0.0
+    return math.sqrt(distance / max(norm, _MIN_SQUARED_NORM))
 
 
 def _describe_layers(group: Group, shard: WorkerShard, caches: Mapping[str, Any], cache_dtype: str) -> list[_Layer]:
