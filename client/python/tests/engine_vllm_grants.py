@@ -126,6 +126,19 @@ def test_breakpoint_at_a_stored_state_is_granted(start: Start, node: Node) -> No
     assert usage_of(engine, ask(engine, prompt(500), end=200)) == Usage(192, 0, 192, 240)
 
 
+def test_default_lifetime_without_the_middleware(start: Start, node: Node) -> None:
+    engine = start(node, default_lifetime=200)
+    engine.run(prompt(330))
+    engine.run(prompt(330, 1), params={"kvtier": {"lifetime": 0}})
+    finish_grant_calls(engine)
+    assert held_tokens(node) == 320
+
+    excluded = engine.add(prompt(330, 2))
+    excluded.sampling_params.extra_args = {usage.KEY: {}}  # as the middleware marks it
+    assert engine.connector_scheduler._grants.open_receipt(excluded, 200) is None
+    engine.drain()
+
+
 def test_slow_decision_delays_no_step(start: Start, node: Node) -> None:
     engine = start(node, max_lifetime=120)
     with pause_calls(kvtier.Client, "grant"):

@@ -112,7 +112,7 @@ def test_default_lifetime(path: str, body: dict[str, Any], lifetime: int) -> Non
     tickets = []
 
     async def generate(_: Any, sampling: Any) -> Any:
-        tickets.append(sampling.extra_args.get(KEY, {}))
+        tickets.append(sampling.extra_args[KEY])  # without it, the connector applies the default
         yield SimpleNamespace(finished=False, num_cached_tokens=0, prompt_token_ids=[0])
 
     async def run() -> None:

@@ -85,13 +85,17 @@ class Grants:
         self._ended: OrderedDict[str, Receipt] = OrderedDict()
         self._deliveries: dict[RequestSaveState, _Delivery] = {}
 
-    def open_receipt(self, request: Any) -> Receipt | None:
+    def open_receipt(self, request: Any, default_lifetime: float) -> Receipt | None:
         """Return a new request's receipt, or None if it has neither a ticket nor a lifetime."""
         match request.sampling_params and request.sampling_params.extra_args:
             case {usage.KEY: {"id": str(name), "lifetime": int(seconds) | float(seconds)} as fields}:
                 receipt = Receipt(usage.Ticket(name, seconds, fields.get("tokens")))
                 return self._ended.get(name) or self._running.setdefault(name, receipt)
+            case {usage.KEY: _}:  # the middleware has decided against the default
+                default_lifetime = 0
         lifetime = usage.lifetime_param(request.kv_transfer_params)
+        if lifetime is None and request.sampling_params:
+            lifetime = default_lifetime
         return Receipt(usage.Ticket("", lifetime)) if lifetime else None
 
     def ask(self, receipt: Receipt, state: RequestSaveState, blocks: int, must_be_stored: int, obstacle: str) -> None:

@@ -206,6 +206,11 @@ class _Engine:
 
     def generate(self, prompt: Any, sampling_params: Any, *args: Any, **kwargs: Any) -> Any:
         """Replace AsyncLLM.generate. A beam search calls that for every token, so only its first call counts."""
+        if self._default_lifetime:
+            # Without this key, the connector would apply the default also where an API's rules exclude it.
+            sampling_params = copy.copy(sampling_params)
+            sampling_params.extra_args = (sampling_params.extra_args or {}) | {usage.KEY: {}}
+
         exchange = _exchange.get()
         if exchange is None or (exchange.is_beam_search and exchange.has_generated):
             return self._generate(prompt, sampling_params, *args, **kwargs)

@@ -32,6 +32,7 @@ class Settings:
     session_ttl: float
     mirror_sessions: bool
     max_lifetime: float
+    default_lifetime: float
 
     @classmethod
     def from_config(cls, vllm_config: Any) -> Settings:
@@ -57,8 +58,9 @@ class Settings:
             session_ttl=options.number("session_ttl", 3600),
             mirror_sessions=options.choice("mirror_sessions", (False, True)),
             max_lifetime=options.number("max_lifetime", 300),
+            default_lifetime=options.number("default_lifetime", 0),
         )
-        if not options.number("default_lifetime", 0) <= settings.max_lifetime <= MAX_LIFETIME:  # for the middleware
+        if not settings.default_lifetime <= settings.max_lifetime <= MAX_LIFETIME:
             raise InvalidError(
                 f"kvtier.max_lifetime is {settings.max_lifetime:g}, want between kvtier.default_lifetime and "
                 f"{MAX_LIFETIME} seconds"
