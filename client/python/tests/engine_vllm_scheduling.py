@@ -82,6 +82,7 @@ def vllm_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(logs, "_last_warning", {})
     monkeypatch.setattr("vllm.logger.dictConfig", lambda _: None)  # the first engine would replace the handlers
     monkeypatch.setattr(logging.getLogger("vllm"), "handlers", [caplog.handler])
+    monkeypatch.setattr(logging.getLogger("vllm"), "propagate", False)  # the root logger has that handler too
     with caplog.at_level(logging.INFO, "vllm"):
         yield caplog
 
