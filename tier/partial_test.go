@@ -133,7 +133,7 @@ func TestPartialBlocksStayInRAM(t *testing.T) {
 		_, partial := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: partialChain(1, 5)[pageSpan-1]})
 		_, whole := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: promptHashes(2, pageSpan)[pageSpan-1]})
 		if uploads := cache.takeUploads(); !partial.IsEmpty() || whole.IsEmpty() || !slices.Equal(uploads, []int{2}) {
-			t.Errorf("the disk has %v of the partial block and %v of the whole one; uploads: %v", partial, whole, uploads)
+			t.Errorf("on disk: %v of the partial block, %v of the whole one; uploads: %v", partial, whole, uploads)
 		}
 	})
 }

@@ -265,6 +265,14 @@ def test_handover_and_session_need_no_partial_block(hybrid: Start, nodes: Nodes)
     migrate_session(client, "s", "second")
 
 
+def test_partial_block_completes_a_handover(hybrid: Start, node: Node) -> None:
+    prefill, decode = hybrid(node), hybrid(node, handover_timeout=3600)
+    prefill.run(prompt(230), params={"kvtier": {"store": False}})
+    prefill.add(prompt(250), new=1, params={"do_remote_decode": True})  # it resumes after the last whole page
+    prefill.drain()
+    assert decode.run(prompt(250), params=prefill.params["1"]) == [248]
+
+
 # Drafts with windows, and vLLM's other managers.
 
 
@@ -280,6 +288,13 @@ def test_draft_window_hits_as_in_vllm(start: Start, node: Node, target: str) -> 
     engine.drain()
     assert engine.first_computed[near.request_id] == 96
     assert engine.metric("failed_loads") == 0
+
+
+@since_0_36
+def test_hit_with_a_draft_window_is_audited(start: Start, node: Node) -> None:
+    engine = start(node, [Layer(), Layer("dflash")], engine={"max_num_batched_tokens": 512}, audit="report")
+    assert engine.run(prompt(330)) + engine.run(prompt(330)) == [0, 288]
+    assert (engine.metric("audits"), engine.metric("audit_mismatches")) == (1, 0)
 
 
 @since_0_36

@@ -18,7 +18,8 @@ from typing import Any
 import pytest
 from conftest import ROOT, Nodes
 from engine_vllm_sim import WrongPageError
-from model_shapes import DEEPSEEK_V4, FP8, MODELS, QWEN3_5, QWEN3_DFLASH, Model
+from model_shapes import DEEPSEEK_V4, FP8, MODELS, MTP, QWEN3_5, QWEN3_DFLASH, Model
+from vllm.config import multimodal
 
 from kvtier.vllm import compat
 
@@ -125,3 +126,10 @@ def test_hybrid_with_a_draft_whose_pages_are_padded_and_divided(start: Start) ->
     engine = start(Model("", "B200", QWEN3_5 | {"num_hidden_layers": 4}, {}, 0, 0, draft, tokens=1664))
     assert any(group.padded for group in engine.workers[0].connector.worker._described.values())
     save_and_load(engine, 1664)
+
+
+def test_multimodal_model_hits_in_another_process(start: Start) -> None:
+    model = Model("", "B200", QWEN3_5 | {"num_hidden_layers": 4}, {}, 0, 0, MTP, tokens=832)
+    assert start(model).run(prompt(840), new=1) == [0]
+    multimodal._generate_shm_name.cache_clear()  # each process draws its own
+    assert start(model).run(prompt(840), new=1) == [832]

@@ -36,7 +36,7 @@ _IGNORED_MEDIA_FIELDS = frozenset(
         *("mm_processor_cache_gb", "mm_processor_cache_type", "mm_shm_cache_max_object_size_mb", "mm_hasher_algorithm"),
         *("mm_encoder_tp_mode", "mm_encoder_attn_backend", "mm_tensor_ipc", "mm_ipc_gpu_memory_gb"),
         *("mm_encoder_fp8_scale_save_path", "mm_encoder_fp8_scale_save_margin"),
-        *("skip_mm_profiling", "allow_missing_mm_embeddings"),
+        *("skip_mm_profiling", "allow_missing_mm_embeddings", "mm_shm_cache_buffer_name"),
     )
 )
 # These loaders read the named checkpoint's usual files, and those read other files of it. Any other
