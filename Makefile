@@ -222,8 +222,7 @@ test-failpoints:
 	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
 		-run Failpoint $(TESTFLAGS) $$(find ./bench ./server ./tier -name failpoint_test.go -printf '%h\n')
 
-# The programs are the recorded release, the working tree, the tree with failpoints, and an overlay that imitates
-# the release after the tree's.
+# The programs are the recorded release, the working tree, and an overlay that imitates the release after the tree's.
 RELEASED      ?= $(shell grep -v '^[^0-9a-f]' internal/release/released-commit)
 UPGRADE       := $(CURDIR)/bin/upgrade
 UPGRADE_BUILD := build -buildvcs=false -ldflags '-s -w'
@@ -238,8 +237,6 @@ test-upgrade: $(PYENV)/ready ## Upgrade a loaded cluster from the previous relea
 	mv $(UPGRADE)/source/client/python/src $(UPGRADE)/python-released && rm -rf $(UPGRADE)/source
 	cp -r client/python/src $(UPGRADE)/python-current
 	$(GO) $(UPGRADE_BUILD) -o $(UPGRADE)/current ./cmd/kvtier
-	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
-	$(GO) $(UPGRADE_BUILD) $(FAILPOINT_FLAGS) -o $(UPGRADE)/failpoints ./cmd/kvtier
 	$(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE)
 	$(GO) $(UPGRADE_BUILD) -overlay $(UPGRADE)/overlay.json -o $(UPGRADE)/next ./cmd/kvtier
 	KVTIER_BIN=$(UPGRADE)/current KVTIER_UPGRADE=$(UPGRADE) KVTIER_PYTHON=$(CURDIR)/$(PYENV)/bin/python \

@@ -63,7 +63,7 @@ type GrantResult struct {
 
 // Grant asks that a whole prompt stay cached for lifetime after its last use, up to 72 hours. A refusal is not an
 // error. After a grant, the caller must write the blocks that are not stored, or withdraw it from those with a
-// lifetime of 0. It returns paging.ErrIncompatible until the cluster is at version 0.2.
+// lifetime of 0.
 func (c *Client) Grant(
 	ctx context.Context,
 	ns paging.NamespaceID,

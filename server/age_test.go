@@ -15,13 +15,10 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -188,46 +185,19 @@ func testStorePassesOnTheAge(t *testing.T, s *testStore) {
 	}
 }
 
-func TestLimitsNeedAFinalizedUpgrade(t *testing.T) {
+func TestReloadSetsAndRemovesTheMaximumAge(t *testing.T) {
 	t.Parallel()
-	testutil.SkipIfShort(t)
-	const refusal = "max-age or ram-only needs version 0.2"
-	withAge := func(cfg config.Config) config.Config {
-		cfg.MaxAge = time.Hour
-		return cfg
-	}
-
-	cfg := clusterConfig(t, "")
-	dir := must(datadir.Open(cfg.Dir))
-	must(dir.BumpIncarnation())
-	if err := dir.Gate().Raise(release.First); err != nil {
+	cfg := servertest.Config(t)
+	node := startNode(t, cfg)
+	withAge := cfg
+	withAge.MaxAge = time.Hour
+	if err := node.Reload(withAge); err != nil {
 		t.Fatal(err)
 	}
-	dir.Close()
-
-	_, startErr := server.Open(t.Context(), withAge(cfg), server.Options{Drivers: servertest.Drivers()})
-	first := startNode(t, cfg)
-	awaitHealthy(t, first.adminClient(t), 1)
-	for _, err := range []error{startErr, first.Reload(withAge(cfg))} {
-		if !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), refusal) {
-			t.Errorf("got %v, want a refusal", err)
-		}
-	}
-	second := startNode(t, withAge(clusterConfig(t, first.PeerAddr())))
-	testutil.Eventually(t, "the new node is refused",
-		func() bool { return strings.Contains(second.Monitor().NotReady(), refusal) })
-	if state, problems := second.Monitor().Health(); state != "joining" ||
-		!strings.Contains(strings.Join(problems, "\n"), refusal) {
-		t.Errorf("the refused node is %s, with the problems %q", state, problems)
-	}
-
-	must(first.adminClient(t).FinalizeUpgrade(t.Context()))
-	testutil.Eventually(t, "the reload succeeds", func() bool { return first.Reload(withAge(cfg)) == nil })
-	testutil.Eventually(t, "the new node joins", func() bool { return second.Monitor().NotReady() == "" })
-	if got := must(first.adminClient(t).Tenants(t.Context())).Tenants[0]; got.MaxAgeSeconds != 3600 {
+	if got := must(node.adminClient(t).Tenants(t.Context())).Tenants[0]; got.MaxAgeSeconds != 3600 {
 		t.Errorf("the tenant is listed as %v", got)
 	}
-	if err := first.Reload(cfg); err != nil || len(first.Hierarchy().Limits()) != 0 {
-		t.Errorf("got %v, and the limits %v after their removal", err, first.Hierarchy().Limits())
+	if err := node.Reload(cfg); err != nil || len(node.Hierarchy().Limits()) != 0 {
+		t.Errorf("got %v, and the limits %v after their removal", err, node.Hierarchy().Limits())
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -109,7 +110,9 @@ func TestGroupSecretLastsAsLongAsItsGroup(t *testing.T) {
 		stream, err := member.pages.Attach(t.Context())
 		if err == nil {
 			err = stream.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{
-				Hello: &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: bytes.Repeat([]byte("x"), 16)},
+				Hello: &kvtierv1.Hello{
+					ProtocolVersion: wire.ProtocolVersion, GroupId: "g", GroupSecret: bytes.Repeat([]byte("x"), 16),
+				},
 			}})
 		}
 		if err != nil {

@@ -176,7 +176,6 @@ func (m *membership) newClusterNode(
 		Bootstrap:          bootstrap,
 		NeverVotes:         gossip.NeverVotes,
 		Gate:               j.gate,
-		MinVersion:         j.cfg.MinVersion(),
 		Mux:                port,
 		PeerListen:         j.cfg.PeerListen,
 		PeerAdvertise:      j.addresses.Peer,

@@ -111,12 +111,6 @@ func (s *Server) applyConfig(cfg *config.Config) error {
 		return err
 	}
 
-	if cfg.MinVersion() > s.cfg.MinVersion() {
-		if err := s.tiers.gate.Require(cfg.MinVersion(), config.LimitSettings); err != nil {
-			return err
-		}
-	}
-
 	// An unlisted tenant would keep its maximum age.
 	quotas := cfg.Quotas()
 	if cfg.IsOpen() && cfg.MaxAge == 0 && s.live.current().MaxAge != 0 {
@@ -191,7 +185,6 @@ func (s *Server) WatchConfig(ctx context.Context, load func() (*config.Config, e
 	type loadResult struct {
 		cfg       config.Config
 		loadError string
-		isEarly   bool // it is tried again once the upgrade is finalized
 	}
 
 	// applied is the result that was last acted on, and previous is the result of the last poll.
@@ -220,7 +213,6 @@ func (s *Server) WatchConfig(ctx context.Context, load func() (*config.Config, e
 			latest.loadError = err.Error()
 		} else {
 			latest.cfg = cfg.WithDefaults()
-			latest.isEarly = cfg.MinVersion() > s.tiers.gate.Active()
 		}
 
 		// A half-written file can be valid, and applying it would revoke the tokens in the missing

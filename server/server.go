@@ -153,11 +153,6 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	}
 	s.dir.RepairRecords(s.log)
 	s.tiers.gate = s.dir.Gate()
-	if s.tiers.gate.Saved() != 0 { // a new member is checked when it joins
-		if err := s.tiers.gate.Require(s.cfg.MinVersion(), config.LimitSettings); err != nil {
-			return fmt.Errorf("%w; if that was done while this node was down, start it once without the setting", err)
-		}
-	}
 
 	record, err := datadir.ReadCluster(s.cfg.Dir)
 	if err != nil {

@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
@@ -76,7 +77,7 @@ func TestTenantByUser(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		hello := &kvtierv1.Hello{ProtocolVersion: 1, StagingBytes: 4096}
+		hello := &kvtierv1.Hello{ProtocolVersion: wire.ProtocolVersion, StagingBytes: 4096}
 
 		// Send returns io.EOF if the node has already refused the stream. Recv then returns the
 		// reason.

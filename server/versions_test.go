@@ -3,6 +3,7 @@ package server_test
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"strings"
@@ -90,5 +91,32 @@ func TestFinalizedUpgradeCannotBeRolledBack(t *testing.T) {
 	expectVersionError(t, err, next)
 	if !errors.Is(err, paging.ErrIncompatible) || identity() != before {
 		t.Errorf("got %v, and the identity %s; want %s", err, identity(), before)
+	}
+}
+
+func TestSkippedReleaseIsRefusedWithoutChanges(t *testing.T) {
+	t.Parallel()
+	const tooOld = release.Previous - 1
+	cfg := clusterConfig(t, "")
+	dir := must(datadir.Open(cfg.Dir))
+	must(dir.BumpIncarnation())
+	if err := dir.Gate().Raise(tooOld); err != nil {
+		t.Fatal(err)
+	}
+	dir.Close()
+
+	readFiles := func() map[string]string {
+		files := map[string]string{}
+		for _, name := range must(filepath.Glob(filepath.Join(cfg.Dir, "*"))) {
+			content, _ := os.ReadFile(name) // only the name of a directory counts
+			files[name] = string(content)
+		}
+		return files
+	}
+	before := readFiles()
+	_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+	expectVersionError(t, err, tooOld)
+	if after := readFiles(); !errors.Is(err, paging.ErrIncompatible) || !maps.Equal(before, after) {
+		t.Errorf("got %v, and the files %v; want %v", err, after, before)
 	}
 }

@@ -7,7 +7,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -163,7 +162,7 @@ func (cache *testCache) serveToPeer(hashes []paging.BlockHash) {
 	reader.Close()
 }
 
-// A node keeps what it reads if the holder would not learn of the use, or would assume that it does.
+// A node keeps what it reads if the holder would not learn of the use.
 func TestReadsThatAreNotBorrowed(t *testing.T) {
 	hashes := promptHashes(1, 8)
 	withMaxAge := map[string]tier.Quota{singlePartNamespace(4096).Tenant: {MaxAge: time.Hour}}
@@ -171,9 +170,8 @@ func TestReadsThatAreNotBorrowed(t *testing.T) {
 		cfg  tier.Config
 		want int
 	}{
-		"finalized":     {tier.Config{Gate: release.NewGate(release.Current, nil)}, 0},
-		"not finalized": {tier.Config{Gate: release.NewGate(release.First, nil)}, len(hashes)},
-		"maximum age":   {tier.Config{Quotas: withMaxAge}, len(hashes)},
+		"no maximum age": {tier.Config{}, 0},
+		"maximum age":    {tier.Config{Quotas: withMaxAge}, len(hashes)},
 	} {
 		withBorrower(t, test.cfg, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
 			peer.putPrefix(hashes)

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -93,9 +92,6 @@ func (h *Hierarchy) GrantSalted(
 	lifetime time.Duration,
 	salt SaltHash,
 ) (result GrantResult, err error) {
-	if err := h.cfg.Gate.Require(release.PromptCaching, "granting a lifetime"); err != nil {
-		return result, err
-	}
 	if lifetime <= 0 || lifetime > MaxLifetime {
 		return result, fmt.Errorf("lifetime of %v, want up to %v: %w", lifetime, MaxLifetime, paging.ErrInvalid)
 	}
@@ -322,7 +318,7 @@ func (h *Hierarchy) withdrawGrantLocked(n *namespace, hashes []paging.BlockHash)
 func (h *Hierarchy) mergeGrantLocked(b *block, from *BlockSettings, now uint32) bool {
 	c, n := h.catalog, h.catalog.index.namespaceOf(b)
 	isComplete := c.ram.parts(b).Union(c.servedFromDisks(b)).Contains(n.requiredParts(b))
-	if !isComplete || h.cfg.Gate.Require(release.PromptCaching, "a grant") != nil {
+	if !isComplete {
 		return false
 	}
 

@@ -2,13 +2,11 @@ package tier_test
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
@@ -316,32 +314,6 @@ func TestGrantsAfterACrash(t *testing.T) {
 		}
 		restarted.expectGrants(30*time.Second, 0, 0)
 	})
-}
-
-func TestGrantsWaitForTheFinalization(t *testing.T) {
-	t.Parallel()
-	gate := release.NewGate(release.First, nil)
-	cache := openForGrants(t, 0, tier.Config{Gate: gate})
-	if _, err := cache.Grant(cache.nsID, promptHashes(1, 1), time.Hour); !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("Grant = %v, want ErrIncompatible", err)
-	}
-
-	// A peer that has already seen the finalization may send a grant.
-	moved := promptHashes(2, 1)
-	cache.putPrefix(moved)
-	expectMerge := func(want bool) {
-		t.Helper()
-		settings := []tier.BlockSettings{{Hash: moved[0], Grant: time.Hour, GrantRemaining: time.Hour}}
-		applied, err := cache.MergeSettings(cache.nsID, settings)
-		if isGranted := len(cache.GrantedBlocks()) > 0; err != nil || applied[0] != want || isGranted != want {
-			t.Errorf("MergeSettings = %v, %v, and granted = %v; want %v", applied, err, isGranted, want)
-		}
-	}
-	expectMerge(false)
-
-	gate.Raise(release.PromptCaching)
-	expectMerge(true)
-	cache.ask(promptHashes(1, 1), tier.NotRefused)
 }
 
 // Small granted pages are spread over the whole last tier, so that no eviction makes room for a large page.

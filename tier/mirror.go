@@ -4,7 +4,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -31,15 +30,6 @@ func MirrorSettings(hashes []paging.BlockHash) []BlockSettings {
 		settings[i] = BlockSettings{Hash: hashes[i], Mirrored: true}
 	}
 	return settings
-}
-
-// MirrorRetention returns the least retention of a mirrored block. It is zero once the upgrade is finalized. A node
-// of release 0.1 has no holds, and passes the mark on only with a priority.
-func (h *Hierarchy) MirrorRetention() paging.Retention {
-	if h.catalog.gate.Allows(release.Borrowing) {
-		return paging.Retention{}
-	}
-	return paging.Retention{Priority: 1, TTL: MirrorLifetime}
 }
 
 // HoldMirrored marks and holds the stored blocks of a mirrored session, which are in chain order. If the tenant's

@@ -4,7 +4,6 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -67,18 +66,6 @@ func TestMirrorHoldsLeaveRAMToOtherBlocks(t *testing.T) {
 		if got := cache.Metrics().DiskHitBlocks - before; got > 0 && id >= sessions/2 {
 			t.Fatalf("after %d sessions, %d popular blocks were read from the disk", id+1, got)
 		}
-	}
-}
-
-func TestMirrorsHaveAPriorityUntilTheUpgradeIsFinalized(t *testing.T) {
-	gate := release.NewGate(release.Previous, func(release.Version) error { return nil })
-	cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{Gate: gate})
-	before := cache.MirrorRetention()
-	if err := gate.Raise(release.Borrowing); err != nil {
-		t.Fatal(err)
-	}
-	if after := cache.MirrorRetention(); before.Priority != 1 || after != (paging.Retention{}) {
-		t.Errorf("the retention is %+v before, and %+v after", before, after)
 	}
 }
 

@@ -26,7 +26,6 @@ import (
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/node/datadir"
 )
 
 // upgradeDir has the programs and Python packages that "make test-upgrade" provides.
@@ -39,8 +38,7 @@ type build struct {
 }
 
 var (
-	currentBuild    = build{filepath.Join(upgradeDir, "current"), release.Current}
-	failpointsBuild = build{filepath.Join(upgradeDir, "failpoints"), release.Current}
+	currentBuild = build{filepath.Join(upgradeDir, "current"), release.Current}
 
 	// nextBuild imitates a release; see overlay/next.go in internal/check/failpoint.
 	nextBuild = build{filepath.Join(upgradeDir, "next"), release.Current + 1}
@@ -271,16 +269,6 @@ func grantedPrompt(e *steadyEngine) []paging.BlockHash {
 	return durable[:10]
 }
 
-// expectNoGrants checks that each node, of either build, rejects a grant with an error that contains want.
-func (u *upgradeCluster) expectNoGrants(want string) {
-	for _, e := range u.engines {
-		_, err := e.client.Grant(u.t.Context(), e.ns, grantedPrompt(e), time.Hour)
-		if !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), want) {
-			u.t.Errorf("a grant before the finalization: got %v, want ErrIncompatible with %q", err, want)
-		}
-	}
-}
-
 func (u *upgradeCluster) grantPrompts() {
 	for _, e := range u.engines {
 		if got, err := e.client.Grant(u.t.Context(), e.ns, grantedPrompt(e), time.Hour); got.Lifetime != time.Hour {
@@ -313,16 +301,11 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	u := startUpgradeCluster(t, 10, released, newer, t.TempDir())
 	u.startPythonClients()
 	u.must(u.awaitPythonClients())
-	if u.older.version >= release.PromptCaching {
-		u.grantPrompts()
-	}
+	u.grantPrompts()
 	for _, to := range []build{u.newer, u.older, u.newer} {
 		u.must(u.roll(to, func() {
 			u.expectEverywhere(cliFails, u.older.version.String(), "cluster", "finalize")
 			u.checkAt(u.older.version)
-			if u.older.version < release.PromptCaching {
-				u.expectNoGrants("")
-			}
 		}))
 		for i := range u.Nodes {
 			if u.newCommands(i) > 0 {
@@ -331,9 +314,6 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 		}
 	}
 
-	if u.older.version < release.PromptCaching {
-		u.expectNoGrants("cluster finalize")
-	}
 	u.expectCLIOn(0, cliSucceeds, "is not finalized", "status")
 	u.expectCLIOn(0, cliSucceeds, "raised the cluster version", "cluster", "finalize")
 	for i := range u.Nodes {
@@ -343,9 +323,6 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 		})
 	}
 	u.checkAt(u.newer.version)
-	if u.older.version < release.PromptCaching {
-		u.grantPrompts()
-	}
 
 	// The way back is closed, and trying it does no harm.
 	u.must(harness.StopDaemon(t.Context(), u.Nodes[0].Daemon))
@@ -396,29 +373,6 @@ func (u *upgradeCluster) failAt(failpoint string) {
 // The negative control: each new format breaks the upgrade or the rollback if it bypasses the gate.
 func TestUpgradeFailsWithoutTheGate(t *testing.T) {
 	t.Parallel()
-
-	// This case uses real formats, so it exists only while the recorded release lacks them.
-	if released := releasedBuild(t); released.version < release.PromptCaching {
-		t.Run("grant", func(t *testing.T) {
-			// A bucket would take the grants over, and a node then keeps no record of them.
-			u := startUpgradeCluster(t, 14, released, failpointsBuild, "" /* bucket */)
-			u.failAt("ungated-features")
-			u.must(u.roll(u.newer, func() {}))
-			u.grantPrompts()
-			for _, node := range u.Nodes {
-				testutil.EventuallyWithin(t, repairTimeout, "the record of the grants", func() bool {
-					_, err := os.Stat(filepath.Join(node.Config.Dir, "data", datadir.GrantFile))
-					return err == nil
-				})
-			}
-
-			const want = "foreign file " + datadir.GrantFile
-			if err := u.roll(u.older, func() {}); !strings.Contains(fmt.Sprint(err), want) {
-				t.Errorf("got %v, want %q", err, want)
-			}
-		})
-	}
-
 	for i, format := range []string{"command", "disk", "bucket"} {
 		t.Run(format, func(t *testing.T) {
 			u := startUpgradeCluster(t, 11+i, currentBuild, nextBuild, t.TempDir())

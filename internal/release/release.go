@@ -20,16 +20,12 @@ type Version uint16
 // The versions. Raise Previous and Current with the first change after a release, and in the Python client too.
 const (
 	First    Version = 0x0001
-	Previous Version = 0x0001 // the oldest at which this build can run
-	Current  Version = 0x0002
+	Previous Version = 0x0002 // the oldest at which this build can run
+	Current  Version = 0x0003
 )
 
-// PromptCaching is the version that adds grants, maximum ages and RAM-only tenants.
-const PromptCaching Version = 0x0002
-
-// Borrowing is the version from which a node only borrows the blocks that it reads from a peer, and mirrors have no
-// retention priority.
-const Borrowing Version = 0x0002
+// DrainByOffers is the version from which a drain moves sessions without their pages, and offers its blocks to peers.
+const DrainByOffers Version = 0x0003
 
 // String returns the number of the release, such as "0.1".
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v>>8, v&0xff) }

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
-	"github.com/kvtier/kvtier/internal/release"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/tier"
@@ -50,7 +49,7 @@ func (n *Node) lostGrantsLoop() {
 		}
 
 		status := n.Directory().Status()
-		if !status.Voter || n.cfg.Gate.Require(release.PromptCaching, "a grant") != nil {
+		if !status.Voter {
 			clear(totals)
 		} else if status.HasLeader {
 			n.countLostGrants(totals, status.Leader == n.cfg.ID)

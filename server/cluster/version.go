@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 
@@ -9,7 +8,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // Finalize raises the cluster version to this node's release. Each node then raises its gate within a
@@ -51,10 +49,4 @@ func (n *Node) FollowVersion() error {
 }
 
 // VersionConflict returns why the directory has refused this node's version, or nil.
-func (n *Node) VersionConflict() error {
-	err := n.claimer.Load().VersionConflict()
-	if err != nil && n.cfg.Gate.Saved() == 0 {
-		return cmp.Or(n.cfg.Gate.Require(n.cfg.MinVersion, config.LimitSettings), err)
-	}
-	return err
-}
+func (n *Node) VersionConflict() error { return n.claimer.Load().VersionConflict() }

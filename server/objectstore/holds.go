@@ -17,8 +17,7 @@ import (
 )
 
 // This file is the leader's side of grants. A hold exempts the packs under one anchor from eviction until a time.
-// The leader records all holds in the bucket before it confirms any, so they outlive it and their node. Only a grant
-// creates that record, so it does not exist before the upgrade to release.PromptCaching is finalized.
+// The leader records all holds in the bucket before it confirms any, so they outlive it and their node.
 
 const (
 	holdsName = "holds.json"

@@ -30,7 +30,7 @@ const (
 	descriptionBytes = 2*len(ids.BlockKey{}) + runs.MembersBytes + 4 + 8*paging.MaxPartWords + 4 + len(salt{})
 
 	// A pack with an age has a later format, in which the age replaces the end of the salt. That is zero.
-	agedFormatVersion = uint64(release.PromptCaching)
+	agedFormatVersion = uint64(0x0002)
 	ageBytes          = 8
 
 	// directoryChars of the encoded description name a directory, and the rest the object. Each path element

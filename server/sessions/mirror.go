@@ -335,10 +335,7 @@ func (m *mirrorer) copyRange(ctx context.Context, rec *dirstate.Session, node id
 	}
 
 	// This also renews the blocks that the backup had already.
-	settings, retention := tier.MirrorSettings(hashes), m.tier.MirrorRetention()
-	for i := range settings {
-		settings[i].Retention = retention
-	}
+	settings := tier.MirrorSettings(hashes)
 	for _, ns := range m.familyIDs(rec) {
 		_, _ = m.tier.MergeSettings(ns, settings) // fails only if no block is here
 		m.cluster.CopySettings(ctx, node, ns, settings)

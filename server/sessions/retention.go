@@ -99,10 +99,6 @@ func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 // applyRetention sets the retention of a session's local blocks.
 func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, hashes []paging.BlockHash) {
 	retention := toTierRetention(r)
-	if least := e.tier.MirrorRetention(); rec.GetMirror() && retention.Priority < least.Priority {
-		retention = least
-	}
-
 	for _, ns := range e.familyIDs(rec) {
 		for chunk := range slices.Chunk(hashes, retainChunkBlocks) {
 			// This fails only for an unknown namespace, which has no local blocks.

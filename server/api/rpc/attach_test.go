@@ -23,6 +23,7 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/api/locate"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
@@ -188,7 +189,7 @@ func (n *testNode) attach(t testing.TB) (clientStream, []byte) {
 	t.Helper()
 	stream, err := n.client.Attach(t.Context())
 	must(t, err)
-	hello := &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: make([]byte, 16)}
+	hello := &kvtierv1.Hello{ProtocolVersion: wire.ProtocolVersion, GroupId: "g", GroupSecret: make([]byte, 16)}
 	send(t, stream, 1, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Hello{Hello: hello}})
 	m := recv(t, stream)
 	if m.GetWelcome() == nil || m.GetRequestId() != 1 {
@@ -421,7 +422,9 @@ func TestStreamDeliversEvents(t *testing.T) {
 
 // Each protocol violation ends the stream with an error that identifies it.
 func TestProtocolViolationsEndStream(t *testing.T) {
-	hello := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Hello{Hello: &kvtierv1.Hello{ProtocolVersion: 1}}}
+	hello := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Hello{Hello: &kvtierv1.Hello{
+		ProtocolVersion: wire.ProtocolVersion,
+	}}}
 	fetch := fetchMessage(packedHashes(1), 0) // has no request ID
 	empty := &kvtierv1.AttachRequest{}
 

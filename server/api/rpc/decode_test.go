@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
@@ -138,6 +139,7 @@ func TestDecodeDuration(t *testing.T) {
 }
 
 func TestValidateHello(t *testing.T) {
+	const oldest = uint32(release.Previous)
 	secret := bytes.Repeat([]byte{1}, 16)
 	long := strings.Repeat("x", 65)
 	for _, c := range []struct {
@@ -145,17 +147,20 @@ func TestValidateHello(t *testing.T) {
 		h    *kvtierv1.Hello
 		want error
 	}{
-		{"minimal", &kvtierv1.Hello{ProtocolVersion: 1}, nil},
+		{"minimal", &kvtierv1.Hello{ProtocolVersion: oldest}, nil},
 		{"newer version", &kvtierv1.Hello{ProtocolVersion: 9}, nil},
-		{"group", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: secret}, nil},
+		{"group", &kvtierv1.Hello{ProtocolVersion: oldest, GroupId: "g", GroupSecret: secret}, nil},
 		{"nil hello", nil, paging.ErrInvalid},
 		{"no version", &kvtierv1.Hello{}, paging.ErrIncompatible},
-		{"long name", &kvtierv1.Hello{ProtocolVersion: 1, Engine: long}, paging.ErrInvalid},
-		{"secret without group", &kvtierv1.Hello{ProtocolVersion: 1, GroupSecret: secret}, paging.ErrInvalid},
-		{"group without secret", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g"}, paging.ErrInvalid},
-		{"short secret", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: secret[:15]}, paging.ErrInvalid},
-		{"empty instance", &kvtierv1.Hello{ProtocolVersion: 1, Instance: &kvtierv1.EngineInstance{}}, paging.ErrInvalid},
-		{"malformed previous attachment", &kvtierv1.Hello{ProtocolVersion: 1, PreviousAttachment: secret[:3]},
+		{"long name", &kvtierv1.Hello{ProtocolVersion: oldest, Engine: long}, paging.ErrInvalid},
+		{"secret without group", &kvtierv1.Hello{ProtocolVersion: oldest, GroupSecret: secret}, paging.ErrInvalid},
+		{"group without secret", &kvtierv1.Hello{ProtocolVersion: oldest, GroupId: "g"}, paging.ErrInvalid},
+		{"short secret", &kvtierv1.Hello{
+			ProtocolVersion: oldest, GroupId: "g", GroupSecret: secret[:15],
+		}, paging.ErrInvalid},
+		{"empty instance", &kvtierv1.Hello{ProtocolVersion: oldest, Instance: &kvtierv1.EngineInstance{}},
+			paging.ErrInvalid},
+		{"malformed previous attachment", &kvtierv1.Hello{ProtocolVersion: oldest, PreviousAttachment: secret[:3]},
 			paging.ErrInvalid},
 	} {
 		if err := validateHello(c.h); !errors.Is(err, c.want) {

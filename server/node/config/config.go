@@ -7,7 +7,6 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
@@ -277,19 +276,6 @@ func (c *Config) Quotas() map[string]tier.Quota {
 		quotas[auth.DefaultTenant] = tier.Quota{MaxAge: c.MaxAge}
 	}
 	return quotas
-}
-
-// LimitSettings names the settings that raise MinVersion.
-const LimitSettings = "setting max-age or ram-only"
-
-// MinVersion returns the cluster version that the settings need, or 0 for any.
-func (c *Config) MinVersion() release.Version {
-	for _, q := range c.Quotas() {
-		if q.MaxAge > 0 || q.RAMOnly {
-			return release.PromptCaching
-		}
-	}
-	return 0
 }
 
 // DiskPaths returns the directory of each disk: NVMeDirs, or else one under Dir. It is empty without

@@ -166,10 +166,4 @@ var patches = []patch{
 		anchor:      "func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {",
 		replacement: `$0 if failpoint.On("skip-disk-checksum") || failpoint.On("read-adjacent-slot") { return nil }`,
 	},
-	{
-		// A node uses the features of its release before the upgrade is finalized.
-		file:        "internal/release/gate.go",
-		anchor:      "g.Active() >= v",
-		replacement: `$0 || failpoint.On("ungated-features")`,
-	},
 }
