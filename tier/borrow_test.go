@@ -91,34 +91,34 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 		return func(c *testCache) { c.fetch(c.t.Context(), req).Release() }
 	}
 	for name, test := range map[string]struct {
-		then    func(*testCache)
-		adopted bool
+		then   func(*testCache)
+		reason tier.AdoptionReason // empty if the blocks stay borrowed
 	}{
-		"nothing":      {func(*testCache) {}, false},
-		"lookup":       {func(c *testCache) { c.lookupPrefixLen(hashes) }, false},
-		"prefetch":     {func(c *testCache) { c.prefetchAll(hashes) }, false},
-		"another rank": {read(tier.FetchRequest{SkipHitStats: true}), false},
-		"peer's read":  {func(c *testCache) { c.serveToPeer(hashes) }, false},
+		"nothing":      {func(*testCache) {}, ""},
+		"lookup":       {func(c *testCache) { c.lookupPrefixLen(hashes) }, ""},
+		"prefetch":     {func(c *testCache) { c.prefetchAll(hashes) }, ""},
+		"another rank": {read(tier.FetchRequest{SkipHitStats: true}), ""},
+		"peer's read":  {func(c *testCache) { c.serveToPeer(hashes) }, ""},
 		"peer's offer": {func(c *testCache) {
 			if c.promises(hashes[:1], tier.PromiseOptions{Offered: true}) {
 				c.t.Error("the node promised to keep a borrowed block")
 			}
-		}, false},
+		}, ""},
 
-		"second read":    {read(tier.FetchRequest{}), true},
-		"engine hit":     {func(c *testCache) { _ = c.Touch(c.nsID, hashes) }, true},
-		"write":          {func(c *testCache) { c.putPrefix(hashes) }, true},
-		"durable commit": {func(c *testCache) { c.putDurable(hashes) }, true},
-		"session":        {func(c *testCache) { _ = c.Adopt(c.nsID, hashes, false) }, true},
-		"handover":       {read(tier.FetchRequest{Handover: true, SkipHitStats: true}), true},
-		"grant":          {func(c *testCache) { _, _ = c.Grant(c.nsID, hashes, time.Hour) }, true},
+		"second read":    {read(tier.FetchRequest{}), "reuse"},
+		"engine hit":     {func(c *testCache) { _ = c.Touch(c.nsID, hashes) }, "reuse"},
+		"write":          {func(c *testCache) { c.putPrefix(hashes) }, "write"},
+		"durable commit": {func(c *testCache) { c.putDurable(hashes) }, "write"},
+		"session":        {func(c *testCache) { _ = c.Adopt(c.nsID, hashes, false) }, "session"},
+		"handover":       {read(tier.FetchRequest{Handover: true, SkipHitStats: true}), "handover"},
+		"grant":          {func(c *testCache) { _, _ = c.Grant(c.nsID, hashes, time.Hour) }, "grant"},
 		"priority": {
-			func(c *testCache) { c.retain(hashes, paging.Retention{Priority: 1}, tier.RetainRaise) }, true,
+			func(c *testCache) { c.retain(hashes, paging.Retention{Priority: 1}, tier.RetainRaise) }, "priority",
 		},
-		"copy":   {read(tier.FetchRequest{Migration: true, Mode: tier.ModeSet}), true},
-		"drain":  {func(c *testCache) { _ = c.Keep(c.nsID, hashes) }, true},
-		"flush":  {func(c *testCache) { _, _ = c.RequestFlush(c.nsID, hashes) }, true},
-		"mirror": {func(c *testCache) { _, _ = c.MergeSettings(c.nsID, tier.MirrorSettings(hashes)) }, true},
+		"copy":   {read(tier.FetchRequest{Migration: true, Mode: tier.ModeSet}), "copy"},
+		"drain":  {func(c *testCache) { _ = c.Keep(c.nsID, hashes) }, "copy"},
+		"flush":  {func(c *testCache) { _, _ = c.RequestFlush(c.nsID, hashes) }, "disk"},
+		"mirror": {func(c *testCache) { _, _ = c.MergeSettings(c.nsID, tier.MirrorSettings(hashes)) }, "copy"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {
@@ -131,8 +131,13 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 				test.then(cache)
 				time.Sleep(2 * tier.DefaultFlushDelay)
 				want := 0
-				if test.adopted {
+				if test.reason != "" {
 					want = len(hashes)
+				}
+				m := cache.Metrics()
+				stillBorrowed := m.ResidentBytes[tier.TierLabel{Tier: paging.TierRAM, Label: "borrowed"}] / 4096
+				if m.BorrowedBlocks != 8 || m.Adoptions[test.reason] != int64(want) || stillBorrowed != int64(8-want) {
+					t.Errorf("%d blocks were borrowed and %d still are: %v", m.BorrowedBlocks, stillBorrowed, m.Adoptions)
 				}
 				owned, announced, onDisk := cache.countOwned(hashes), cache.countAnnounced(), cache.countOnDisk(hashes)
 				if owned != want || announced != want || onDisk != want {
@@ -227,6 +232,41 @@ func TestBorrowedBlocksAreEvictedFirst(t *testing.T) {
 			t.Errorf("%d own blocks were evicted after a prefetch, want %d", lost, window)
 		}
 	})
+}
+
+// An eviction is counted under the rule that chose it.
+func TestEvictionReasons(t *testing.T) {
+	hashes := promptHashes(1, 8)
+	spill := func(c *testCache, kept bool) {
+		offers, _ := c.TakeVictims(mib, anyTenant)
+		c.EndOffer(offers[0].Blocks, kept)
+	}
+	for reason, prepare := range map[string]func(c *testCache, own []paging.BlockHash){
+		"policy":       func(*testCache, []paging.BlockHash) {},
+		"borrowed":     func(c *testCache, _ []paging.BlockHash) { c.fetchPrefixLen(hashes) },
+		"unplaced":     func(c *testCache, _ []paging.BlockHash) { spill(c, false) },
+		"kept_by_peer": func(c *testCache, _ []paging.BlockHash) { spill(c, true) },
+		"low_value":    func(c *testCache, own []paging.BlockHash) { c.retain(own, lowValue, tier.RetainReplace) },
+		"retained": func(c *testCache, own []paging.BlockHash) {
+			c.retain(own, paging.Retention{Priority: 1}, tier.RetainReplace)
+		},
+		"orphan": func(c *testCache, _ []paging.BlockHash) {
+			c.putPrefix(promptHashes(3, 9))
+			c.retain(promptHashes(3, 1), lowValue, tier.RetainReplace)
+			c.putPrefix(promptHashes(4, 1))
+		},
+	} {
+		withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+			peer.putPrefix(hashes)
+			prepare(cache, cache.fillWithOwnPrompts(100))
+
+			key, before := tier.TierLabel{Tier: paging.TierRAM, Label: reason}, cache.Metrics().Evictions
+			cache.putPrefix(promptHashes(2, 8))
+			if after := cache.Metrics().Evictions; after[key]-before[key] != 8 {
+				t.Errorf("%s: the evictions went from %v to %v, want 8 more", reason, before, after)
+			}
+		})
+	}
 }
 
 // Windows are small only where a large one would displace last copies, and never for a long load.

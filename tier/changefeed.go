@@ -133,7 +133,7 @@ const changeBatchSize = 256
 
 // currentState returns the current state of a changed block.
 func (c *catalog) currentState(changed *changedBlock) BlockState {
-	if b := c.index.find(changed.ns.current(), &changed.hash); b != nil && !b.has(borrowed) {
+	if b := c.index.find(changed.ns.current(), &changed.hash); b != nil && b.state != borrowed {
 		return c.blockState(b)
 	}
 	return BlockState{ID: paging.BlockID{Namespace: changed.ns.id, Hash: changed.hash}}
@@ -149,7 +149,7 @@ func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 		batch = batch[:0]
 		h.mu.Lock()
 		from = c.index.walk(from, func(b *block) {
-			if c.index.isVisible(b) && !b.has(borrowed) && !c.servedParts(b).IsEmpty() {
+			if c.index.isVisible(b) && b.state != borrowed && !c.servedParts(b).IsEmpty() {
 				batch = append(batch, c.blockState(b))
 			}
 		})

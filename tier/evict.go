@@ -28,6 +28,17 @@ type evictor struct {
 	maxIndexBytes int64
 }
 
+// EvictionReason names the rule that evicted a copy. docs/design/tiering.md explains each.
+type EvictionReason string
+
+// These rules bypass the eviction order. level.victimReason names those within it.
+const (
+	evictSlab     EvictionReason = "fragmentation"
+	evictRecalled EvictionReason = "recalled"
+	evictIndex    EvictionReason = "index"
+	evictDemoted  EvictionReason = "demoted"
+)
+
 // allocOptions describes the caller of an allocation. The zero value is a caller that cannot wait.
 type allocOptions struct {
 	waitUntil time.Time // wait for a dirty victim until then, rather than drop it
@@ -143,7 +154,7 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 
 		// The arena has no free slot, so choose victims. A prefetch is speculative, and fails rather
 		// than evict a block that is more valuable.
-		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)
+		victims, parts, rule := e.chooseVictimsLocked(l, n, part, failure.reason, round)
 		isProtected := func(victim *block) bool {
 			return opt.prefetch && !l.isStaged(victim) && e.protectedFromPrefetchLocked(l, victim, b, opt.priority)
 		}
@@ -164,7 +175,7 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 			case l != e.catalog.ram && parts.Contains(l.parts(victim)) && e.offloadVictimLocked(l, victim):
 				offloads++
 			default:
-				e.catalog.evict(l, victim, parts)
+				e.catalog.evict(l, victim, parts, rule)
 			}
 		}
 	}
@@ -199,12 +210,12 @@ func (e *evictor) evictRecalledLocked(l *level) {
 			l.copyOf(b).flags |= evictPending
 		case l != c.ram && e.offloadVictimLocked(l, b): // evicted once it is in RAM
 		case l.evictable(b):
-			c.evict(l, b, all)
+			c.evict(l, b, all, evictRecalled)
 		}
 	}
 }
 
-// chooseVictimsLocked returns the blocks and parts to evict next for a page of n. round counts the
+// chooseVictimsLocked returns the blocks and parts to evict next for a page of n, and why. round counts the
 // earlier attempts for this page.
 func (e *evictor) chooseVictimsLocked(
 	l *level,
@@ -212,7 +223,7 @@ func (e *evictor) chooseVictimsLocked(
 	part int,
 	reason paging.Reason,
 	round int,
-) ([]*block, paging.PartSet) {
+) ([]*block, paging.PartSet, EvictionReason) {
 	index := e.catalog.index
 	share := l.shares[n.tenant.num]
 	victim, parts := l.chooseVictim(share, nil)
@@ -225,7 +236,7 @@ func (e *evictor) chooseVictimsLocked(
 		fragmented := round == maxEvictions || strandedBytes > share.capacity/strandedDivisor+n.slotBytes[part]
 		freesRightSize := index.namespaceOf(victim).hasSlotSize(parts.Intersect(l.parts(victim)), n.slotBytes[part])
 		if freesRightSize || !fragmented || reason == paging.ReasonOverQuota {
-			return []*block{victim}, parts
+			return []*block{victim}, parts, l.victimReason(victim, parts)
 		}
 
 		// Spare window pages say nothing about the rank of the next block. Low-ranked blocks may be too
@@ -235,7 +246,7 @@ func (e *evictor) chooseVictimsLocked(
 			limit = 0
 		}
 	} else if reason == paging.ReasonOverQuota {
-		return nil, parts
+		return nil, parts, ""
 	}
 
 	// Let the allocator pick a slab of another page size to empty, among the blocks that rank no higher
@@ -244,9 +255,9 @@ func (e *evictor) chooseVictimsLocked(
 		return l.arena.Reclaim(n.tenant.name, n.pageBytes[part], evictable)
 	})
 	if len(victims) == 0 && victim != nil {
-		return []*block{victim}, parts
+		return []*block{victim}, parts, l.victimReason(victim, parts)
 	}
-	return victims, paging.AllParts(paging.MaxParts)
+	return victims, paging.AllParts(paging.MaxParts), evictSlab
 }
 
 // protectedFromPrefetchLocked reports whether a prefetch of the given priority must not evict victim from l to
@@ -254,12 +265,12 @@ func (e *evictor) chooseVictimsLocked(
 func (e *evictor) protectedFromPrefetchLocked(l *level, victim, incoming *block, priority uint8) bool {
 	c, now := e.catalog, nowSeconds()
 	switch {
-	case victim.has(borrowed):
+	case victim.state == borrowed:
 		return false
 
 	// Prefetches may hold a quarter of RAM. Without disks, that many last copies would be lost for duplicates.
-	case incoming.has(borrowed) && l == c.lastLevelOf(c.index.namespaceOf(victim).tenant):
-		if !victim.has(keptByPeer) && c.index.rank(victim).rank != RankLow {
+	case incoming.state == borrowed && l == c.lastLevelOf(c.index.namespaceOf(victim).tenant):
+		if victim.state != keptByPeer && c.index.rank(victim).rank != RankLow {
 			return true
 		}
 	}
@@ -270,7 +281,7 @@ func (e *evictor) protectedFromPrefetchLocked(l *level, victim, incoming *block,
 // evicted now, because a lower level or a peer has it, or RAM has no space.
 func (e *evictor) offloadVictimLocked(l *level, b *block) bool {
 	parts := e.catalog.partsMissingBelow(l, b)
-	if parts.IsEmpty() || b.has(borrowed) || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
+	if parts.IsEmpty() || b.state == borrowed || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
 		return false
 	}
 
@@ -406,7 +417,7 @@ func (e *evictor) evictColdestBlockLocked(tenant int) bool {
 		c.metrics.IndexEvictedBlocks++
 		for _, l := range c.levels {
 			if l.evictable(victim) {
-				c.evict(l, victim, parts)
+				c.evict(l, victim, parts, evictIndex)
 			}
 		}
 		return true

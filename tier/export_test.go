@@ -115,12 +115,12 @@ func (h *Hierarchy) checkBlock(b *block) {
 	assertf((b.has(incomplete) && !b.has(dropped)) == hasKey(h.retention.incomplete, id),
 		"block %d: the incomplete flag disagrees with retention.incomplete", id)
 
-	if b.has(borrowed) {
+	if b.state == borrowed {
 		isInPolicy := slices.ContainsFunc(
 			c.levels,
 			func(l *level) bool { return l.copyID(b) != 0 && l.copyOf(b).has(inPolicy) },
 		)
-		assertf(c.index.rank(b).rank == RankLow && !isInPolicy && !b.has(offered|outgoing),
+		assertf(c.index.rank(b).rank == RankLow && !isInPolicy,
 			"block %d is borrowed, but is treated as the node's own", id)
 	}
 
@@ -148,6 +148,7 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 	counted := make([]tenantShare, len(lvl.shares))
 	policyEntries := make([]int, len(lvl.shares))
 	var pages, nonEmptyCopies int64
+	var bytesByState [ownershipCount]int64
 	for _, b := range blocks {
 		ns := catalog.index.namespaceOf(b)
 		blockCopy, share := lvl.copyOf(b), &counted[ns.tenant.num]
@@ -197,6 +198,8 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 			)
 		}
 
+		assertf(!lvl.isOutgoing(b) || !blockCopy.has(inPolicy), "%s is outgoing, but in the policy", label)
+		bytesByState[b.state] += blockCopy.bytes()
 		*share.counter(blockCopy) += blockCopy.bytes()
 		share.reserved += ns.slotBytesOf(arriving)
 		pages += int64(present.Len() + arriving.Len())
@@ -218,6 +221,7 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 		assertf(lvl != catalog.disk || share.quota == 0 || share.used() <= share.quota,
 			"tenant %d exceeds its disk quota", i)
 	}
+	assertf(lvl.bytesByState == bytesByState, "%v: %v by state, counted %v", lvl.kind, lvl.bytesByState, bytesByState)
 	assertf(lvl.blocks == nonEmptyCopies, "%v: %d blocks, counted %d", lvl.kind, lvl.blocks, nonEmptyCopies)
 
 	// Compare the level with the disks' running writes, or with its arena.

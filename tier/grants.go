@@ -179,7 +179,7 @@ func (c *catalog) holdGranted(b *block, seconds, until uint32) {
 
 		l := c.holder(&g)
 		l.pin(b)
-		c.keep(b)
+		c.keep(b, adoptGrant)
 		c.restore(b)
 		b.flags |= granted
 		l.copyOf(b).flags |= holdsGrant

@@ -34,8 +34,8 @@ func (c *catalog) startHandover(b *block) {
 	list.remove(b.id)
 	list.pushBack(b.id, n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)))
 	c.setHandover(b, true)
+	c.keep(b, adoptHandover)
 	c.restore(b)
-	c.keep(b)
 
 	for i := 0; i < maxHoldCost && list.bytes > cmp.Or(share.capacity, share.limit)/handoverDivisor; i++ {
 		c.endHandover(c.index.at(list.front))

@@ -57,7 +57,7 @@ func removalReasonOf(b *block, evicted bool) RemovalReason {
 	switch {
 	case b.has(incomplete):
 		return RemovalIncomplete
-	case evicted && b.has(keptByPeer):
+	case evicted && b.state == keptByPeer:
 		return RemovalHandedOver
 	case evicted:
 		return RemovalEvicted

@@ -29,6 +29,7 @@ type block struct {
 	parent   blockRef    // see parents.go
 	child    blockID     // the block that was linked to it last; see index.childOf
 	flags    blockFlags
+	state    ownership
 	hits     uint8 // saturates at 255
 	priority uint8 // read it with index.rank
 }
@@ -49,14 +50,7 @@ const (
 	returned                          // it had been evicted before this record was created
 	hadChild                          // a block is linked to it, or it is forked
 	forked                            // it has had two children at once, so chains share it
-
-	// These pool the capacity of a cluster; see pool.go.
-	offered    // a peer is being asked to keep it
-	outgoing   // its copy in the last level is listed as low-value, and not in the policy
-	keptByPeer // it is outgoing, and a peer has promised to keep it
-	spilledIn  // a peer spilled it to this node, and it has had no hit since
-	peerRead   // a peer has read it while it was offered
-	borrowed   // an engine has read it from a peer, which remains its owner; see borrow.go
+	spilledIn                         // a peer spilled it to this node, and it has had no hit since
 
 	// The windowTracker maintains these for models with sliding-window attention.
 	interior     // far from the end of its chain, so its window pages are spare
@@ -293,7 +287,7 @@ func (idx *index) remove(b *block) {
 	}
 
 	// The owner of a borrowed block still has it, so its child has not lost its parent.
-	if child := idx.childOf(b); child != nil && b.has(borrowed) {
+	if child := idx.childOf(b); child != nil && b.state == borrowed {
 		child.parent = blockRef{}
 	}
 

@@ -29,9 +29,8 @@ func (c *catalog) lower(b *block) {
 	}
 }
 
-// restore undoes lower, and adopts a borrowed block.
+// restore undoes lower. The block must not be borrowed.
 func (c *catalog) restore(b *block) {
-	c.adopt(b)
 	if !b.has(lowValue) {
 		return
 	}
@@ -54,13 +53,13 @@ func (l *level) updateLowValue(b *block) {
 
 	wasListed := list.has(b.id)
 	list.pushBack(b.id, c.bytes())
-	if !wasListed && !b.has(keptByPeer) && l.index.rank(b).rank != RankLow {
+	if !wasListed && b.state != keptByPeer && l.index.rank(b).rank != RankLow {
 		list.expedite(b.id)
 	}
 }
 
 // isOutgoing reports whether b is outgoing in this level.
-func (l *level) isOutgoing(b *block) bool { return l.isLast && b.has(outgoing) }
+func (l *level) isOutgoing(b *block) bool { return l.isLast && b.state.isOutgoing() }
 
 // isStaged reports whether b has a staged copy in this level.
 func (l *level) isStaged(b *block) bool {

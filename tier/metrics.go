@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"maps"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -49,25 +50,28 @@ type Metrics struct {
 	OffloadedBytes      int64
 	GatherErrors        int64 // committed rows whose source could not be read
 	DeviceEvictedBlocks int64 // evicted from HBM
-	DeviceEvictedBytes  int64 // slot bytes
 	FlushedBlocks       int64 // blocks written to disk
 	FlushedBytes        int64
 	StoreErrors         int64 // failed batches, excluding Bypasses and DiskFullBatches
 	Bypasses            int64 // batches rejected by a bypassed disk
 	DiskFullBatches     int64 // batches for which no space could be freed
 	EvictedBlocks       int64 // evicted from RAM
-	EvictedBytes        int64 // slot bytes
 	EvictedLastCopies   int64 // evictions that lost the only copy of a page
 	SkippedWritebacks   int64 // blocks not written because the full disks would have evicted them next
 	DroppedWritebacks   int64 // dirty blocks that were evicted before they reached a disk
 	ExpiredBlocks       int64 // dropped because of their tenant's Limits
 	IndexEvictedBlocks  int64 // evicted, or not recovered, because of Config.MaxIndexBytes
 	DiskEvictedBlocks   int64 // evicted from the disk
-	DiskEvictedBytes    int64 // slot bytes
 	PrefetchBlocks      int64 // blocks that prefetches started loading
 	PrefetchUseful      int64 // used while still pinned by the prefetch
 	PrefetchLate        int64 // requested before the load finished
 	PrefetchWasted      int64 // expired, cancelled or dropped without being used
+
+	// Ownership, and the reasons for decisions.
+	BorrowedBlocks int64
+	Adoptions      map[AdoptionReason]int64
+	Evictions      map[TierLabel]int64 // by EvictionReason
+	ResidentBytes  map[TierLabel]int64 // a gauge of slot bytes, by state of ownership
 
 	// Gauges. Byte counts are slot sizes.
 	Blocks               int64 // blocks in the index
@@ -79,7 +83,6 @@ type Metrics struct {
 	DeviceBlocks         int64 // blocks with a page in HBM, summed over the devices
 	DeviceInFlight       int64 // HBM bytes reserved or being filled
 	DeviceQueuePages     int64 // queued promotions and offloads
-	RAMLimitBytes        int64 // RAM budget
 	LeasedBytes          int64 // RAM that is pinned for any reason
 	DirtyBytes           int64 // unpinned RAM that waits for write-back
 	InFlightBytes        int64 // RAM reserved or being loaded
@@ -96,6 +99,25 @@ type Metrics struct {
 	RAMPolicy            string
 	DiskPolicy           string
 	PartialBlocks        int64 // blocks waiting for more parts
+}
+
+// TierLabel is the key of a metric that is divided by tier, and by a reason or a state.
+type TierLabel struct {
+	Tier  paging.Tier
+	Label string
+}
+
+// addLevel adds the metrics that every level has.
+func (m *Metrics) addLevel(l *level) {
+	m.IndexBytes += l.memoryBytes()
+	for reason, count := range l.evictions {
+		m.Evictions[TierLabel{l.kind, string(reason)}] += count
+	}
+	if l.budget > 0 {
+		for state, bytes := range l.bytesByState {
+			m.ResidentBytes[TierLabel{l.kind, ownershipNames[state]}] += bytes
+		}
+	}
 }
 
 // countFetch counts the result of a fetch of the given number of blocks.
@@ -122,8 +144,9 @@ func (h *Hierarchy) Metrics() Metrics {
 	catalog, m := h.catalog, h.metrics
 	m.Blocks = int64(catalog.index.blocks.len())
 	m.IndexBytes = catalog.index.memoryBytes()
+	m.Adoptions, m.Evictions, m.ResidentBytes = maps.Clone(m.Adoptions), map[TierLabel]int64{}, map[TierLabel]int64{}
 	for _, lvl := range catalog.levels {
-		m.IndexBytes += lvl.memoryBytes()
+		m.addLevel(lvl)
 	}
 	m.Namespaces = int64(len(h.namespaces.byID))
 	m.Reservations = int64(len(h.reservations))
@@ -134,7 +157,6 @@ func (h *Hierarchy) Metrics() Metrics {
 	for i, lvl := range catalog.devices {
 		m.DeviceBlocks += lvl.blocks
 		m.DeviceEvictedBlocks += lvl.evictedBlocks
-		m.DeviceEvictedBytes += lvl.evictedBytes
 		m.DeviceQueuePages += h.scheduler.toDevice[i].queuedPages + h.scheduler.fromDevice[i].queuedPages
 		for _, share := range lvl.shares {
 			m.DeviceBytes += share.stored()
@@ -143,9 +165,8 @@ func (h *Hierarchy) Metrics() Metrics {
 	}
 
 	m.RAMPolicy = h.cfg.RAMPolicy
-	m.RAMLimitBytes = catalog.ram.budget
 	m.RAMBlocks = catalog.ram.blocks
-	m.EvictedBlocks, m.EvictedBytes = catalog.ram.evictedBlocks, catalog.ram.evictedBytes
+	m.EvictedBlocks = catalog.ram.evictedBlocks
 	for _, share := range catalog.ram.shares {
 		m.LeasedBytes += share.pinned
 		m.DirtyBytes += share.dirty
@@ -157,7 +178,7 @@ func (h *Hierarchy) Metrics() Metrics {
 	}
 	m.DiskPolicy = h.cfg.DiskPolicy
 	m.DiskBlocks = catalog.disk.blocks
-	m.DiskEvictedBlocks, m.DiskEvictedBytes = catalog.disk.evictedBlocks, catalog.disk.evictedBytes
+	m.DiskEvictedBlocks = catalog.disk.evictedBlocks
 	for _, share := range catalog.disk.shares {
 		m.DiskBytes += share.stored()
 	}

@@ -50,7 +50,7 @@ func (h *Hierarchy) HoldMirrored(ns paging.NamespaceID, hashes []paging.BlockHas
 		if !b.has(mirrorHeld) && (displace || t.mirrorHolds.bytes+bytes <= limit) {
 			t.mirrorHolds.pushBack(b.id, bytes)
 			b.flags |= mirrorHeld
-			c.keep(b)
+			c.keep(b, adoptMirror)
 			c.restore(b)
 			c.markDirty(b, flushEventually)
 		}
@@ -87,7 +87,7 @@ func (h *Hierarchy) EndMirror(ns paging.NamespaceID, hashes []paging.BlockHash) 
 
 // markMirrored starts or renews b's mark.
 func (c *catalog) markMirrored(b *block, now uint32) {
-	c.adopt(b)
+	c.adopt(b, adoptMirror)
 	c.index.mirrored[b.id] = now + secondsOf(MirrorLifetime)
 }
 

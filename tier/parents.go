@@ -71,7 +71,7 @@ func (c *catalog) isContinuedInRAM(b *block) bool {
 func (c *catalog) orphanChild(l *level, b *block, parts paging.PartSet) {
 	child := c.index.childOf(b)
 	needed := parts.Intersect(l.parts(b)).Minus(c.index.namespaceOf(b).windowedParts)
-	if child == nil || needed.IsEmpty() || b.has(keptByPeer|borrowed) { // a peer's copy leaves no gap
+	if child == nil || needed.IsEmpty() || b.state == keptByPeer || b.state == borrowed { // a peer's copy leaves no gap
 		return
 	}
 

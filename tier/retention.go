@@ -74,7 +74,7 @@ func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 		r.catalog.persistMeta(b)
 	}
 	if want.Priority > 0 {
-		r.catalog.keep(b)
+		r.catalog.keep(b, adoptPriority)
 		r.catalog.restore(b)
 		r.catalog.markDirty(b, flushSoon)
 	}
@@ -104,7 +104,7 @@ func (r *retention) recordHit(h hit) {
 	}
 
 	switch s := r.catalog.index.rankOf(b, h.now); {
-	case !b.has(hasTTL) || (h.byPeer && b.has(offered)): // a spill is no use
+	case !b.has(hasTTL) || (h.byPeer && b.state.isOnOffer()): // a spill is no use
 	case s.ttl.until == 0:
 		r.setPriority(b, 0, priorityTTL{})
 	case s.ttl.refresh && s.ttl.until != h.now+s.ttl.seconds:

@@ -529,7 +529,7 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	case err == nil:
 		s.countTransferLocked(t)
 		if t.fromStore {
-			catalog.adopt(blk) // no peer has delivered it
+			catalog.adopt(blk, adoptStore) // no peer has delivered it
 		}
 		if t.to != nil {
 			catalog.publishQuietly(t.to, blk, t.part, t.slot, sum)

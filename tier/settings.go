@@ -120,7 +120,7 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 
 // merge applies want, except for its grant, without weakening b's settings.
 func (r *retention) merge(b *block, want *BlockSettings, now uint32) {
-	r.catalog.adopt(b)
+	r.catalog.adopt(b, adoptCopy)
 	had, _ := r.settingsOf(b, now)
 	if outranks(want.remaining(), had.remaining()) {
 		r.retain(b, want.Retention, now-secondsOf(want.Elapsed))

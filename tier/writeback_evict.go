@@ -137,7 +137,7 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 		for _, d := range c.disks {
 			shortage[d.num] -= c.index.namespaceOf(victim).slotBytesOf(c.partsOnDisk(d, victim).Intersect(parts))
 		}
-		c.evict(c.disk, victim, parts)
+		c.evict(c.disk, victim, parts, c.disk.victimReason(victim, parts))
 		f.mu.maybeYield(allocCost)
 	}
 	return shortage[batch.disk.num] < bytes
@@ -166,7 +166,7 @@ func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, i
 
 		for _, b := range victims {
 			if c.disk.evictable(b) {
-				bytes -= c.evict(c.disk, b, paging.AllParts(paging.MaxParts))
+				bytes -= c.evict(c.disk, b, paging.AllParts(paging.MaxParts), evictSlab)
 			}
 		}
 		evicted = true
@@ -187,7 +187,7 @@ func (f *flusher) evictForQuotaLocked(b *block, bytes int64) bool {
 		if victim == nil || tries == maxEvictions {
 			return false
 		}
-		c.evict(c.disk, victim, parts)
+		c.evict(c.disk, victim, parts, c.disk.victimReason(victim, parts))
 	}
 	return true
 }

@@ -99,7 +99,8 @@ func (tc *testCluster) replay(prompts []prompt, route routing) (hits int) {
 func (tc *testCluster) spilledAndEvicted() (spilled, evicted int64) {
 	for _, node := range tc.Nodes {
 		spilled += node.spilledBytes()
-		evicted += node.Tiers.Metrics().DiskEvictedBytes
+		m := node.Tiers.Metrics()
+		evicted += m.DiskEvictedBlocks * m.DiskBytes / max(m.DiskBlocks, 1)
 	}
 	return spilled, evicted
 }

@@ -136,6 +136,11 @@ var (
 	certExpiry  = newFamily("tls_certificate_expiry_timestamp_seconds", "Unix time at which the certificate expires.")
 	migrations  = newFamily("sessions_migrations_total", "Finished outgoing session migrations, by outcome.", "outcome")
 	portRefused = newFamily("peer_port_refused_total", "Peer connections refused, by reason.", "reason")
+
+	evictions = newFamily("tier_evictions_total",
+		"Evictions of a block or of its spare window pages, by the rule that chose it.", "tier", "reason")
+	adoptions     = newFamily("tier_adopted_blocks_total", "Borrowed blocks that became the node's own.", "reason")
+	residentBytes = newFamily("tier_resident_bytes", "Slot bytes of stored pages, by ownership.", "tier", "state")
 )
 
 // collect exports the snapshot. It omits the series of components that the node does not have,
@@ -144,6 +149,7 @@ func (m *Snapshot) collect(emit emitFunc) {
 	h := &m.Hierarchy
 	collectSeries(emit, nodeSeries, m)
 	collectTraffic(emit, m)
+	collectDecisions(emit, h)
 	collectTier(emit, "ram", &m.RAM, h.EvictedBlocks)
 	emit(transferBytes, float64(h.LoadedBytes), "nvme", "ram")
 	emit(transferBytes, float64(h.FlushedBytes), "ram", "nvme")
@@ -182,6 +188,19 @@ func (m *Snapshot) collect(emit emitFunc) {
 		for reason, n := range c.Mux.Refused {
 			emit(portRefused, float64(n), reason)
 		}
+	}
+}
+
+// collectDecisions exports who owns the stored blocks, and why blocks were evicted or adopted.
+func collectDecisions(emit emitFunc, h *tier.Metrics) {
+	for key, count := range h.Evictions {
+		emit(evictions, float64(count), key.Tier.String(), key.Label)
+	}
+	for key, bytes := range h.ResidentBytes {
+		emit(residentBytes, float64(bytes), key.Tier.String(), key.Label)
+	}
+	for reason, count := range h.Adoptions {
+		emit(adoptions, float64(count), string(reason))
 	}
 }
 

@@ -120,6 +120,8 @@ var nodeSeries = []series[Snapshot]{
 
 // clusterSeries lists the metrics without labels that only members of a cluster have.
 var clusterSeries = []series[Snapshot]{
+	scalar("tier_borrowed_blocks_total", "Blocks requested from a peer that remains their owner.",
+		func(m *Snapshot) float64 { return float64(m.Hierarchy.BorrowedBlocks) }),
 	scalar(
 		"cluster_nodes_down",
 		"Nodes that gossip does not see or that are marked down, except drained, removed and absent never-voting ones.",
