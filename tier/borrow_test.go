@@ -453,6 +453,103 @@ func TestEvictedBorrowedBlocksAreReadAgain(t *testing.T) {
 	}
 }
 
+// A priority and a hold survive a peer's failure. After a long one, the loss is counted and the next call repairs it.
+func TestRefetchFromAFailingPeer(t *testing.T) {
+	hashes, other := promptHashes(1, 32), promptHashes(2, 8)
+	for name, test := range map[string]struct {
+		layout             string
+		failingPart        int
+		outage             time.Duration
+		retried, abandoned int64
+	}{
+		"brief":              {"single", 0, 2 * time.Second, 2, 0},
+		"one rank":           {"ranks", 1, 2 * time.Second, 2, 0},
+		"window pages":       {"hybrid", 1, 2 * time.Second, 2, 0},
+		"long":               {"single", 0, 90 * time.Second, tier.MaxReadRetries, 1},
+		"one rank, long":     {"ranks", 1, 90 * time.Second, tier.MaxReadRetries, 1},
+		"window pages, long": {"hybrid", 1, 90 * time.Second, tier.MaxReadRetries, 1},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ns := testNamespaces()[test.layout]
+			peer := &fakePeer{testCache: openCache(t, ns, 8*mib, tier.Config{})}
+			cache := openCache(t, ns, 8*mib, tier.Config{Peers: peer, TrackChanges: true})
+			for _, prompt := range [][]paging.BlockHash{hashes, other} {
+				peer.putPrefix(prompt)
+				cache.fetchPrefixLen(prompt)
+				_, _ = cache.Drop(cache.nsID, prompt)
+			}
+
+			recovers := time.Now().Add(test.outage)
+			peer.beforeRead = func(_ context.Context, p tier.RemotePage) error {
+				if p.Part == test.failingPart && slices.Contains(hashes[16:], p.Hash) && time.Now().Before(recovers) {
+					return paging.ErrUnavailable
+				}
+				return nil
+			}
+			relyOn := func(prompt []paging.BlockHash) {
+				cache.retain(prompt, paging.Retention{Priority: 10}, tier.RetainReplace)
+				_ = cache.Adopt(cache.nsID, prompt, true /* mirrored */)
+				synctest.Wait()
+			}
+			version := cache.BorrowVersion()
+			relyOn(hashes)
+			if relyOn(other); cache.countOwned(other) != len(other) {
+				t.Errorf("%s: the failing chain holds up another", name)
+			}
+
+			if time.Sleep(2 * time.Minute); cache.BorrowVersion() != version {
+				relyOn(hashes)
+			}
+			m, backlog := cache.Metrics(), cache.RefetchBacklog()
+			if m.RetriedRefetches != test.retried || m.AbandonedRefetches != test.abandoned || backlog > 0 {
+				t.Errorf("%s: %d retried, %d abandoned, and a backlog of %d",
+					name, m.RetriedRefetches, m.AbandonedRefetches, backlog)
+			}
+
+			_, _ = peer.Drop(peer.nsID, hashes)
+			settings, _ := cache.Settings(cache.nsID, hashes)
+			settings = slices.DeleteFunc(settings, func(s tier.BlockSettings) bool {
+				return s.Retention.Priority != 10 || !s.Mirrored
+			})
+			if got := cache.fetchPrefixLen(hashes); got != len(hashes) || len(settings) != got {
+				t.Errorf("%s: %d blocks are here, and %d have their settings", name, got, len(settings))
+			}
+		})
+	}
+}
+
+// The node stops accepting priorities for blocks that their owner has lost.
+func TestRefetchOfLostBlocks(t *testing.T) {
+	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 8)
+		peer.putPrefix(hashes)
+		cache.fetchPrefixLen(hashes)
+		cache.fillWithOwnPrompts(100)
+		_, _ = peer.Drop(peer.nsID, hashes)
+
+		for _, want := range []paging.ItemOutcome{paging.ItemAccepted, paging.ItemMissing} {
+			out, _ := cache.Retain(cache.nsID, hashes, paging.Retention{Priority: 10}, tier.RetainReplace)
+			time.Sleep(2 * time.Minute)
+			if abandoned := cache.Metrics().AbandonedRefetches; out[0] != want || abandoned != 1 {
+				t.Errorf("got %v and %d abandoned reads, want %v and 1", out[0], abandoned, want)
+			}
+		}
+	})
+}
+
+// If the object store steps in for a peer, no owner has counted the read.
+func TestBlocksFromTheStoreAreAdopted(t *testing.T) {
+	withBorrower(t, tier.Config{}, false, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 8)
+		peer.putPrefix(hashes)
+		peer.fromStore.Store(true)
+		cache.fetchPrefixLen(hashes)
+		if got := cache.Metrics().Adoptions; cache.countOwned(hashes) != 8 || got["object_store"] != 8 {
+			t.Errorf("%d of 8 blocks are owned: %v", cache.countOwned(hashes), got)
+		}
+	})
+}
+
 // One call is enough for a prompt of several windows, even while queued requests hold the budget for prefetches.
 func TestRefetchNeedsNoPrefetchBudget(t *testing.T) {
 	withBorrower(t, tier.Config{}, true, func(t *testing.T, cache *testCache, peer *fakePeer) {

@@ -335,6 +335,16 @@ func (h *Hierarchy) StepClock(d time.Duration) {
 	}
 }
 
+// RefetchBacklog returns the sum of the refetch queues' counts, which is 0 when they are idle.
+func (h *Hierarchy) RefetchBacklog() (count int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, t := range h.namespaces.tenants {
+		count += t.refetches.blocks + len(t.refetches.ready) + len(t.refetches.waiting)
+	}
+	return count
+}
+
 // HeldBlocks returns how many blocks have a mirror's hold.
 func (h *Hierarchy) HeldBlocks() (count int) {
 	h.mu.Lock()

@@ -49,8 +49,8 @@ type Hierarchy struct {
 	reservations reservationSet
 	prefetches   int64 // number of prefetches that are still loading
 
-	borrowedBlocks atomic.Int64 // see BorrowedBlocks
-	metrics        Metrics
+	borrowVersion atomic.Int64 // see BorrowVersion
+	metrics       Metrics
 }
 
 // Open creates a Hierarchy. It can serve requests immediately; call AttachDisk or DetachDisk for

@@ -73,6 +73,9 @@ type Metrics struct {
 	Evictions      map[TierLabel]int64 // by EvictionReason
 	ResidentBytes  map[TierLabel]int64 // a gauge of slot bytes, by state of ownership
 
+	// Failed attempts to read borrowed blocks again; see refetch.go.
+	RetriedRefetches, AbandonedRefetches int64
+
 	// Gauges. Byte counts are slot sizes.
 	Blocks               int64 // blocks in the index
 	IndexBytes           int64 // index memory, excluding policies

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -62,6 +63,11 @@ type modelTest struct {
 	stepStart     time.Time
 	usedBefore    map[paging.BlockHash]time.Time // no use was later
 	promises      map[paging.BlockHash]promise
+
+	peer           *fakePeer // nil without one
+	onPeer         map[paging.BlockHash]paging.PartSet
+	peerFailsEvery atomic.Int64 // one in so many reads; 0 for none
+	openOffers     []tier.Offer
 }
 
 // heldFetch is a fetch whose pages have not been released yet.
@@ -114,6 +120,8 @@ func TestRandomOperations(t *testing.T) {
 		"max-age":          {ramBytes: smallBudget, disk: openNVMe, limits: aged},
 		"max-age-device":   {ramBytes: smallBudget, hbmBytes: smallBudget / 2, disk: openFakeDisk, limits: aged},
 		"ram-only":         {ramBytes: smallBudget, disk: openFakeDisk, limits: tier.Quota{RAMOnly: true}},
+		"peer":             {ramBytes: smallBudget, hasPeer: true},
+		"peer-device-disk": {ramBytes: smallBudget, hbmBytes: smallBudget / 2, disk: openFakeDisk, hasPeer: true},
 		"ram-only-max-age": {
 			ramBytes: smallBudget, disk: openFakeDisk, limits: tier.Quota{MaxAge: aged.MaxAge, RAMOnly: true},
 		},
@@ -130,6 +138,7 @@ type modelSetup struct {
 	hbmBytes int64                         // of each of two devices, or 0 for none
 	disk     func(*testing.T) tier.Durable // nil for none
 	limits   tier.Quota
+	hasPeer  bool
 }
 
 // runRandomOps runs the model test once.
@@ -157,6 +166,11 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 			cfg.Devices = []tier.Device{m.device, openDevice(t, setup.hbmBytes)}
 		}
 
+		if setup.hasPeer {
+			m.openPeer(t, ns)
+			cfg.Peers = m.peer
+		}
+
 		m.testCache = openCache(t, ns, setup.ramBytes, cfg, m.disks...)
 		m.setLimits(setup.limits)
 		rounds := testutil.Rounds(120, 480)
@@ -166,6 +180,11 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 			m.stepStart = time.Now()
 			m.forgetExpired(false /* hasTicked */)
 			m.step()
+			if setup.hasPeer {
+				synctest.Wait()
+				m.CheckInvariants()
+				m.peerStep()
+			}
 			synctest.Wait()
 			m.CheckInvariants()
 			m.checkPromises()
@@ -186,6 +205,10 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 
 		if m.faultyDisk != nil {
 			m.clearFaults()
+		}
+
+		if setup.hasPeer {
+			m.checkPeerWorkEnds()
 		}
 
 		time.Sleep(time.Minute)
@@ -268,7 +291,7 @@ func (m *modelTest) applyOutcome(hash paging.BlockHash, position int, parts pagi
 	case paging.OutcomeCommitted, paging.OutcomeNotDurable:
 		m.stored[hash] = m.stored[hash].Union(pages)
 	case paging.OutcomeExists:
-		if !m.stored[hash].Contains(pages) {
+		if !m.stored[hash].Union(m.onPeer[hash]).Contains(pages) {
 			m.t.Fatalf("block %x is reported to exist with parts %v, but the model has %v",
 				blockNumber(hash), pages, m.stored[hash])
 		}
@@ -328,7 +351,7 @@ func (m *modelTest) randomFetch() {
 func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchRequest) {
 	m.t.Helper()
 	layout := &m.ns.Layout
-	storedParts := func(i int) paging.PartSet { return m.stored[req.Hashes[i]] }
+	storedParts := func(i int) paging.PartSet { return m.stored[req.Hashes[i]].Union(m.onPeer[req.Hashes[i]]) }
 
 	// Each granted row must be in the model and have exactly the pages that the request needs.
 	granted := 0
@@ -514,16 +537,19 @@ func (m *modelTest) randomBlockOp() {
 	}
 }
 
-// offerToPeers refills the reserve, with peers that keep half of the offers.
+// offerToPeers refills the reserve, with peers that keep half of the offers. They answer
+// only at the next call, so that operations meet blocks that are on offer.
 func (m *modelTest) offerToPeers() {
+	for _, o := range m.openOffers {
+		m.EndOffer(o.Blocks, m.rng.IntN(2) == 0)
+	}
+
 	offers, _ := m.ColdBlocks()
 	for _, o := range offers {
 		m.BeginOffer(o.Blocks)
 	}
 	victims, _ := m.TakeVictims(1<<30, anyTenant)
-	for _, o := range append(offers, victims...) {
-		m.EndOffer(o.Blocks, m.rng.IntN(2) == 0)
-	}
+	m.openOffers = slices.Concat(offers, victims)
 }
 
 // recordDrop removes a block from the model and from open reservations.

@@ -26,6 +26,8 @@ type fakePeer struct {
 	beforeRead func(ctx context.Context, p tier.RemotePage) error
 	// beforeLocate, if set, runs before each lookup.
 	beforeLocate func()
+	// fromStore makes it appear that the object store has delivered the pages in place of the peer.
+	fromStore atomic.Bool
 }
 
 // Locate implements tier.Peers.
@@ -52,6 +54,7 @@ func (peer *fakePeer) FetchRemote(
 	for i, p := range pages {
 		sum, err := peer.copyPage(ctx, ns, p)
 		pages[i].LastUsed = uint32(time.Now().Unix())
+		pages[i].FromStore = peer.fromStore.Load()
 		peer.fetchedPages.Add(1)
 		done(i, sum, err)
 	}

@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -15,18 +16,34 @@ import (
 // A refetch is no prefetch, because queued requests may hold the whole budget for those. It pins one window at a
 // time instead, and each tenant runs one at a time.
 
-// refetchTimeout limits each window of a refetch.
-const refetchTimeout = time.Minute
+const (
+	// refetchTimeout limits each window of a refetch.
+	refetchTimeout = time.Minute
+
+	// MaxReadRetries is how often a failed background read from a peer is repeated. The pause starts at one second
+	// and doubles, so the attempts span about a minute.
+	MaxReadRetries = 6
+)
 
 // refetchQueue holds a tenant's refetches. Guarded by the indexLock.
 type refetchQueue struct {
-	chains  []FetchRequest       // the first one is running
-	blocks  int                  // in all chains; at most maxBorrowRecords, plus one chain
+	ready   []*refetch           // the first one is running
+	blocks  int                  // also of those that pause; at most maxBorrowRecords, plus one chain
 	waiting map[uint64]onArrival // by policyKey
+}
+
+// refetch is one chain to read again.
+type refetch struct {
+	ns       *namespace
+	hashes   []paging.BlockHash
+	position int // of the first block
+	arrived  int // leading blocks that have been read, apart from their sliding-window pages
+	retries  int
 }
 
 // onArrival is what a block gets once it has been read again.
 type onArrival struct {
+	reader    *refetch
 	retention paging.Retention
 	mirrored  bool // it needs a hold, because the policy would take it first, and the pool would rely on its source
 }
@@ -36,50 +53,58 @@ func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.Block
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	// With a full queue, the blocks stay in the history for the next call.
 	n, err := h.namespaceLocked(ns)
-	if err != nil || n.tenant.borrows.clock == 0 || n.tenant.refetches.blocks >= maxBorrowRecords {
+	if err != nil || n.tenant.borrows.clock == 0 {
 		return
 	}
 
+	// With a full queue, the blocks stay in the history for the next call.
 	queue := &n.tenant.refetches
+	if queue.blocks >= maxBorrowRecords {
+		h.borrowVersion.Add(1)
+		return
+	}
 	if queue.waiting == nil {
 		queue.waiting = map[uint64]onArrival{}
 	}
-	first, end, position := 0, 0, 0
+	r, first, end := &refetch{ns: n}, 0, 0
 	for i := range hashes {
 		h.mu.maybeYield(2 * lookupCost)
 		key := policyKey(n, &hashes[i])
-		if earlier, isWaiting := queue.waiting[key]; isWaiting && mirrored {
-			queue.waiting[key] = onArrival{earlier.retention, true}
+		if earlier, isWaiting := queue.waiting[key]; isWaiting {
+			earlier.mirrored = earlier.mirrored || mirrored
+			queue.waiting[key] = earlier
+			continue
 		}
 		read, found := n.tenant.borrows.find(key)
 		if !found {
 			continue
 		}
-		if b := h.catalog.index.find(n, &hashes[i]); b != nil && !h.catalog.storedParts(b).IsEmpty() {
+		if b := h.catalog.index.find(n, &hashes[i]); b != nil && !h.catalog.storedParts(b).IsEmpty() && !read.isWanted {
 			continue
 		}
 
 		if end == 0 {
-			first, position = i, int(read.position)
-		} else if int(read.position) != position+i-first {
+			first, r.position = i, int(read.position)
+		} else if int(read.position) != r.position+i-first {
 			break // the hashes are not one chain
 		}
 		end = i + 1
-		n.tenant.borrows.forget(key)
-		queue.waiting[key] = onArrival{mirrored: mirrored}
+		queue.waiting[key] = onArrival{reader: r, mirrored: mirrored}
 	}
 
-	// The lock was released above, so the hierarchy may have closed.
-	if first == end || h.lifecycle.closed {
-		return
+	if first < end {
+		r.hashes = slices.Clone(hashes[first:end])
+		queue.blocks += len(r.hashes)
+		h.startRefetchLocked(r)
 	}
-	queue.blocks += end - first
-	queue.chains = append(queue.chains, FetchRequest{
-		Namespace: ns, Hashes: slices.Clone(hashes[first:end]), FirstBlock: position, Migration: true,
-	})
-	if len(queue.chains) == 1 {
+}
+
+// startRefetchLocked runs r after the tenant's other ready refetches, unless the hierarchy has closed.
+func (h *Hierarchy) startRefetchLocked(r *refetch) {
+	queue := &r.ns.tenant.refetches
+	queue.ready = append(queue.ready, r)
+	if len(queue.ready) == 1 && !h.lifecycle.closed {
 		h.lifecycle.workers.Go(func() { h.runRefetches(queue) })
 	}
 }
@@ -105,80 +130,139 @@ func (h *Hierarchy) retainRefetched(
 		if have, isWaiting := n.tenant.refetches.waiting[key]; isWaiting {
 			accepted = append(accepted, i)
 			if next, changes := mode.apply(r, have.retention); changes {
-				n.tenant.refetches.waiting[key] = onArrival{next, have.mirrored}
+				n.tenant.refetches.waiting[key] = onArrival{have.reader, next, have.mirrored}
 			}
 		}
 	}
 	return accepted
 }
 
-// runRefetches works through a queue until it is empty.
+// runRefetches works through a queue until no refetch is ready.
 func (h *Hierarchy) runRefetches(queue *refetchQueue) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	for len(queue.chains) > 0 {
-		req := queue.chains[0]
-		if n, err := h.namespaceLocked(req.Namespace); err == nil {
-			h.refetchLocked(n, req)
+	for len(queue.ready) > 0 {
+		r := queue.ready[0]
+		switch failure := h.refetchLocked(r); {
+		case failure == paging.ReasonNone:
+			h.endRefetchLocked(r, true /* forget */)
+
+		// Even a block that no peer lists may only be moving between two. Other chains run during the pause.
+		case r.retries < MaxReadRetries:
+			time.AfterFunc(time.Second<<r.retries, func() {
+				h.mu.Lock()
+				defer h.mu.Unlock()
+				h.startRefetchLocked(r)
+			})
+			r.retries++
+			h.metrics.RetriedRefetches++
+
+		// Unless the blocks are gone, the next priority or append that names them tries again.
+		default:
+			h.endRefetchLocked(r, isAbsent(failure))
+			h.borrowVersion.Add(1)
+			h.metrics.AbandonedRefetches++
 		}
-		queue.blocks -= len(req.Hashes)
-		queue.chains = slices.Delete(queue.chains, 0, 1)
+		queue.ready = slices.Delete(queue.ready, 0, 1)
 	}
 }
 
-// refetchLocked reads one chain, up to its first block that no peer delivers. It releases the lock for each read.
-func (h *Hierarchy) refetchLocked(n *namespace, chain FetchRequest) {
+// isAbsent reports whether a block has missed because nobody has its pages, and not because a read failed.
+func isAbsent(r paging.Reason) bool {
+	return r == paging.ReasonNotFound || r == paging.ReasonPartMissing
+}
+
+// endRefetchLocked stops waiting for r's blocks. With forget, they also leave the history of borrowed blocks.
+func (h *Hierarchy) endRefetchLocked(r *refetch, forget bool) {
+	queue := &r.ns.tenant.refetches
+	for i := range r.hashes {
+		h.mu.maybeYield(2 * lookupCost)
+		key := policyKey(r.ns, &r.hashes[i])
+		if queue.waiting[key].reader == r {
+			delete(queue.waiting, key)
+		}
+		if forget {
+			r.ns.tenant.borrows.forget(key)
+		} else {
+			r.ns.tenant.borrows.markWanted(key)
+		}
+	}
+	queue.blocks -= len(r.hashes)
+}
+
+// refetchLocked reads a chain up to its first block that no peer delivers, and returns why that has missed. It
+// releases the lock for each read.
+func (h *Hierarchy) refetchLocked(r *refetch) (failure paging.Reason) {
 	// Only the parts that every block needs can be read in windows.
-	rest := chain
-	rest.Parts, rest.Windowed = n.allParts.Minus(n.windowedParts), true
-	for len(rest.Hashes) > 0 && !rest.Parts.IsEmpty() {
-		read := h.refetchWindowLocked(n, rest)
-		if read == 0 {
-			break
-		}
-		rest.Hashes, rest.FirstBlock = rest.Hashes[read:], rest.FirstBlock+read
-	}
-	if !n.windowedParts.IsEmpty() {
-		chain.Parts = n.windowedParts
-		h.refetchWindowLocked(n, chain)
+	parts := cmp.Or(r.ns.allParts.Minus(r.ns.windowedParts), r.ns.allParts)
+	for r.arrived < len(r.hashes) && failure == paging.ReasonNone {
+		var read int
+		read, failure = h.refetchWindowLocked(r, r.arrived, parts, true /* windowed */)
+		r.arrived += read
 	}
 
-	for i := range chain.Hashes {
-		h.mu.maybeYield(lookupCost)
-		delete(n.tenant.refetches.waiting, policyKey(n, &chain.Hashes[i]))
+	// The chain may end in the middle of a prompt, where no node has kept the sliding-window pages.
+	if parts != r.ns.allParts {
+		if _, reason := h.refetchWindowLocked(r, 0, r.ns.windowedParts, false /* windowed */); !isAbsent(reason) {
+			failure = cmp.Or(failure, reason)
+		}
 	}
+	if r.ns.successor != nil || h.lifecycle.closed {
+		return paging.ReasonNone // after a purge or a shutdown, nothing relies on the blocks
+	}
+	return failure
 }
 
-// refetchWindowLocked fetches blocks without the lock, and gives them their settings before it unpins them. It
-// returns how many have arrived.
+// refetchWindowLocked fetches r's blocks from index first without the lock, and gives them their settings before it
+// unpins them. It returns how many have arrived and, if others have missed, the reason.
 //
 //nolint:contextcheck,nolintlint // a refetch outlives the call that has queued it
-func (h *Hierarchy) refetchWindowLocked(n *namespace, req FetchRequest) int {
+func (h *Hierarchy) refetchWindowLocked(
+	r *refetch, first int, parts paging.PartSet, windowed bool,
+) (read int, failure paging.Reason) {
 	h.mu.Unlock()
 	defer h.mu.Lock()
 
-	// An error leaves the blocks on their peers, where engines can still read them.
+	n, hashes := r.ns, r.hashes[first:]
 	ctx, cancel := context.WithTimeout(h.lifecycle.requestCtx, refetchTimeout)
 	defer cancel()
-	pinned, err := h.Fetch(ctx, req)
+	pinned, err := h.Fetch(ctx, FetchRequest{
+		Namespace: n.id, Hashes: hashes, FirstBlock: r.position + first, Parts: parts,
+		Windowed: windowed, Migration: true,
+	})
 	if err != nil {
-		return 0
+		return 0, paging.ReasonNotFound
 	}
 	defer pinned.Release()
 
 	now := nowSeconds()
 	var mirrored []paging.BlockHash
-	_ = h.forEachBlock(req.Namespace, req.Hashes[:pinned.UsableBlocks], func(_ int, b *block) {
+	_ = h.forEachBlock(n.id, hashes[:pinned.UsableBlocks], func(_ int, b *block) {
+		key := policyKey(h.catalog.index.namespaceOf(b), &b.hash)
 		have, _ := h.retention.settingsOf(b, now)
-		want := n.tenant.refetches.waiting[policyKey(n, &b.hash)]
+		want := n.tenant.refetches.waiting[key]
 		if want.retention.Priority > 0 && outranks(want.retention, have.Retention) {
 			h.retention.retain(b, want.retention, now)
 		}
 		if want.mirrored {
 			mirrored = append(mirrored, b.hash)
 		}
+		if windowed {
+			delete(n.tenant.refetches.waiting, key)
+		}
 	})
-	_ = h.HoldMirrored(req.Namespace, mirrored, true /* displace */)
-	return pinned.UsableBlocks
+	_ = h.HoldMirrored(n.id, mirrored, true /* displace */)
+
+	for _, miss := range pinned.Misses {
+		if failure = miss.Reason; !isAbsent(failure) {
+			break
+		}
+	}
+
+	// A block that has some pages here misses as incomplete, even if a peer that is down has the others.
+	if isAbsent(failure) && h.cfg.Peers.HasUnreachableHolder(n.id, hashes[len(hashes)-1]) {
+		failure = paging.ReasonUnreachable
+	}
+	return pinned.UsableBlocks, failure
 }

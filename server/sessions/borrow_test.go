@@ -4,6 +4,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -56,6 +59,60 @@ func TestSessionsAdoptBorrowedBlocks(t *testing.T) {
 
 				if test.after(holder, reader); reader.countOwned() != blocks {
 					t.Errorf("the node has adopted %d of %d blocks", reader.countOwned(), blocks)
+				}
+			})
+		})
+	}
+}
+
+// A session's owner gets its blocks although their holder is cut off when they are appended.
+func TestSessionOutlastsAFailedRead(t *testing.T) {
+	t.Parallel()
+	hashes := chain(chainA, 0, 20)
+	for name, test := range map[string]struct {
+		isBorrowed    bool
+		outage        time.Duration
+		wantAbandoned int64
+		wantOwned     int
+	}{
+		"borrowed":              {true, 30 * time.Second, 0, 20},
+		"borrowed, long outage": {true, 3 * time.Minute, 1, 20},
+		"appended":              {false, 30 * time.Second, 0, 20},
+		"appended, long outage": {false, 3 * time.Minute, 1, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			if test.wantAbandoned > 0 {
+				testutil.SkipIfShort(t)
+			}
+			withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
+				owner, holder := tc.Nodes[0], tc.Nodes[3]
+				holder.writePages(hashes, 0)
+				owner.mustOpen("s", nil)
+				req := &kvtierv1.AppendSessionRequest{Session: "s", Tenant: "t", BlockHashes: paging.PackHashes(hashes)}
+				if test.isBorrowed {
+					tc.Eventually(time.Minute, "the claims", func() bool { return owner.Read(hashes) == len(hashes) })
+					_, _ = owner.Tiers.Drop(tc.NamespaceID, hashes)
+				} else {
+					req.Source = holder.ID[:]
+				}
+
+				tc.Net.Isolate(3, len(tc.Nodes), true)
+				if _, err := owner.svc.Append(t.Context(), req); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(test.outage)
+				tc.Net.Heal()
+				time.Sleep(time.Minute)
+				if test.wantAbandoned > 0 {
+					_, _ = owner.append("s", 20, chain(chainA, 20, 1))
+					time.Sleep(time.Second)
+				}
+
+				tiers, sessions := owner.Tiers.Metrics(), owner.svc.Metrics()
+				retried := tiers.RetriedRefetches + sessions.RetriedPulls
+				abandoned := tiers.AbandonedRefetches + sessions.AbandonedPulls
+				if got := owner.countOwned(); got != test.wantOwned || retried == 0 || abandoned != test.wantAbandoned {
+					t.Errorf("%d blocks are owned after %d retried and %d abandoned reads", got, retried, abandoned)
 				}
 			})
 		})

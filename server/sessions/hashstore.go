@@ -289,7 +289,7 @@ type sessionState struct {
 	backupLen     uint64 // number of hashes that the backup has
 	takeoverEpoch uint64 // epoch of a takeover not yet reported to an engine
 	takeoverLost  uint64 // blocks lost in that takeover
-	adoptedAt     int64  // tier.Hierarchy.BorrowedBlocks when the whole chain was last adopted
+	adoptedAt     int64  // tier.Hierarchy.BorrowVersion when the whole chain was last adopted
 
 	lastUsed  time.Time // guarded by hashStore.mu
 	hashCount int       // number of hashes; guarded by hashStore.mu

@@ -21,6 +21,8 @@ type Metrics struct {
 	Takeovers      int64 // sessions taken over from failed owners
 	LostBlocks     int64 // blocks whose hashes could not be recovered in a takeover
 
+	RetriedPulls, AbandonedPulls int64 // failed attempts to copy blocks that were appended on another node
+
 	StoreResets int64 // damaged stores that were replaced
 	Restored    int64 // sessions whose missing hashes were restored
 
@@ -37,6 +39,7 @@ func (s *Service) Metrics() Metrics {
 		Appends: s.appends.Load(), AppendedBlocks: s.appendedBlocks.Load(),
 		Takeovers: s.hashes.takenOver.Load(), LostBlocks: s.hashes.lostBlocks.Load(),
 		StoreResets: s.cfg.Store.resets.Load(), Restored: s.repairer.restored.Load(),
+		RetriedPulls: s.puller.retried.Load(), AbandonedPulls: s.puller.abandoned.Load(),
 	}
 
 	outcomes, running := s.migrator.stats()

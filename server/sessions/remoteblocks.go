@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -12,6 +13,7 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/internal/fairslots"
 	"github.com/kvtier/kvtier/server/internal/loglimit"
+	"github.com/kvtier/kvtier/tier"
 )
 
 const (
@@ -26,7 +28,8 @@ const (
 // enough: a drained node does not list them in the directory, and is about to stop.
 type blockPuller struct {
 	*env
-	running fairslots.Pool
+	running            fairslots.Pool
+	retried, abandoned atomic.Int64 // failed attempts
 
 	mu          sync.Mutex
 	queued      map[string]int64 // blocks waiting or being copied, by tenant
@@ -43,20 +46,29 @@ func newBlockPuller(e *env) *blockPuller {
 	}
 }
 
-// pull copies a session's blocks, starting at position first, from source. It returns at once if the
-// queue is full. A failure only causes misses, so it is logged and not retried.
+// pull copies a session's blocks, starting at position first, from source. It counts and logs a final failure.
 func (p *blockPuller) pull(rec *dirstate.Session, source ids.NodeID, first uint64, hashes []paging.BlockHash) {
-	var err error
-	for _, ns := range p.familyIDs(rec) {
-		err = cmp.Or(err, p.tryPull(ns, source, first, hashes))
-	}
+	tenant, _ := splitName(rec.GetSession())
+	err := p.runWithRetries(tenant, len(hashes), func() (err error) {
+		for _, ns := range p.familyIDs(rec) {
+			err = cmp.Or(err, p.tryPull(ns, source, first, hashes))
+		}
 
-	// Apply the retention even after a failure, because some of the blocks may have arrived.
-	p.retainBlocks(rec, hashes)
+		// Apply the retention even after a failure, because some of the blocks may have arrived. The session may
+		// have changed or closed in the meantime.
+		var current *dirstate.Session
+		p.directory().Read(func(dir *dirstate.State) { current, _ = dir.Session(rec.GetSession()) })
+		if current == nil {
+			return nil
+		}
+		p.retainBlocks(current, hashes)
+		return err
+	})
 	if err == nil || p.ctx.Err() != nil {
 		return
 	}
 
+	p.abandoned.Add(1)
 	p.mu.Lock()
 	suppressed, allowed := p.warnings.Allow("pull", time.Now())
 	p.mu.Unlock()
@@ -64,6 +76,28 @@ func (p *blockPuller) pull(rec *dirstate.Session, source ids.NodeID, first uint6
 		p.log.Warn("cannot copy a session's new blocks from its engine's node; they may be recomputed",
 			"session", rec.GetSession(), "from", source.Short(), "error", err, "suppressed", suppressed)
 	}
+}
+
+// runWithRetries holds a place in the queue until attempt succeeds or has failed too often. It fails at once if the
+// queue is full.
+func (p *blockPuller) runWithRetries(tenant string, blocks int, attempt func() error) error {
+	weight := int64(max(blocks, minPullWeight))
+	if !p.addQueued(tenant, weight) {
+		return fmt.Errorf("too many blocks are waiting to be copied: %w", paging.ErrUnavailable)
+	}
+	defer p.addQueued(tenant, -weight)
+
+	err := attempt()
+	for retries := 0; err != nil && retries < tier.MaxReadRetries; retries++ {
+		p.retried.Add(1)
+		select {
+		case <-p.ctx.Done():
+			return err
+		case <-time.After(time.Second << retries):
+			err = attempt()
+		}
+	}
+	return err
 }
 
 // addQueued adds blocks, which may be negative, to a tenant's part of the queue. It returns false if
@@ -82,7 +116,7 @@ func (p *blockPuller) addQueued(tenant string, blocks int64) bool {
 	return true
 }
 
-// tryPull waits for a permit and copies the blocks. It fails at once if the queue is full.
+// tryPull waits for a permit and copies the blocks.
 func (p *blockPuller) tryPull(
 	id paging.NamespaceID,
 	source ids.NodeID,
@@ -93,12 +127,6 @@ func (p *blockPuller) tryPull(
 	if err != nil {
 		return err
 	}
-
-	weight := int64(max(len(hashes), minPullWeight))
-	if !p.addQueued(ns.Tenant, weight) {
-		return fmt.Errorf("too many blocks are waiting to be copied: %w", paging.ErrUnavailable)
-	}
-	defer p.addQueued(ns.Tenant, -weight)
 
 	// The timeout includes the wait for a permit.
 	ctx, cancel := context.WithTimeout(p.ctx, pullTimeout)

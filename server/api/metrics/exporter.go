@@ -139,8 +139,11 @@ var (
 
 	evictions = newFamily("tier_evictions_total",
 		"Evictions of a block or of its spare window pages, by the rule that chose it.", "tier", "reason")
-	adoptions     = newFamily("tier_adopted_blocks_total", "Borrowed blocks that became the node's own.", "reason")
-	residentBytes = newFamily("tier_resident_bytes", "Slot bytes of stored pages, by ownership.", "tier", "state")
+	adoptions       = newFamily("tier_adopted_blocks_total", "Borrowed blocks that became the node's own.", "reason")
+	residentBytes   = newFamily("tier_resident_bytes", "Slot bytes of stored pages, by ownership.", "tier", "state")
+	refetchFailures = newFamily("refetch_failures_total",
+		"Failed reads of borrowed or appended blocks that a priority or session relies on: retried or abandoned.",
+		"blocks", "outcome")
 )
 
 // collect exports the snapshot. It omits the series of components that the node does not have,
@@ -185,6 +188,10 @@ func (m *Snapshot) collect(emit emitFunc) {
 		emit(migrations, float64(c.Sessions.MigrationsDone), "done")
 		emit(migrations, float64(c.Sessions.MigrationsAborted), "aborted")
 		emit(migrations, float64(c.Sessions.MigrationsSuperseded), "superseded")
+		emit(refetchFailures, float64(h.RetriedRefetches), "borrowed", "retried")
+		emit(refetchFailures, float64(h.AbandonedRefetches), "borrowed", "abandoned")
+		emit(refetchFailures, float64(c.Sessions.RetriedPulls), "appended", "retried")
+		emit(refetchFailures, float64(c.Sessions.AbandonedPulls), "appended", "abandoned")
 		for reason, n := range c.Mux.Refused {
 			emit(portRefused, float64(n), reason)
 		}
