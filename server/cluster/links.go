@@ -153,7 +153,7 @@ func (m *linkMonitor) startDueProbes(targets []probeTarget, now time.Time) map[t
 // probeReply is what a successful probe learns about the peer.
 type probeReply struct {
 	failures    int            // of its own probes of this node
-	clockOffset *time.Duration // nil for a node of release 0.1, which sends no time
+	clockOffset *time.Duration // nil if the reply has no time
 }
 
 // probe tests the link to a peer.

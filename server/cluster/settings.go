@@ -102,9 +102,7 @@ func decodeSettings(hash paging.BlockHash, b *kvtierv1.BlockSettings) tier.Block
 		GrantRemaining: time.Duration(b.GetGrantRemainingSeconds()) * time.Second,
 		Mirrored:       b.GetMirrored(),
 	}
-	if pin := time.Duration(b.GetPinSeconds()) * time.Second; pin > 0 { // from release 0.1
-		s.Retention = paging.Retention{Priority: tier.MaxPriority, TTL: pin}
-	} else if b.GetElapsedSeconds() < b.GetTtlSeconds() {
+	if b.GetElapsedSeconds() < b.GetTtlSeconds() {
 		s.Elapsed = time.Duration(b.GetElapsedSeconds()) * time.Second
 	}
 	return s

@@ -70,7 +70,7 @@ func callPeers[T any](
 	return responses
 }
 
-// remoteEngines returns the engines of the peers that respond promptly. A node of release 0.1 lists none.
+// remoteEngines returns the engines of the peers that respond promptly.
 func (s *Service) remoteEngines(ctx context.Context) (engines []*kvtierv1.EngineNamespaces) {
 	ctx, cancel := context.WithTimeout(ctx, engineListTimeout)
 	defer cancel()

@@ -115,7 +115,7 @@ func (c *Checker) Run() {
 }
 
 // Check checks the addresses with each peer that has not passed yet. It skips those that do not respond, and
-// those of release 0.1, which end the connection after discovery.
+// those that end the connection after discovery.
 func (c *Checker) Check(ctx context.Context) {
 	local := c.local.Load()
 	if local == nil {

@@ -1072,7 +1072,6 @@ class Client:
 
         Raises:
             InvalidError: An argument is invalid.
-            IncompatibleError: The node runs release 0.1, or the upgrade from it has not been finalized.
         """
         if not 0 <= lifetime <= MAX_LIFETIME:
             raise InvalidError(f"grant: lifetime is {lifetime}, want 0 to {MAX_LIFETIME} seconds")
@@ -1087,11 +1086,7 @@ class Client:
         return self._grant(conn, request)
 
     def renew_grant(self, ns: Namespace, hashes: Hashes) -> None:
-        """Restart the lifetime of those blocks that have one. Unlike `touch`, this does not count as a reuse.
-
-        Raises:
-            IncompatibleError: The node runs release 0.1.
-        """
+        """Restart the lifetime of those blocks that have one. Unlike `touch`, this does not count as a reuse."""
         conn = self._connection()
         if hashes:
             self._grant(conn, pb.GrantRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), renew=True))
