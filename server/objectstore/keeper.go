@@ -46,6 +46,7 @@ type keeper struct {
 	since          time.Time // when the term was first observed
 	isReady        bool      // storedBytes is from a listing that started since then
 	inheritedBytes int64     // the most that uploads from earlier terms may add to storedBytes
+	refusedBytes   int64     // of the uploads that found no room in this term, up to the headroom
 	storedBytes    int64
 	reserved       map[ids.BlockKey][]reservation // by anchor; packs that storedBytes may lack
 	reservedBytes  int64
@@ -60,6 +61,8 @@ type reservation struct {
 	node    ids.NodeID
 	bytes   int64
 	expires time.Time
+
+	isUrgent bool // see ReservePackRequest.urgent
 }
 
 // leadership is this node's role in one Raft term.
@@ -77,7 +80,8 @@ func (k *keeper) observe(l leadership, nodes int, now time.Time) {
 	}
 
 	// Any node may be running uploads that another leader admitted, or this one before a restart.
-	k.leadership, k.since, k.isReady, k.inheritedBytes = l, now, false, 0
+	k.leadership, k.since, k.isReady = l, now, false
+	k.inheritedBytes, k.refusedBytes = 0, 0
 	if nodes > 1 {
 		k.inheritedBytes = int64(nodes) * k.cfg.inFlightBytes()
 	}
@@ -104,6 +108,10 @@ func (k *keeper) settle(storedBytes int64, listStart time.Time) {
 	k.storedBytes, k.isReady = storedBytes, !listStart.Before(k.since)
 	if listStart.Sub(k.since) > reservationTTL {
 		k.inheritedBytes = 0
+	} else if k.isReady {
+		// Earlier leaders kept the budget too, so their uploads fit in the space that is free now. Whatever
+		// this leader deletes from now on is room for new uploads.
+		k.inheritedBytes = min(k.inheritedBytes, max(0, k.cfg.BudgetBytes-storedBytes))
 	}
 	for anchor := range k.reserved {
 		k.releaseLocked(
@@ -141,7 +149,7 @@ func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
 	defer k.mu.Unlock()
 
 	// A node that asks again has failed to upload the first pack.
-	isDuplicate := slices.ContainsFunc(k.reserved[r.id.anchor], func(other reservation) bool {
+	isDuplicate := !r.isUrgent && slices.ContainsFunc(k.reserved[r.id.anchor], func(other reservation) bool {
 		return other.node != r.node && other.id.scope == r.id.scope && other.id.parts.Contains(r.id.parts)
 	})
 	k.index.eachCopy(r.id.namespace, r.id.generation, &r.id.anchor, func(p *pack, _ int) {
@@ -150,6 +158,9 @@ func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
 
 	hasRoom := k.storedBytes+k.inheritedBytes+k.reservedBytes+r.bytes <= k.cfg.BudgetBytes &&
 		k.index.len()+k.reservedPacks < k.cfg.MaxPacks
+	if !isDuplicate && !hasRoom && k.isReady {
+		k.refusedBytes = min(k.refusedBytes+r.bytes, k.cfg.BudgetBytes/headroomDivisor)
+	}
 	if isDuplicate || !hasRoom || !k.isReady || !k.isLeader {
 		return &kvtierv1.ReservePackResponse{Duplicate: isDuplicate, Full: !isDuplicate}
 	}
@@ -170,12 +181,26 @@ func (k *keeper) eachKept(f func(*pack)) {
 	})
 }
 
+// electionHeadroom returns the bytes to evict beyond the usual headroom, because uploads from earlier terms may
+// take that, and the start of the term. An election evicts nothing until an upload lacks room, and leaves at least
+// half of the bucket filled.
+func (k *keeper) electionHeadroom() (bytes int64, since time.Time) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.refusedBytes == 0 {
+		return 0, k.since
+	}
+	freeBytes := min(k.inheritedBytes+k.refusedBytes, k.cfg.BudgetBytes/2)
+	return max(0, freeBytes-k.cfg.BudgetBytes/headroomDivisor), k.since
+}
+
 // victims returns the packs to evict. Each comes from the tenant that stores the most, so every tenant can
 // keep an equal share. Within a tenant, the least recently used chain goes first, from its end. Held packs stay.
 func (k *keeper) victims() (victims []bucket.Object) {
 	bytes, count := k.newerBytes.Load(), 0
 	k.eachKept(func(p *pack) { bytes, count = bytes+p.bytes, count+1 })
-	extraBytes := bytes - (k.cfg.BudgetBytes - k.cfg.BudgetBytes/headroomDivisor)
+	electionBytes, electedAt := k.electionHeadroom()
+	extraBytes := bytes + electionBytes - (k.cfg.BudgetBytes - k.cfg.BudgetBytes/headroomDivisor)
 	extraPacks := count - (k.cfg.MaxPacks - k.cfg.MaxPacks/headroomDivisor)
 	if extraBytes <= 0 && extraPacks <= 0 {
 		return nil
@@ -206,7 +231,10 @@ func (k *keeper) victims() (victims []bucket.Object) {
 
 		p := queues[largest][0]
 		queues[largest] = queues[largest][1:]
-		if !k.holds.tryEvict(p) {
+
+		// The room after an election comes only from older packs, or a large upload would evict its own start.
+		isSpared := extraBytes <= electionBytes && extraPacks <= 0 && p.used.After(electedAt)
+		if isSpared || !k.holds.tryEvict(p) {
 			continue
 		}
 		usage[largest] -= cost(p)
@@ -296,7 +324,7 @@ func (s *Store) ReservePack(
 
 	// The account is only valid while this node has been the leader without a break.
 	s.observeLeader(now)
-	r := reservation{id, ids.NodeID(req.GetNode()), int64(req.GetBytes()), now.Add(reservationTTL)}
+	r := reservation{id, ids.NodeID(req.GetNode()), int64(req.GetBytes()), now.Add(reservationTTL), req.GetUrgent()}
 	resp := s.keeper.reserve(r)
 	if resp.GetFull() {
 		s.Wake()

@@ -45,6 +45,73 @@ func TestNewLeaderLeavesRoomForEarlierUploads(t *testing.T) {
 	}
 }
 
+func TestElectionEvictsOnlyWhatUploadsNeed(t *testing.T) {
+	for name, test := range map[string]struct {
+		nodes, stored, wantVictims int
+		areNew                     bool
+	}{
+		"small cluster":           {nodes: 3, stored: 90, wantVictims: 4},
+		"large cluster":           {nodes: 64, stored: 90, wantVictims: 4},
+		"half empty":              {nodes: 64, stored: 50},
+		"used since the election": {nodes: 3, stored: 90, areNew: true},
+	} {
+		k, now := newTestKeeper(100, 1000), time.Now()
+		used := now.Add(-time.Minute)
+		k.observe(leadership{1, true}, test.nodes, now.Add(-time.Second))
+		if test.areNew {
+			used = now
+		}
+		for i := range byte(test.stored) {
+			k.index.add(&packID{anchor: ids.BlockKey{i + 1}}, 1, used, true /* listed */)
+		}
+		k.settle(int64(test.stored), now)
+		if len(k.victims()) > 0 || k.admits(200, 4, now) {
+			t.Errorf("%s: evicted without an upload, or gave away the room of earlier uploads", name)
+		}
+
+		victims := len(k.victims())
+		k.settle(int64(test.stored-victims), now)
+		if victims != test.wantVictims || k.admits(200, 4, now) != (victims > 0) || k.admits(201, 1, now) {
+			t.Errorf("%s: %d victims; want %d, and exactly that much room", name, victims, test.wantVictims)
+		}
+	}
+}
+
+func TestUploadsToAFullBucketContinueAfterAnElection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startUploadNode(t, Config{BudgetBytes: mib}, nil /* refuse */)
+		n.write("tenant", 0, 80, 16*kib)
+		time.Sleep(10 * testPoll)
+
+		n.keeper.observe(leadership{isLeader: false}, 3, time.Now())
+		n.keeper.observe(leadership{isLeader: true}, 3, time.Now())
+		written := n.write("tenant", 1, 8, 16*kib)
+		time.Sleep(reservationTTL / 2)
+		if got := n.stored(written); got != 8 {
+			t.Errorf("the new leader has admitted %d of 8 blocks", got)
+		}
+	})
+}
+
+// One block is being uploaded by a node that never finishes, and another is too large for the bucket.
+func TestSaveJudgesEachPack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startUploadNode(t, Config{BudgetBytes: mib}, nil /* refuse */)
+		var blocks []paging.BlockID
+		for _, pageBytes := range []int{4 * kib, 256 * kib} {
+			c := n.write("tenant", 0, 1, pageBytes)
+			blocks = append(blocks, paging.BlockID{Namespace: c.ns, Hash: c.hashes[0]})
+		}
+		drafts, _ := n.cutPacks(n.withAncestors(blocks[:1], nil /* stopsAt */), nil /* victims */)
+		n.keeper.reserve(reservation{id: drafts[0].packID, node: ids.NodeID{1}, expires: time.Now().Add(time.Hour)})
+
+		isKept, err := n.Save(t.Context(), blocks)
+		if err != nil || len(isKept) != 2 || !isKept[blocks[0]] || isKept[blocks[1]] {
+			t.Errorf("Save = %v, %v; want only the first block to be kept", isKept, err)
+		}
+	})
+}
+
 func TestNewLeaderListsWithoutResting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := startUploadNode(t, Config{BudgetBytes: 64 * mib}, nil /* refuse */)

@@ -220,16 +220,7 @@ func (s *Store) Save(ctx context.Context, blocks []paging.BlockID) (isKept map[p
 	defer cancel()
 
 	for batch := range slices.Chunk(blocks, maxRoundBlocks) {
-		// A listing shows what other nodes have stored, which may be only some of these blocks.
-		for attempt := 1; ; attempt++ {
-			if err = s.poll(ctx, true /* mustList */); err == nil {
-				err = s.saveBatch(ctx, batch)
-			}
-			if err == nil || attempt == saveAttempts || !sleep(ctx, s.cfg.PollInterval) {
-				break
-			}
-		}
-		if err != nil {
+		if err := s.saveWithRetries(ctx, batch); err != nil && !concernsOnePack(err) {
 			return nil, cmp.Or(context.Cause(ctx), err)
 		}
 	}
@@ -238,6 +229,25 @@ func (s *Store) Save(ctx context.Context, blocks []paging.BlockID) (isKept map[p
 		return nil, cmp.Or(context.Cause(ctx), err)
 	}
 	return s.findKept(ctx, blocks), nil
+}
+
+// saveWithRetries repeats saveBatch until it succeeds, up to saveAttempts times.
+func (s *Store) saveWithRetries(ctx context.Context, blocks []paging.BlockID) (err error) {
+	for attempt := 1; ; attempt++ {
+		// A listing shows what other nodes have stored, which may be only some of these blocks. Only the first
+		// attempt relies on their running uploads, which may never arrive.
+		if err = s.poll(ctx, true /* mustList */); err == nil {
+			err = s.saveBatch(ctx, blocks, attempt > 1 /* isUrgent */)
+		}
+
+		delay := s.cfg.PollInterval
+		if concernsOnePack(err) {
+			delay = min(delay, retryDelay)
+		}
+		if err == nil || attempt == saveAttempts || !sleep(ctx, delay) {
+			return err
+		}
+	}
 }
 
 // findKept implements the result of Save. The room for the last uploads may come from the first ones, so it
@@ -281,8 +291,9 @@ func (u *uploader) takeOver(ctx context.Context) (release func(), _ error) {
 	return func() { u.rounds.Release(allRounds) }, u.rounds.Acquire(ctx, allRounds)
 }
 
-// saveBatch stores blocks and their ancestors. The tenants' uploads give way to it.
-func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID) error {
+// saveBatch stores blocks and their ancestors. The tenants' uploads give way to it. It returns an error that
+// concerns one pack only if there is no other.
+func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID, isUrgent bool) error {
 	release, err := s.uploader.takeOver(ctx)
 	if err != nil {
 		return err
@@ -291,13 +302,16 @@ func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID) error {
 
 	drafts, used := s.cutPacks(s.withAncestors(blocks, nil /* stopsAt */), nil /* victims */)
 	drafts = slices.DeleteFunc(drafts, func(d *draft) bool { return s.index.isExpired(&d.packID) })
+	for _, d := range drafts {
+		d.isUrgent = isUrgent
+	}
 	s.upload(ctx, fairslots.Operator, drafts, used)
 	for _, d := range drafts {
-		if d.err != nil {
-			return fmt.Errorf("upload a pack: %w", d.err)
+		if d.err != nil && (err == nil || concernsOnePack(err)) {
+			err = fmt.Errorf("upload a pack: %w", d.err)
 		}
 	}
-	return nil
+	return err
 }
 
 // upload stores drafts on behalf of a tenant or of fairslots.Operator, and sets the err of each. It also tells the
@@ -401,8 +415,9 @@ type draft struct {
 	err    error // the result of its upload
 	isSent bool  // the store has been asked to take it
 
-	isHeld  bool // for a grant
-	canWait bool // it only replaces packs that are still young
+	isHeld   bool // for a grant
+	isUrgent bool // see ReservePackRequest.urgent
+	canWait  bool // it only replaces packs that are still young
 }
 
 // mayBeBad reports whether the store has refused d, and might take another pack. A full store does not,
@@ -522,7 +537,7 @@ func (s *Store) uploadPack(ctx context.Context, d *draft) error {
 	if err != nil {
 		return fmt.Errorf("%w: %w", errOutdated, err)
 	}
-	if err := s.awaitRoom(ctx, d.name(), len(data), latestPurge); err != nil {
+	if err := s.awaitRoom(ctx, d, len(data), latestPurge); err != nil {
 		return err
 	}
 
@@ -608,8 +623,8 @@ func (s *Store) encode(ctx context.Context, d *draft, aead cipher.AEAD) ([]byte,
 
 // awaitRoom waits until the leader admits a pack. It gives up at a purge after latestPurge, which may cover
 // the pack and cannot complete while the upload runs.
-func (s *Store) awaitRoom(ctx context.Context, name string, bytes int, latestPurge uint64) error {
-	req := &kvtierv1.ReservePackRequest{Node: s.node.ID[:], Name: name, Bytes: uint64(bytes)}
+func (s *Store) awaitRoom(ctx context.Context, d *draft, bytes int, latestPurge uint64) error {
+	req := &kvtierv1.ReservePackRequest{Node: s.node.ID[:], Name: d.name(), Bytes: uint64(bytes), Urgent: d.isUrgent}
 	for deadline := time.Now().Add(roomTimeout); time.Now().Before(deadline); {
 		if s.node.Hierarchy.LatestPurge() != latestPurge {
 			return errOutdated

@@ -1133,7 +1133,7 @@ type BlockSettings struct {
 	TtlSeconds uint32 `protobuf:"varint,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
 	// A hit restarts the TTL.
 	RefreshOnHit bool `protobuf:"varint,4,opt,name=refresh_on_hit,json=refreshOnHit,proto3" json:"refresh_on_hit,omitempty"`
-	// Time for which release 0.1 has pinned the block. The receiver gives it the highest priority instead.
+	// Ignored. Only release 0.1 sent it.
 	PinSeconds uint32 `protobuf:"varint,5,opt,name=pin_seconds,json=pinSeconds,proto3" json:"pin_seconds,omitempty"`
 	// The part of ttl_seconds that has passed since the last refresh.
 	ElapsedSeconds uint32 `protobuf:"varint,6,opt,name=elapsed_seconds,json=elapsedSeconds,proto3" json:"elapsed_seconds,omitempty"`
@@ -3249,7 +3249,9 @@ type ReservePackRequest struct {
 	// Keys of the first blocks of stored packs that were used recently, 16 bytes each.
 	Used []byte `protobuf:"bytes,4,opt,name=used,proto3" json:"used,omitempty"`
 	// Packs to keep for their grants, in the format of holds.json. Only for a request without a name.
-	Holds         []byte `protobuf:"bytes,5,opt,name=holds,proto3" json:"holds,omitempty"`
+	Holds []byte `protobuf:"bytes,5,opt,name=holds,proto3" json:"holds,omitempty"`
+	// Admit the pack even if another node is uploading its blocks. Release 0.2 ignores this.
+	Urgent        bool `protobuf:"varint,6,opt,name=urgent,proto3" json:"urgent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3317,6 +3319,13 @@ func (x *ReservePackRequest) GetHolds() []byte {
 		return x.Holds
 	}
 	return nil
+}
+
+func (x *ReservePackRequest) GetUrgent() bool {
+	if x != nil {
+		return x.Urgent
+	}
+	return false
 }
 
 // ReservePackResponse is the response of PeerService.ReservePack. If no field is set, the upload may start.
@@ -3688,13 +3697,14 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\trequester\x18\x05 \x01(\tR\trequester\"V\n" +
 	"\x13HintSessionResponse\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12'\n" +
-	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks\"|\n" +
+	"\x0faffected_blocks\x18\x02 \x01(\x04R\x0eaffectedBlocks\"\x94\x01\n" +
 	"\x12ReservePackRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x12\n" +
 	"\x04used\x18\x04 \x01(\fR\x04used\x12\x14\n" +
-	"\x05holds\x18\x05 \x01(\fR\x05holds\"q\n" +
+	"\x05holds\x18\x05 \x01(\fR\x05holds\x12\x16\n" +
+	"\x06urgent\x18\x06 \x01(\bR\x06urgent\"q\n" +
 	"\x13ReservePackResponse\x12\x1c\n" +
 	"\tduplicate\x18\x01 \x01(\bR\tduplicate\x12\x12\n" +
 	"\x04full\x18\x02 \x01(\bR\x04full\x12\x14\n" +
