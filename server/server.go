@@ -43,8 +43,9 @@ const (
 	// Running calls get a quarter of the shutdown timeout. The rest is for flushing dirty pages.
 	callDrainDivisor = 4
 
-	// Handing over the Raft vote gets at most 1/handoverDivisor of the shutdown timeout.
-	handoverDivisor = 3
+	// Handing over the Raft vote may take all but 1/closeDivisor of the shutdown timeout, because giving up can
+	// cost the quorum. Dirty pages are flushed meanwhile.
+	closeDivisor = 5
 
 	// Uploads to the object store end after 1/uploadDivisor of the shutdown timeout.
 	uploadDivisor = 2
@@ -752,7 +753,7 @@ func (s *Server) shutdown(timeout time.Duration) error {
 	go func() {
 		var handover sync.WaitGroup
 		if node := s.member.ref.Node(); node != nil {
-			handoverCtx, cancelHandover := context.WithTimeout(ctx, timeout/handoverDivisor)
+			handoverCtx, cancelHandover := context.WithTimeout(ctx, timeout-timeout/closeDivisor)
 			defer cancelHandover()
 			handover.Go(func() { node.HandOverVote(handoverCtx) })
 		}
