@@ -48,6 +48,10 @@ func TestChartTemplates(t *testing.T) {
 		{"peerLinks={net1,net2}", "- net2"},
 		{"rdma=true,hostNetwork=true,devices.rdma/hca=1", "rdma: true"},
 		{"rdma=true,hostNetwork=true,devices.rdma/hca=1", `"add":["IPC_LOCK"]`},
+		{"terminationGracePeriodSeconds=120", "terminationGracePeriodSeconds: 120"},
+		{"terminationGracePeriodSeconds=120", "shutdown-timeout: 105s"},
+		{"terminationGracePeriodSeconds=900", "shutdown-timeout: 600s"},
+		{"terminationGracePeriodSeconds=null", "shutdown-timeout: 30s"},
 		{"resources=null", "kind: DaemonSet"},
 	} {
 		if !strings.Contains(mustRun(t, "helm", "template", "kvtier", chart, "--set", test.values), test.want) {
@@ -92,6 +96,7 @@ func TestChartTemplates(t *testing.T) {
 			"rma=1Gi", "ram=lots", "init.expect=0", "disks.paths={nvme}", "config.bootstrap=true", "gpus.hbm=2Gi",
 			"vllmExample.enabled=true,vllmExample.image=vllm", "disks.size=0,disks.paths={/a}",
 			"neverVoting.label=type", "neverVoting.values={spot}", "config.never-vote=true",
+			"terminationGracePeriodSeconds=15",
 			"hostNetwork=true,secondaryNetworks={a}", "rdma=true,hostNetwork=true", "rdma=true,devices.rdma/hca=1",
 		} {
 			if exec.Command("helm", "template", chart, "--set", value).Run() == nil {

@@ -126,6 +126,10 @@ tenants: []
 # A Secret to mount at /etc/kvtier/tokens, for the tenants' secret-file settings.
 tokenSecret: ""
 
+# How long a pod may take to stop; at least 20. The node has 15 seconds less, and at most 10 minutes, to
+# hand over its vote, flush dirty pages and finish uploads. Stopping a pod does not drain it.
+terminationGracePeriodSeconds: 45
+
 # Additional keys for the configuration file. Changing them restarts the pods.
 config: {}
 

@@ -181,13 +181,18 @@ rdma: true
 http-listen: "off"
 https-listen: 127.0.0.1:7447
 log-format: json
-shutdown-timeout: 30s
+shutdown-timeout: {{ sub (include "kvtier.graceSeconds" .) 15 | min 600 }}s
 gossip-key: /etc/kvtier/gossip/gossip.key
 tls:
   cert: /etc/kvtier/tls/tls.crt
   key: /etc/kvtier/tls/tls.key
   ca: /etc/kvtier/tls/ca.crt
   client-auth: true
+{{- end }}
+
+{{/* The pods' grace period. "helm upgrade --reuse-values" from 0.2 leaves the value unset. */}}
+{{- define "kvtier.graceSeconds" -}}
+{{ .Values.terminationGracePeriodSeconds | default 45 | int64 }}
 {{- end }}
 
 {{/* The mounts of the directories that a node writes to. */}}

@@ -42,7 +42,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
       # Must exceed shutdown-timeout, during which the node flushes dirty pages to disk.
-      terminationGracePeriodSeconds: 45
+      terminationGracePeriodSeconds: {{ include "kvtier.graceSeconds" . }}
       securityContext:
         {{- include "kvtier.podSecurity" . | nindent 8 }}
         supplementalGroups: [{{ .Values.socket.group | int64 }}]
