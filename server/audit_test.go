@@ -168,9 +168,8 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		func() error { _, err := applyMovePlan(third, "slow", unlimitedRate); return err })
 
 	drain := func() error {
-		_, err := adminClient.Drain(t.Context(), "third", admin.PlanOptions{}, false, /* dryRun */
-			func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {})
-		return err
+		mustDrain(t, adminClient, "third")
+		return nil
 	}
 
 	audit.expectRecord(operator, "drain started", drain)

@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -103,10 +102,7 @@ func TestPeerReadsAreBatched(t *testing.T) {
 			must(source.adminClient(t).MigrateSession(t.Context(), request,
 				func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {}))
 		}},
-		{"drain", func([]paging.BlockHash) {
-			must(operator.Drain(t.Context(), "source", admin.PlanOptions{}, false, /* dryRun */
-				func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {}))
-		}},
+		{"drain", func([]paging.BlockHash) { mustDrain(t, operator, "source") }},
 	} {
 		before := target.Metrics().Hierarchy.RemotePages
 		reads := countDiskReads(c.move)

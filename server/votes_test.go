@@ -1,8 +1,11 @@
 package server_test
 
 import (
+	"context"
 	"errors"
+	"fmt"
 	"slices"
+	"strings"
 	"testing"
 
 	"golang.org/x/sync/errgroup"
@@ -11,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/servertest"
 )
@@ -86,5 +90,47 @@ func TestNeverVotingNodeCreatesNoCluster(t *testing.T) {
 	_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("bootstrap: got %v, want ErrInvalid", err)
+	}
+}
+
+func TestCordonedNodeIsAWarningOfAHealthyCluster(t *testing.T) {
+	t.Parallel()
+	testutil.SkipIfShort(t)
+	first := startNamedNode(t, "a", "")
+	a := first.adminClient(t)
+	c := startNamedNode(t, "b", first.PeerAddr()).client(t, client.Config{Engine: "test"})
+	awaitHealthy(t, a, 2)
+	write(t, c, must(c.RegisterNamespace(t.Context(), testNamespace(64<<10, twoParts))), blockHashes(0, 32))
+	awaitWarning := func(want string) {
+		testutil.Eventually(t, "a healthy cluster with the warning "+want, func() bool {
+			health := must(a.Health(t.Context()))
+			return health.Healthy && strings.HasPrefix(fmt.Sprint(health.Warnings), want)
+		})
+	}
+
+	// Detaching ends the call with an error, but not the drain.
+	ctx, detach := context.WithCancel(t.Context())
+	defer detach()
+	_, _ = a.Drain(ctx, "b", admin.PlanOptions{NodeBytesPerSecond: 4096}, false, /* dryRun */
+		func(_ *kvtierv1.PlanProposal, status *kvtierv1.PlanStatus) {
+			if status != nil {
+				detach()
+			}
+		})
+	awaitWarning("[node b is cordoned")
+	must(a.Undrain(t.Context(), "b"))
+	awaitWarning("[]")
+
+	mustDrain(t, a, "b")
+	awaitWarning("[node b is drained")
+}
+
+// mustDrain drains a node with the default options, and ends the test unless that succeeds.
+func mustDrain(t *testing.T, a *admin.Client, node string) {
+	t.Helper()
+	last, err := a.Drain(t.Context(), node, admin.PlanOptions{}, false, /* dryRun */
+		func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {})
+	if err != nil || last.GetRecord().GetState() != kvtierv1.PlanState_PLAN_STATE_DONE {
+		t.Fatalf("the drain of %s: %v, %v", node, last, err)
 	}
 }

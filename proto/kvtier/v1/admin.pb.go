@@ -2514,7 +2514,9 @@ type GetHealthResponse struct {
 	// How many of those nodes are ready.
 	ReadyNodes uint32 `protobuf:"varint,7,opt,name=ready_nodes,json=readyNodes,proto3" json:"ready_nodes,omitempty"`
 	// Whether there are no problems.
-	Healthy       bool `protobuf:"varint,8,opt,name=healthy,proto3" json:"healthy,omitempty"`
+	Healthy bool `protobuf:"varint,8,opt,name=healthy,proto3" json:"healthy,omitempty"`
+	// One line per condition that may need attention but is no problem, such as a cordoned node.
+	Warnings      []string `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2603,6 +2605,13 @@ func (x *GetHealthResponse) GetHealthy() bool {
 		return x.Healthy
 	}
 	return false
+}
+
+func (x *GetHealthResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
 }
 
 // ListNodesRequest is the request for ListNodes.
@@ -7043,7 +7052,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x12RemoveNodeResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\x12\n" +
-	"\x10GetHealthRequest\"\x84\x02\n" +
+	"\x10GetHealthRequest\"\xa0\x02\n" +
 	"\x11GetHealthResponse\x12\x1a\n" +
 	"\bproblems\x18\x01 \x03(\tR\bproblems\x12\x16\n" +
 	"\x06quorum\x18\x02 \x01(\bR\x06quorum\x12+\n" +
@@ -7053,7 +7062,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05nodes\x18\x06 \x01(\rR\x05nodes\x12\x1f\n" +
 	"\vready_nodes\x18\a \x01(\rR\n" +
 	"readyNodes\x12\x18\n" +
-	"\ahealthy\x18\b \x01(\bR\ahealthy\"\x12\n" +
+	"\ahealthy\x18\b \x01(\bR\ahealthy\x12\x1a\n" +
+	"\bwarnings\x18\t \x03(\tR\bwarnings\"\x12\n" +
 	"\x10ListNodesRequest\"@\n" +
 	"\x11ListNodesResponse\x12+\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xea\x06\n" +

@@ -127,6 +127,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		Voters:        uint32(voters.Total()),
 		HealthyVoters: uint32(len(voters.Healthy)),
 		Problems:      brokenLinks(nodes), // first, because they may be the cause of the others
+		Warnings:      cordonWarnings(nodes),
 	}
 	if quorumErr != nil {
 		out.Problems = append(out.Problems, "the directory cannot commit: "+quorumErr.Error())
@@ -192,6 +193,23 @@ func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtier
 
 	slices.Sort(problems)
 	out.Problems = append(out.Problems, problems...)
+}
+
+// cordonWarnings lists the nodes that are out of service because of a drain. That is no problem, since a rolling
+// restart waits for health before it undrains a node.
+func cordonWarnings(nodes map[ids.NodeID]*kvtierv1.NodeStatus) (warnings []string) {
+	for _, n := range nodes {
+		switch {
+		case n.GetDrained():
+			warnings = append(warnings, fmt.Sprintf("node %[1]s is drained, and stays cordoned until you run "+
+				"kvtier undrain %[1]s; if it is gone for good, run kvtier nodes remove %[1]s", n.GetName()))
+		case n.GetState() == "draining":
+			warnings = append(warnings, fmt.Sprintf("node %[1]s is cordoned by a drain that is running or has "+
+				"failed; see kvtier drain --status %[1]s, or run kvtier undrain %[1]s", n.GetName()))
+		}
+	}
+	slices.Sort(warnings)
+	return warnings
 }
 
 // clockProblems reports the nodes with a wrong clock if a tenant has a maximum age on any node, because that
