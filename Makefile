@@ -121,7 +121,7 @@ BENCH_CLUSTER = PYTHONHASHSEED=0 OMP_NUM_THREADS=1 GOMAXPROCS=1 VLLM_LOGGING_LEV
 	PYTHONPATH=bench/scripts:examples:client/python/src:client/python/tests:$(ENGINES)/lmcache:$(MOONCAKE) \
 	$(ENGINE_PYTHON) -m cluster
 
-bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its peers, on one and three servers (about an hour)
+bench-cluster: build $(ENGINES)/ready $(MOONCAKE)/ready ## Compare vLLM's prefill with kvtier and its peers, on one and three servers (about three hours)
 	$(BENCH_CLUSTER) --json $(RESULTS)/cluster.json $(BENCHFLAGS)
 
 bench-cluster-check: build $(ENGINES)/ready ## Check the prefill and disk writes of one short run of bench-cluster
@@ -387,8 +387,7 @@ TINY_CHATS := --model $(TINY)/model --chats 4 --concurrency 1 --overflow-turns 1
 	--document-tokens 128 --message-tokens 8 --reply-tokens 2
 
 # Every system, and every scenario. Each product has its own code for a restart and for a scale-in.
-TINY_CLUSTER_CASES := round-robin/* 1x/* sticky/kvtier-ram roomy/kvtier-disk restart/kvtier-* scale-in/kvtier-* \
-	$(foreach event,restart scale-in,$(event)/mooncake-tuned $(event)/offloading-lru)
+TINY_CLUSTER_CASES := round-robin/* restart/* scale-in/* large-disks/* 2x/* sticky/kvtier-ram roomy/kvtier-ram
 
 .PHONY: test-bench $(BENCH_SUITES)
 test-bench: $(BENCH_SUITES) ## Run every published benchmark at a tiny size
@@ -415,7 +414,7 @@ test-bench-vllm: $(ENGINES)/ready
 
 test-bench-cluster:
 	rm -f $(TINY)/results/cluster.json
-	$(RUN_TINY) bench-cluster BENCHFLAGS="--runs 1 --requests 40 $(TINY_CLUSTER_CASES:%='%')"
+	$(RUN_TINY) bench-cluster BENCHFLAGS="--runs 1 --requests 20 $(TINY_CLUSTER_CASES:%='%')"
 
 # This works on a copy of the page: first with the published results, and then with those of the targets above.
 test-bench-plots:

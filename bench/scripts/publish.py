@@ -2,7 +2,8 @@
 
     make bench-plots
 
-A table replaces the text between "<!-- results: NAME -->" and "<!-- end -->".
+A table replaces the text between "<!-- results: NAME -->" and "<!-- end -->". Without cluster.json,
+that benchmark's tables are empty.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ MIB = 1 << 20
 TIE = 0.03  # prefill that differs by less is within the spread of repeated runs
 
 Result = dict[str, Any]
+
+THREE_SERVER_CASES = [(name, system) for name, systems in cases.THREE_SERVER_SYSTEMS.items() for system in systems]
 
 VLLM_MODES = {
     "none": "No connector",
@@ -74,9 +77,11 @@ class Results:
     """The committed result files."""
 
     def __init__(self) -> None:
-        self.kvtier, self.peers, self.vllm, self.cluster = (
-            json.loads((RESULTS / f"{name}.json").read_text()) for name in ("kvtier", "peers", "vllm", "cluster")
+        self.kvtier, self.peers, self.vllm = (
+            json.loads((RESULTS / f"{name}.json").read_text()) for name in ("kvtier", "peers", "vllm")
         )
+        cluster = RESULTS / "cluster.json"
+        self.cluster = json.loads(cluster.read_text()) if cluster.exists() else None
         if self.vllm["problems"]:
             raise SystemExit(f"vllm.json is not a valid comparison: {self.vllm['problems']}")
 
@@ -117,6 +122,14 @@ class Results:
         """Return each run's prefill, divided by that with an unlimited cache."""
         return [run["prefill_tokens"] / run["minimum_tokens"] for run in self.cluster_runs(scenario, system)]
 
+    def prefill_ratios(self, scenario: str, system: str, baseline: str) -> list[float]:
+        """Return a system's prefill over the baseline's, for each window in which both have run."""
+        ours, theirs = (
+            {run["window"]: run["prefill_tokens"] for run in self.cluster_runs(scenario, each)}
+            for each in (system, baseline)
+        )
+        return [ours[window] / theirs[window] for window in ours if window in theirs]
+
 
 # Tables.
 
@@ -148,6 +161,18 @@ def format_median(values: Sequence[float], digits: int = 2) -> str:
     return f"{statistics.median(values):,.{digits}f}" if values else "not run"
 
 
+def format_runs(values: Sequence[float]) -> str:
+    """Format the median and the range of a case's runs, and their number if some are missing."""
+    if not values:
+        return "not run"
+    incomplete = f"; {len(values)} of {len(cases.WINDOWS)} runs" if len(values) < len(cases.WINDOWS) else ""
+    return f"{format_median(values)} ({format_range(values, 2)}{incomplete})"
+
+
+def case_title(scenario: str, system: str) -> str:
+    return f"{scenario.capitalize()}: {cases.SYSTEMS[system]}"
+
+
 def cluster_conditions_text(r: Results) -> str:
     runs = [(name, run["conditions"]) for name, case in r.cluster["cases"].items() for run in case["runs"]]
     machines = [machine for _, machine in runs]
@@ -163,48 +188,49 @@ def cluster_conditions_text(r: Results) -> str:
     )
 
 
-def prefill_table(r: Results, scenarios: Iterable[str], systems: Iterable[str]) -> str:
-    rows = [
-        (cases.SYSTEMS[system], *(format_median(r.prefill(scenario, system)) for scenario in scenarios))
-        for system in systems
-    ]
-    return format_table(("Prefill over the minimum", *(name.capitalize() for name in scenarios)), rows)
+def prefill_table(r: Results, scenarios: Iterable[str], plot: str) -> str:
+    def cell(scenario: str, system: str) -> str:
+        return format_runs(r.prefill(scenario, system)) if f"{scenario}/{system}" in cases.CASES else ""
+
+    rows = [(title, *(cell(scenario, system) for scenario in scenarios)) for system, title in cases.SYSTEMS.items()]
+    header = ("Prefill over the minimum", *(name.capitalize() for name in scenarios))
+    table = format_table(header, (row for row in rows if any(row[1:])))
+    return f"![Prefill of each system on {plot.replace('-', ' ')}](benchmarks/{plot}.png)\n\n{table}"
 
 
 def verdicts_table(r: Results) -> str:
-    def compare(scenario: str, system: str, peer: str) -> str:
-        ours, theirs = r.prefill(scenario, system), r.prefill(scenario, peer)
-        if not ours or not theirs:
-            return "not run"
-        ratio = statistics.median(ours) / statistics.median(theirs)
-        return f"{ratio:.2f}, {'tie' if abs(ratio - 1) < TIE else 'win' if ratio < 1 else '**loss**'}"
+    def row(scenario: str, system: str, baseline: str) -> tuple[str, ...]:
+        verdict = ""
+        if ratios := r.prefill_ratios(scenario, system, baseline):
+            ratio = statistics.median(ratios)
+            verdict = "tie" if abs(ratio - 1) < TIE else "win" if ratio < 1 else "**loss**"
+        return case_title(scenario, system), cases.SYSTEMS[baseline], format_runs(ratios), verdict
 
-    def row(scenario: str, system: str) -> tuple[str, ...]:
-        ours = r.prefill(scenario, system)
-        return (
-            f"{scenario.capitalize()}, {cases.SYSTEMS[system].removeprefix('kvtier, ')}",
-            f"{format_range(ours, 2)} ({len(ours)})" if ours else "not run",
-            *(compare(scenario, system, peer) for peer in ("mooncake-tight", "mooncake-tuned", "offloading-lru")),
-        )
-
-    rows = [row(scenario, system) for scenario in cases.THREE_SERVERS for system in ("kvtier-disk", "kvtier-ram")]
-    header = ("kvtier", "Prefill (runs)", "Over Mooncake at 99.5%", "Over Mooncake at 98%", "Over offloading")
-    return format_table(header, rows)
+    peers = ("mooncake-tight", "offloading-lru", "offloading-file")
+    baselines = {"kvtier-disk": peers, "kvtier-ram": (*peers, "kvtier-undrained")}
+    rows = [
+        row(scenario, system, baseline)
+        for scenario, system in THREE_SERVER_CASES
+        for baseline in baselines.get(system, ())
+        if (scenario, baseline) in THREE_SERVER_CASES
+    ]
+    return format_table(("", "Baseline", "Prefill over the baseline's", "Verdict"), rows)
 
 
 def traffic_table(r: Results) -> str:
     def row(scenario: str, system: str) -> tuple[str, ...]:
         runs = r.cluster_runs(scenario, system)
         return (
-            f"{scenario.capitalize()}: {cases.SYSTEMS[system]}",
+            case_title(scenario, system),
             *(format_median([run[key] / MIB for run in runs], 0) for key in ("saved_bytes", "peer_read_bytes")),
             format_median([run.get("disk_written_bytes", 0) / run["saved_bytes"] for run in runs]),
             format_median([run["failed_loads"] for run in runs], 0),
+            format_median([run.get("audit_tokens", 0) / run["minimum_tokens"] for run in runs], 3),
         )
 
-    systems = ("kvtier-disk", "kvtier-ram", "mooncake-tuned")
-    rows = [row(scenario, system) for scenario in cases.THREE_SERVERS for system in systems]
-    return format_table(("", "Saved, MiB", "Read from peers, MiB", "Disk writes per saved block", "Failed loads"), rows)
+    rows = [row(scenario, system) for scenario, system in THREE_SERVER_CASES if not system.startswith("offloading")]
+    transfers = ("Saved, MiB", "Read from peers, MiB", "Disk writes per saved block", "Failed loads")
+    return format_table(("", *transfers, "Audits over the minimum"), rows)
 
 
 def memory_table(r: Results) -> str:
@@ -215,9 +241,10 @@ def memory_table(r: Results) -> str:
             *(format_median([run.get(key, 0) / MIB for run in runs], 1) for key in keys),
         )
 
-    keys = ("held_bytes", "extra_ram_bytes", "staging_bytes")
-    header = ("Round-robin, MiB on all servers", "Pages in the last tier at the end", "RAM before the disks", "Staging")
-    return format_table(header, map(row, ("kvtier-disk", "kvtier-ram", "mooncake-tight", "mooncake-tuned", "mooncake")))
+    keys = ("held_bytes_after_warm_up", "held_bytes", "extra_ram_bytes", "staging_bytes")
+    held = ("Pages in the last tier after the warm-up", "At the end")
+    header = ("Round-robin, MiB on all servers", *held, "RAM before the disks", "Staging")
+    return format_table(header, map(row, ("kvtier-disk", "kvtier-ram", "mooncake-tight", "mooncake")))
 
 
 def vllm_table(r: Results) -> str:
@@ -338,14 +365,16 @@ def summary_table(r: Results) -> str:
     return format_table(("Measurement", "kvtier", "Baseline"), rows)
 
 
-TABLES: dict[str, Callable[[Results], str]] = {
-    "conditions": conditions_text,
+CLUSTER_TABLES: dict[str, Callable[[Results], str]] = {
     "cluster_conditions": cluster_conditions_text,
-    "three_servers": lambda r: prefill_table(r, cases.THREE_SERVERS, cases.THREE_SERVER_SYSTEMS),
-    "one_server": lambda r: prefill_table(r, cases.ONE_SERVER, cases.ONE_SERVER_SYSTEMS),
+    "three_servers": lambda r: prefill_table(r, cases.THREE_SERVERS, "three-servers"),
+    "one_server": lambda r: prefill_table(r, cases.ONE_SERVER, "one-server"),
     "verdicts": verdicts_table,
     "traffic": traffic_table,
     "memory": memory_table,
+}
+TABLES = CLUSTER_TABLES | {
+    "conditions": conditions_text,
     "vllm": vllm_table,
     "peers": peers_table,
     "baselines": baselines_table,
@@ -411,9 +440,9 @@ def plot_hit_rate(r: Results) -> Figure:
 
 
 def plot_three_servers(r: Results) -> Figure:
-    figure, panels = plt.subplots(1, len(cases.THREE_SERVERS), figsize=(11, 2.8), sharex=True, sharey=True)
-    for scenario, axes in zip(cases.THREE_SERVERS, panels, strict=True):
-        samples = {cases.SYSTEMS[system]: r.prefill(scenario, system) for system in cases.THREE_SERVER_SYSTEMS}
+    figure, panels = plt.subplots(3, 2, figsize=(10, 5.5))
+    for (scenario, systems), axes in zip(cases.THREE_SERVER_SYSTEMS.items(), panels.flat, strict=True):
+        samples = {cases.SYSTEMS[system]: r.prefill(scenario, system) for system in systems}
         draw_bars(axes, scenario.capitalize(), samples, 2)
         axes.axvline(1, color="black", linestyle=":", linewidth=1)
         axes.margins(x=0.3)
@@ -424,8 +453,8 @@ def plot_three_servers(r: Results) -> Figure:
 def plot_one_server(r: Results) -> Figure:
     figure, axes = plt.subplots(figsize=(8, 3.8))
     sizes = {name: each.blocks // each.engine_blocks for name, each in cases.ONE_SERVER.items()}
-    colors = (KVTIER_COLOR, "#d97706", "black", OTHER_COLOR, "#059669")
-    for system, color, marker in zip(cases.ONE_SERVER_SYSTEMS, colors, "os^vD", strict=True):
+    colors = (KVTIER_COLOR, "#d97706", "black", "#059669")
+    for system, color, marker in zip(cases.ONE_SERVER_SYSTEMS, colors, "os^D", strict=True):
         points = {size: statistics.median(runs) for name, size in sizes.items() if (runs := r.prefill(name, system))}
         axes.plot(list(points), list(points.values()), color=color, marker=marker, label=cases.SYSTEMS[system])
     axes.set(xlabel="Size of the tier, in multiples of the engine's cache", xticks=list(sizes.values()), yscale="log")
@@ -436,22 +465,20 @@ def plot_one_server(r: Results) -> Figure:
     return figure
 
 
-PLOTS = {
-    "three-servers": plot_three_servers,
-    "one-server": plot_one_server,
-    "peers": plot_peers,
-    "baselines": plot_baselines,
-    "hit-rate": plot_hit_rate,
-}
+CLUSTER_PLOTS = {"three-servers": plot_three_servers, "one-server": plot_one_server}
+PLOTS = {"peers": plot_peers, "baselines": plot_baselines, "hit-rate": plot_hit_rate}
 
 
 def main() -> None:
     results = Results()
     plt.rcParams.update({"axes.spines.top": False, "axes.spines.right": False, "figure.constrained_layout.use": True})
-    for name, plot in PLOTS.items():
+    plots = PLOTS | CLUSTER_PLOTS if results.cluster else PLOTS
+    for name, plot in plots.items():
         plot(results).savefig(RESULTS / f"{name}.png", dpi=110)
 
     def render_table(marker: re.Match[str]) -> str:
+        if marker[1] in CLUSTER_TABLES and not results.cluster:
+            return f"<!-- results: {marker[1]} -->\n<!-- end -->"
         return f"<!-- results: {marker[1]} -->\n\n{TABLES[marker[1]](results)}\n\n<!-- end -->"
 
     PAGE.write_text(re.sub(r"<!-- results: (\w+) -->.*?<!-- end -->", render_table, PAGE.read_text(), flags=re.DOTALL))

@@ -55,7 +55,7 @@ class Engine(SimulatedEngine):
     def __init__(self, scenario: Scenario, directory: Path, connector: dict[str, Any]) -> None:
         """Start the engine. connector has the fields of vLLM's KVTransferConfig that select and configure it."""
         head_size = scenario.page_bytes // BLOCK // 8  # a key and a value, in float32
-        max_tokens = workload.MAX_PROMPT_TOKENS // workload.SCALE + workload.MAX_REPLY_TOKENS + BLOCK
+        max_tokens = workload.MAX_PROMPT_TOKENS // workload.SCALE + 2 * BLOCK
         model = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", "max_position_embeddings": max_tokens}
         model |= {"num_hidden_layers": 1, "num_attention_heads": 1, "hidden_size": head_size}
         (directory / "model").mkdir(exist_ok=True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
+import math
 import time
 from collections import Counter
 from pathlib import Path
@@ -21,6 +22,10 @@ from cluster.workload import Request
 
 STALL_SECONDS = 300
 
+# The share of the window that the other servers handle between a server's last request and its stop. It is the
+# same for every system, so that a slow drain gains nothing from keeping its node for longer.
+LEAVING_SHARE = 0.02
+
 
 class _Servers:
     """The engines, their cache, and the requests in flight."""
@@ -30,18 +35,20 @@ class _Servers:
         self.engines = [self._start_engine(server) for server in range(system.scenario.servers)]
         self.running: dict[int, Any] = {}  # vLLM's requests, by index in the workload
         self.finished_at: dict[int, float] = {}
+        self._routable = len(self.engines)  # that many engines get requests
+        self._turns = itertools.count()
+        self._homes: dict[int, int] = {}  # by conversation
 
     def _start_engine(self, server: int) -> Engine:
         engine = Engine(self.system.scenario, self.system.directory, self.system.connector(server))
         self.system.attach(engine)
         return engine
 
-    def _retire(self, engine: Engine) -> None:
-        engine.drain()
-        self.system.counts["prefill_tokens"] += engine.prefill_tokens
-        self.system.detach(engine)
+    def _stop_engine(self, engine: Engine) -> None:
+        self.system.counts.update(self.system.engine_counts(engine))
+        engine.close()
 
-    def finish_one(self) -> None:
+    def _finish_one(self) -> None:
         """Step the engines until a request has finished."""
         deadline = time.monotonic() + STALL_SECONDS
         while not (finished := [index for index, request in self.running.items() if request.is_finished()]):
@@ -54,56 +61,89 @@ class _Servers:
             del self.running[index]
             self.finished_at[index] = time.monotonic()
 
-    def finish_all(self) -> None:
+    def _route(self, request: Request) -> Engine:
+        server = self._homes.get(request.conversation) if self.system.scenario.sticky else None
+        if server is None or server >= self._routable:
+            server = self._homes[request.conversation] = next(self._turns) % self._routable
+        return self.engines[server]
+
+    def serve(self, requests: list[Request]) -> None:
+        """Run the workload's next requests, and return once the engines are idle."""
+        max_running = self.system.scenario.in_flight * self.system.scenario.servers
+        for index, request in enumerate(requests, len(self.finished_at)):
+            while len(self.running) >= max_running or request.follows in self.running:
+                self._finish_one()
+            if request.follows is not None:
+                time.sleep(max(self.finished_at[request.follows] + self.system.turn_pause - time.monotonic(), 0))
+            self.running[index] = self._route(request).submit(request, index)
+
         while self.running:
-            self.finish_one()
+            self._finish_one()
+        for engine in self.engines:
+            engine.drain()
 
     def restart(self) -> None:
         """Restart each server's engine and cache in turn."""
         for server, engine in enumerate(self.engines):
-            self._retire(engine)
-            engine.close()
+            self._stop_engine(engine)
             self.system.restart(server)
             self.engines[server] = self._start_engine(server)
 
-    def scale_in(self) -> None:
-        """Remove the last server."""
-        engine = self.engines.pop()
-        self._retire(engine)
-        engine.close()
-        self.system.drain(len(self.engines))
+    def scale_in(self, meanwhile: list[Request]) -> None:
+        """Drain the last server while the others serve some requests, and then stop it."""
+        self._routable -= 1
+        self.system.start_drain(self._routable)
+        self.serve(meanwhile)
+        self._stop_engine(self.engines.pop())
+        self.system.remove(self._routable)
 
-    def report(self) -> Counter[str]:
-        for engine in self.engines:
-            self._retire(engine)
-        self.system.report()
+    def totals(self) -> Counter[str]:
+        """Return the counts since the start of the warm-up."""
+        totals = self.system.counts.copy()
+        for counts in (*map(self.system.engine_counts, self.engines), self.system.server_counts()):
+            totals.update(counts)
+        return totals
+
+    def close(self) -> None:
         for engine in self.engines:
             engine.close()  # vLLM's offloading removes its file in /dev/shm
-        return self.system.counts
 
 
-def run(name: str, scenario: Scenario, requests: list[Request], kvtier: str, directory: Path) -> dict[str, int]:
-    """Replay the requests through a system and return its counts. Call it once per process, as it patches vLLM."""
+def run(name: str, scenario: Scenario, requests: list[Request], kvtier: str, directory: Path) -> dict[str, Any]:
+    """Replay the requests through a system, and return its details and the counts of the window.
+
+    Call it once per process, as it patches vLLM.
+
+    Raises:
+        TimeoutError: The machine was so slow that it may have changed the counts.
+        RuntimeError: A server, an audit or a drain failed.
+    """
+    warm_up, window = requests[: -scenario.requests], requests[-scenario.requests :]
     with contextlib.closing(systems.start(name, scenario, kvtier, directory)) as system:
         servers = _Servers(system)
         gc.freeze()
-        turns = itertools.count()
-        homes: dict[int, int] = {}  # by conversation
+        servers.serve(warm_up)
+        uncounted = servers.totals()
+        system.details["held_bytes_after_warm_up"] = system.held_bytes()
 
-        for index, request in enumerate(requests):
-            if scenario.event and index == len(requests) // 2:
-                servers.finish_all()
-                {"restart": servers.restart, "scale-in": servers.scale_in}[scenario.event]()
+        served = 0
+        if scenario.event:
+            served = len(window) // 2
+            servers.serve(window[:served])
+            system.details["prefill_tokens_before_event"] = (servers.totals() - uncounted)["prefill_tokens"]
+        if scenario.event == "restart":
+            servers.restart()
+        elif scenario.event == "scale-in":
+            meanwhile = window[served : served + math.ceil(LEAVING_SHARE * len(window))]
+            servers.scale_in(meanwhile)
+            served += len(meanwhile)
+        servers.serve(window[served:])
 
-            while len(servers.running) >= scenario.in_flight * scenario.servers or request.follows in servers.running:
-                servers.finish_one()
-            if request.follows is not None:
-                time.sleep(max(servers.finished_at[request.follows] + system.turn_pause - time.monotonic(), 0))
+        counts = servers.totals()
+        system.details["held_bytes"] = system.held_bytes()
+        servers.close()
 
-            server = homes.get(request.conversation) if scenario.sticky else None
-            if server is None or server >= len(servers.engines):
-                server = homes[request.conversation] = next(turns) % len(servers.engines)
-            servers.running[index] = servers.engines[server].submit(request, index)
-
-        servers.finish_all()
-        return {**servers.report(), "minimum_tokens": sum(request.minimum_prefill for request in requests)}
+    if counts["timeouts"]:
+        raise TimeoutError(f"{counts['timeouts']} calls timed out; repeat the run on a less busy machine")
+    counts.subtract(uncounted)
+    return {"minimum_tokens": sum(request.minimum_prefill for request in window), **counts, **system.details}

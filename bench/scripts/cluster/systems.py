@@ -25,6 +25,8 @@ from cluster.cases import MOONCAKE_WATERMARKS, Scenario
 from cluster.engine import STEP_BLOCKS, Engine
 from kvtier._integration import saver
 
+DRAIN_TIMEOUT_SECONDS = 15 * 60
+
 
 def read_metrics(address: str) -> Counter[str]:
     """Return a server's Prometheus samples, by name and labels."""
@@ -41,7 +43,9 @@ class System:
     """A cache for all servers. By default, a server's part of it lives and dies with its engine.
 
     Attributes:
-        counts: The results. "timeouts" counts what a slow machine has cost the system, and voids the run.
+        counts: Totals that neither a running engine nor a server has. "timeouts" counts what a slow machine has
+            cost the system, and voids the run.
+        details: The results from which the warm-up is not subtracted, such as sizes.
     """
 
     turn_pause = 0.0  # the least seconds between a reply and the conversation's next request
@@ -50,10 +54,12 @@ class System:
         self.scenario = scenario
         self.directory = directory
         self.counts: Counter[str] = Counter()
+        self.details: dict[str, Any] = {}
         self._processes: list[subprocess.Popen[bytes]] = []
 
-    def spawn(self, *command: object) -> subprocess.Popen[bytes]:
-        self._processes.append(subprocess.Popen([str(word) for word in command], preexec_fn=die_with_parent))
+    def spawn(self, *command: object, stdout: int | None = None) -> subprocess.Popen[bytes]:
+        words = [str(word) for word in command]
+        self._processes.append(subprocess.Popen(words, stdout=stdout, preexec_fn=die_with_parent))
         return self._processes[-1]
 
     def connector(self, server: int) -> dict[str, Any]:
@@ -63,17 +69,26 @@ class System:
     def attach(self, engine: Engine) -> None:
         """Make a new engine's transfers finish within their step."""
 
-    def detach(self, engine: Engine) -> None:
-        """Add the counts of an idle engine that gets no more requests."""
-
     def restart(self, server: int) -> None:
         """Restart a server whose engine has stopped."""
 
-    def drain(self, server: int) -> None:
-        """Take a server out of the cache for good."""
+    def start_drain(self, server: int) -> None:
+        """Begin to move a server's part of the cache to the others."""
 
-    def report(self) -> None:
-        """Add the servers' counts at the end of a run."""
+    def remove(self, server: int) -> None:
+        """Wait for a server's drain, and stop the server for good. Raises RuntimeError if the drain fails."""
+
+    def engine_counts(self, engine: Engine) -> dict[str, int]:
+        """Return an idle engine's totals since its start."""
+        return {"prefill_tokens": engine.prefill_tokens}
+
+    def server_counts(self) -> dict[str, int]:
+        """Return the totals of all servers, including those that have stopped."""
+        return {}
+
+    def held_bytes(self) -> int | None:
+        """Return the size of the pages in all last tiers, or None if the system does not report it."""
+        return None
 
     def close(self) -> None:
         for process in self._processes:
@@ -84,14 +99,27 @@ class System:
 class Offloading(System):
     """vLLM's OffloadingConnector, with a CPU tier in each engine."""
 
-    def __init__(self, scenario: Scenario, directory: Path, policy: str) -> None:
-        super().__init__(scenario, directory)
-        self._policy = policy
-
     def connector(self, server: int) -> dict[str, Any]:
-        settings = {"spec_name": "HostTiering", "spec_module_path": "host_offloading", "eviction_policy": self._policy}
-        settings["cpu_bytes_to_use"] = self.scenario.blocks * self.scenario.page_bytes
-        return {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": settings}
+        settings = {"spec_name": "HostTiering", "spec_module_path": "host_offloading", "eviction_policy": "lru"}
+        return {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": settings | self._tiers()}
+
+    def _tiers(self) -> dict[str, Any]:
+        return {"cpu_bytes_to_use": self.scenario.blocks * self.scenario.page_bytes}
+
+
+class SharedFiles(Offloading):
+    """The same, above a file tier in one directory for all engines. That tier never evicts."""
+
+    def _tiers(self) -> dict[str, Any]:
+        files = {"type": "fs", "root_dir": str(self.directory / "files"), "n_read_threads": 1, "n_write_threads": 1}
+        return {"cpu_bytes_to_use": self.scenario.ram_blocks * self.scenario.page_bytes, "secondary_tiers": [files]}
+
+    def attach(self, engine: Engine) -> None:
+        (tier,) = engine.scheduler.connector.connector_scheduler.manager.secondary_tiers
+        engine.wait_for_transfers = tier.drain_jobs
+
+    def held_bytes(self) -> int:
+        return sum(file.stat().st_size for file in (self.directory / "files").rglob("*.bin"))
 
 
 class Kvtier(System):
@@ -100,9 +128,11 @@ class Kvtier(System):
     # The directory takes some milliseconds to list a block. Real turns are seconds apart.
     turn_pause = 0.25
 
-    def __init__(self, scenario: Scenario, directory: Path, binary: str, disks: bool) -> None:
+    def __init__(self, scenario: Scenario, directory: Path, binary: str, disks: bool, drains: bool) -> None:
         super().__init__(scenario, directory)
         self._binary = binary
+        self._drains = drains
+        self._drain: subprocess.Popen[bytes] | None = None
         self._stopped_totals: Counter[str] = Counter()
         saver._RESERVE_TIMEOUT = WAIT_SECONDS / 4  # a busy machine must not look like a slow disk
 
@@ -110,8 +140,8 @@ class Kvtier(System):
         last_tier = scenario.blocks * scenario.page_bytes
         ram = scenario.ram_blocks * scenario.page_bytes if disks else last_tier
         self._sizes = [f"--ram={ram * 4 // 3}B", f"--nvme={last_tier if disks else 0}B"]
-        self.counts["staging_bytes"] = scenario.servers * ram // 3
-        self.counts["extra_ram_bytes"] = scenario.servers * ram if disks else 0
+        self.details["staging_bytes"] = scenario.servers * ram // 3
+        self.details["extra_ram_bytes"] = scenario.servers * ram if disks else 0
         self._held_metric = 'kvtier_tier_bytes{state="page",tier="%s"}' % ("nvme" if disks else "ram")
 
         self._nodes = [self._describe(f"node-{i}") for i in range(scenario.servers)]
@@ -119,7 +149,7 @@ class Kvtier(System):
             self.turn_pause = 0
         for node in self._nodes:
             self._start(node)
-        self._command("health", "--wait")
+        self._wait_healthy()
 
     def _describe(self, name: str) -> SimpleNamespace:
         addresses = {flag: reserve_address() for flag in ("listen", "peer-listen", "gossip-listen", "http-listen")}
@@ -149,8 +179,11 @@ class Kvtier(System):
         node.process.terminate()
         node.process.wait(WAIT_SECONDS)
 
-    def _command(self, *words: str, check: bool = True) -> None:
-        subprocess.run([self._binary, *words, f"--socket={self._nodes[0].socket}"], timeout=WAIT_SECONDS, check=check)
+    def _command(self, *words: str) -> list[str]:
+        return [self._binary, *words, f"--socket={self._nodes[0].socket}"]
+
+    def _wait_healthy(self) -> None:
+        subprocess.run(self._command("health", "--wait"), timeout=WAIT_SECONDS, check=True)
 
     def connector(self, server: int) -> dict[str, Any]:
         socket = str(self._nodes[server].socket)
@@ -188,34 +221,51 @@ class Kvtier(System):
         engine.wait_attached()
         matcher.poll, worker.start_loads, loader._report = poll_until_answered, load_within_step, report_and_signal
 
-    def detach(self, engine: Engine) -> None:
-        if engine.metric("audit_mismatches"):
-            raise RuntimeError("an audit found a wrong page")
-        self.counts["saved_bytes"] += int(engine.metric("saved_bytes"))
-        self.counts["loads"] += int(engine.metric("loads"))
-        self.counts["failed_loads"] += int(engine.metric("failed_loads"))
-        self.counts["timeouts"] += int(engine.metric("failed_fetches"))
-
     def restart(self, server: int) -> None:
         self._stop(self._nodes[server])
         self._start(self._nodes[server])
-        self._command("health", "--wait")
+        self._wait_healthy()
 
-    def drain(self, server: int) -> None:
-        # In compressed time every block is hot, so the drain fails once the other nodes are full.
-        self._command("drain", self._nodes[server].name, check=False)
+    def start_drain(self, server: int) -> None:
+        if self._drains:
+            command = self._command("drain", self._nodes[server].name, "--output=json")
+            self._drain = self.spawn(*command, stdout=subprocess.PIPE)
+
+    def remove(self, server: int) -> None:
+        if self._drain:
+            output, _ = self._drain.communicate(timeout=DRAIN_TIMEOUT_SECONDS)
+            if self._drain.returncode:
+                raise RuntimeError(f"kvtier drain exited with code {self._drain.returncode}: {output.decode()}")
+            self.details["drain"] = json.loads(output)
         self._stop(self._nodes.pop(server))
 
-    def report(self) -> None:
-        metrics = sum((read_metrics(node.addresses["http-listen"]) for node in self._nodes), self._stopped_totals)
+    def engine_counts(self, engine: Engine) -> dict[str, int]:
+        if engine.metric("audit_mismatches"):
+            raise RuntimeError("an audit found a wrong page")
+        counts = {name: int(engine.metric(name)) for name in ("audit_tokens", "saved_bytes", "loads", "failed_loads")}
+        counts["timeouts"] = int(engine.metric("failed_fetches"))
+
+        # An audit computes one block, which stands for far more tokens here than a real engine's block has.
+        counts["prefill_tokens"] = engine.prefill_tokens - counts["audit_tokens"]
+        return counts
+
+    def _metrics(self) -> Counter[str]:
+        return sum((read_metrics(node.addresses["http-listen"]) for node in self._nodes), self._stopped_totals)
+
+    def server_counts(self) -> dict[str, int]:
+        metrics = self._metrics()
 
         def total(prefix: str) -> int:
             return int(sum(value for name, value in metrics.items() if name.startswith(prefix)))
 
-        self.counts["held_bytes"] = total(self._held_metric)
-        self.counts["disk_written_bytes"] = total("kvtier_disk_written_bytes_total")
-        self.counts["peer_read_bytes"] = total("kvtier_transport_received_bytes_total")
-        self.counts["timeouts"] += total("kvtier_transport_timeouts_total")
+        return {
+            "disk_written_bytes": total("kvtier_disk_written_bytes_total"),
+            "peer_read_bytes": total("kvtier_transport_received_bytes_total"),
+            "timeouts": total("kvtier_transport_timeouts_total"),
+        }
+
+    def held_bytes(self) -> int:
+        return int(self._metrics()[self._held_metric])
 
 
 class _PatientStore:
@@ -293,7 +343,7 @@ class Mooncake(System):
 
         config = {"metadata_server": "P2PHANDSHAKE", "master_server_address": rpc, "protocol": "tcp"}
         config |= {"global_segment_size": scenario.blocks * scenario.page_bytes, "local_buffer_size": 16 << 20}
-        self.counts["staging_bytes"] = scenario.servers * config["local_buffer_size"]
+        self.details["staging_bytes"] = scenario.servers * config["local_buffer_size"]
         (directory / "mooncake.json").write_text(json.dumps(config))
         os.environ.update(MOONCAKE_CONFIG_PATH=str(directory / "mooncake.json"), VLLM_RPC_BASE_PATH=str(directory))
         os.environ.update(MC_STORE_MEMCPY="1", MC_TCP_ENABLE_CONNECTION_POOL="1", MC_TCP_BIND_ADDRESS=HOST)
@@ -326,8 +376,8 @@ class Mooncake(System):
         worker.start_load_kv = load_within_step
         engine.wait_for_transfers = worker.kv_send_thread.request_queue.join
 
-    def report(self) -> None:
-        self.counts["held_bytes"] = int(read_metrics(self._http)["master_key_count"]) * self.scenario.page_bytes
+    def held_bytes(self) -> int:
+        return int(read_metrics(self._http)["master_key_count"]) * self.scenario.page_bytes
 
 
 class LMCache(System):
@@ -382,12 +432,12 @@ def start(name: str, scenario: Scenario, kvtier: str, directory: Path) -> System
     """Start one of cases.SYSTEMS."""
     product, _, variant = name.partition("-")
     if product == "kvtier":
-        return Kvtier(scenario, directory, kvtier, disks=variant == "disk")
+        return Kvtier(scenario, directory, kvtier, disks=variant == "disk", drains=variant != "undrained")
     if product == "mooncake":
         tuning = []
         if watermark := MOONCAKE_WATERMARKS.get(variant):
             tuning = [f"--eviction_high_watermark_ratio={watermark}", f"--eviction_ratio={1 - watermark:g}"]
         return Mooncake(scenario, directory, *tuning)
     if product == "offloading":
-        return Offloading(scenario, directory, policy=variant)
+        return SharedFiles(scenario, directory) if variant == "file" else Offloading(scenario, directory)
     return LMCache(scenario, directory)

@@ -5,19 +5,17 @@ from __future__ import annotations
 import json
 import subprocess
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from engine_vllm_child import BLOCK
+
+from cluster.cases import WINDOWS, Scenario
 
 TRACE_BLOCK_TOKENS = 512
 TRACE_BLOCKS_PER_BLOCK = 4
 SCALE = TRACE_BLOCKS_PER_BLOCK * TRACE_BLOCK_TOKENS // BLOCK  # trace tokens per engine token
 MAX_PROMPT_TOKENS = 256 << 10  # in the trace; longer prompts are left out
-MAX_REPLY_TOKENS = 2 * BLOCK  # in the engine
-
-# The first copy starts in the busy part of the trace, and each other one this many requests after the last.
-FIRST_REQUEST = 1500
-SHIFT = 750
+SHIFT = 250  # each copy of the trace is this many requests ahead of the last
 
 
 @dataclass
@@ -46,30 +44,69 @@ def read_trace(kvtier: str, name: str) -> list[dict[str, Any]]:
     return [row for row in rows if 0 < row["input_length"] <= MAX_PROMPT_TOKENS]
 
 
-def build(trace: list[dict[str, Any]], copies: int, count: int) -> list[Request]:
-    """Interleave shifted copies of the trace, which share no blocks, and return the first count requests."""
-    arrivals = []
-    for copy in range(copies):
-        rows = trace[FIRST_REQUEST + copy * SHIFT :][:count]
-        arrivals += [(row["timestamp"] - rows[0]["timestamp"], copy, row) for row in rows]
-    arrivals.sort(key=lambda arrival: arrival[:2])
-    if len(arrivals) < count:
-        raise ValueError(f"the trace yields {len(arrivals)} requests, want {count}")
+class _Arrival(NamedTuple):
+    """A row of one copy of the trace."""
 
+    millisecond: int  # since the start of the window
+    copy: int
+    row: dict[str, Any]
+
+    def blocks(self) -> list[tuple[int, int]]:
+        """Identify the prompt's whole blocks. An ID covers its prefix, so a group's last one identifies the group."""
+        whole = self.row["input_length"] // SCALE // BLOCK
+        last_ids = self.row["hash_ids"][TRACE_BLOCKS_PER_BLOCK - 1 :: TRACE_BLOCKS_PER_BLOCK] if whole else []
+        return [(self.copy, each) for each in last_ids[:whole]]
+
+
+def _select(trace: list[dict[str, Any]], scenario: Scenario, window: int) -> list[_Arrival]:
+    """Interleave shifted copies of the trace, and return the warm-up followed by the window."""
+    arrivals = []
+    for copy in range(scenario.copies):
+        origin = trace[WINDOWS[window] + copy * SHIFT]["timestamp"]
+        arrivals += [_Arrival(row["timestamp"] - origin, copy, row) for row in trace]
+    arrivals.sort(key=lambda arrival: arrival[:2])
+
+    start = sum(arrival.millisecond < 0 for arrival in arrivals)
+    first, end = start - scenario.warm_up, start + scenario.requests
+    if first < 0 or end > len(arrivals):
+        raise ValueError(
+            f"the trace has {start} requests before window {window} and {len(arrivals) - start} from there on, "
+            f"want {scenario.warm_up} and {scenario.requests}"
+        )
+
+    # Some conversations pause for longer than the warm-up. Their blocks are not new, and a large cache would
+    # still have them, so the warm-up begins with the requests that last sent them.
+    unsent = {block for arrival in arrivals[start:end] for block in arrival.blocks()}
+    unsent -= {block for arrival in arrivals[first:start] for block in arrival.blocks()}
+    paused = []
+    for arrival in reversed(arrivals[:first]):
+        if resumed := unsent.intersection(arrival.blocks()):
+            unsent -= resumed
+            paused.append(arrival)
+    return [*reversed(paused), *arrivals[first:end]]
+
+
+def build(trace: list[dict[str, Any]], scenario: Scenario, window: int) -> list[Request]:
+    """Return a run's requests. The last scenario.requests are the window, and the others are the warm-up.
+
+    Raises:
+        ValueError: The trace has too few requests for the scenario.
+    """
     requests: list[Request] = []
     ids: dict[tuple[int, int], int] = {}
     writers: dict[int, int] = {}
-    for index, (_, copy, row) in enumerate(arrivals[:count]):
-        # An ID stands for its whole prefix, so the last one of each group identifies the group.
-        whole, tail_tokens = divmod(row["input_length"] // SCALE, BLOCK)
-        last_ids = row["hash_ids"][TRACE_BLOCKS_PER_BLOCK - 1 :: TRACE_BLOCKS_PER_BLOCK] if whole else []
-        blocks = [ids.setdefault((copy, each), len(ids)) for each in last_ids[:whole]]
+    for index, arrival in enumerate(_select(trace, scenario, window)):
+        blocks = [ids.setdefault(block, len(ids)) for block in arrival.blocks()]
         known = sum(block in writers for block in blocks)
         follows = writers[blocks[known - 1]] if known else None
         writers.update(dict.fromkeys(blocks[known:], index))
 
         # One shared block is only a system prompt. vLLM always computes a prompt's last token.
         conversation = requests[follows].conversation if known > 1 else index
-        reply_tokens = min(max(round(row["output_length"] / SCALE), 1), MAX_REPLY_TOKENS)
-        requests.append(Request(blocks, max(tail_tokens, 1), reply_tokens, whole - known, follows, conversation))
+        tail_tokens = max(arrival.row["input_length"] // SCALE % BLOCK, 1)
+
+        # No request reuses a reply, and only some systems would save one. It therefore ends before the engine has
+        # computed a whole block. Its last token is sampled, but never computed.
+        reply_tokens = min(max(round(arrival.row["output_length"] / SCALE), 1), BLOCK - tail_tokens)
+        requests.append(Request(blocks, tail_tokens, reply_tokens, len(blocks) - known, follows, conversation))
     return requests
