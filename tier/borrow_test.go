@@ -137,7 +137,7 @@ func TestBorrowedBlocksAreAdopted(t *testing.T) {
 				m := cache.Metrics()
 				stillBorrowed := m.ResidentBytes[tier.TierLabel{Tier: paging.TierRAM, Label: "borrowed"}] / 4096
 				if m.BorrowedBlocks != 8 || m.Adoptions[test.reason] != int64(want) || stillBorrowed != int64(8-want) {
-					t.Errorf("%d blocks were borrowed and %d still are: %v", m.BorrowedBlocks, stillBorrowed, m.Adoptions)
+					t.Errorf("%d were borrowed and %d still are: %v", m.BorrowedBlocks, stillBorrowed, m.Adoptions)
 				}
 				owned, announced, onDisk := cache.countOwned(hashes), cache.countAnnounced(), cache.countOnDisk(hashes)
 				if owned != want || announced != want || onDisk != want {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // tenant identifies a tenant. Its usage is in each level's share with the same number.
@@ -24,7 +25,7 @@ type tenant struct {
 	mirrorHolds blockList             // see mirror.go; least recently renewed first
 	uploadsLag  bool                  // a hold has expired, and the upload queue has not been empty since
 	watcher     PresenceWatcher       // may be nil
-	borrows     borrowHistory         // see borrow.go
+	borrows     policy.BorrowHistory  // see borrow.go
 	refetches   refetchQueue          // see refetch.go
 }
 

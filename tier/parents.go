@@ -109,7 +109,7 @@ func (c *catalog) linkByHash(b *block, hash *paging.BlockHash) {
 	key := policyKey(n, hash)
 
 	// A parent that was borrowed lately is on a peer, even if this node once evicted a copy of its own.
-	if _, isOnPeer := n.tenant.borrows.find(key); parent == nil && !isOnPeer && c.wasEvicted(n, hash) {
+	if _, isOnPeer := n.tenant.borrows.Find(key); parent == nil && !isOnPeer && c.wasEvicted(n, hash) {
 		b.parent = evictedParent
 	}
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // This file reads blocks again that a node has borrowed and already evicted, once a session or a priority relies
@@ -28,7 +29,7 @@ const (
 // refetchQueue holds a tenant's refetches. Guarded by the indexLock.
 type refetchQueue struct {
 	ready   []*refetch           // the first one is running
-	blocks  int                  // also of those that pause; at most maxBorrowRecords, plus one chain
+	blocks  int                  // also of those that pause; at most policy.MaxBorrows, plus one chain
 	waiting map[uint64]onArrival // by policyKey
 }
 
@@ -54,13 +55,13 @@ func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.Block
 	defer h.mu.Unlock()
 
 	n, err := h.namespaceLocked(ns)
-	if err != nil || n.tenant.borrows.clock == 0 {
+	if err != nil || n.tenant.borrows.IsUnused() {
 		return
 	}
 
 	// With a full queue, the blocks stay in the history for the next call.
 	queue := &n.tenant.refetches
-	if queue.blocks >= maxBorrowRecords {
+	if queue.blocks >= policy.MaxBorrows {
 		h.borrowVersion.Add(1)
 		return
 	}
@@ -76,17 +77,17 @@ func (h *Hierarchy) refetchBorrowed(ns paging.NamespaceID, hashes []paging.Block
 			queue.waiting[key] = earlier
 			continue
 		}
-		read, found := n.tenant.borrows.find(key)
+		read, found := n.tenant.borrows.Find(key)
 		if !found {
 			continue
 		}
-		if b := h.catalog.index.find(n, &hashes[i]); b != nil && !h.catalog.storedParts(b).IsEmpty() && !read.isWanted {
+		if b := h.catalog.index.find(n, &hashes[i]); b != nil && !h.catalog.storedParts(b).IsEmpty() && !read.IsWanted {
 			continue
 		}
 
 		if end == 0 {
-			first, r.position = i, int(read.position)
-		} else if int(read.position) != r.position+i-first {
+			first, r.position = i, int(read.Position)
+		} else if int(read.Position) != r.position+i-first {
 			break // the hashes are not one chain
 		}
 		end = i + 1
@@ -175,7 +176,7 @@ func isAbsent(r paging.Reason) bool {
 
 // endRefetchLocked stops waiting for r's blocks. With forget, they also leave the history of borrowed blocks.
 func (h *Hierarchy) endRefetchLocked(r *refetch, forget bool) {
-	queue := &r.ns.tenant.refetches
+	queue, history := &r.ns.tenant.refetches, &r.ns.tenant.borrows
 	for i := range r.hashes {
 		h.mu.maybeYield(2 * lookupCost)
 		key := policyKey(r.ns, &r.hashes[i])
@@ -183,9 +184,10 @@ func (h *Hierarchy) endRefetchLocked(r *refetch, forget bool) {
 			delete(queue.waiting, key)
 		}
 		if forget {
-			r.ns.tenant.borrows.forget(key)
-		} else {
-			r.ns.tenant.borrows.markWanted(key)
+			history.Forget(key)
+		} else if read, found := history.Find(key); found {
+			read.IsWanted = true
+			history.Update(key, read)
 		}
 	}
 	queue.blocks -= len(r.hashes)

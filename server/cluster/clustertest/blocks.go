@@ -33,16 +33,28 @@ func Page(ns paging.NamespaceID, hash paging.BlockHash) []byte {
 // Blocks that exist or do not fit are skipped.
 func (n *Node) Write(hashes []paging.BlockHash, first int, contents func(paging.NamespaceID, paging.BlockHash) []byte) {
 	n.env.T.Helper()
+	n.WriteAfter(paging.BlockHash{}, hashes, first, contents)
+}
+
+// WriteAfter is like Write, but names the parent of the first block, as adapters do.
+func (n *Node) WriteAfter(
+	parent paging.BlockHash,
+	hashes []paging.BlockHash,
+	first int,
+	contents func(paging.NamespaceID, paging.BlockHash) []byte,
+) {
+	n.env.T.Helper()
 	ctx := context.Background()
 	for chunk := range slices.Chunk(hashes, 256) {
 		req := tier.ReserveRequest{
 			Namespace:  n.env.NamespaceID,
 			Hashes:     chunk,
 			FirstBlock: first,
+			Parent:     parent,
 			Deadline:   time.Now().Add(time.Minute),
 		}
 
-		first += len(chunk)
+		first, parent = first+len(chunk), paging.BlockHash{}
 		reservation, outcomes, _, err := n.Tiers.Reserve(ctx, req)
 		if err != nil {
 			n.env.T.Error(err)

@@ -35,7 +35,7 @@ type ClusterResult struct {
 const maxClusterNodes = 1024
 
 // ReplayCluster is like Replay for a cluster with capacity blocks per node. With a directory, a
-// block hits if any node has it. The serving node caches a copy, and the source node records a hit
+// block hits if any node has it. The serving node borrows it, and the source node records a hit
 // without knowing the request's length, as it would for a real peer fetch. The directory is always
 // up to date. The result is deterministic.
 func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResult, error) {
@@ -146,7 +146,7 @@ func (s *clusterReplay) serve(node int, request *Request) {
 	s.res.LocalHits += local
 	s.res.RemoteHits += hits - local
 
-	// Record the hits on the source nodes, then access every block on the serving node.
+	// Record the hits on the source nodes, which remain the owners.
 	for i := range chain {
 		if !s.headFirst {
 			i = len(chain) - 1 - i
@@ -160,22 +160,43 @@ func (s *clusterReplay) serve(node int, request *Request) {
 		}
 	}
 
+	s.store(node, chain)
+}
+
+// store makes the serving node borrow or access each block of the current request.
+func (s *clusterReplay) store(node int, chain []uint64) {
+	caches := s.nodes[node]
+	isBorrowed := make([]bool, len(chain))
+	var borrowed []uint64
+	for i, block := range chain[:len(s.sources)] {
+		if caches.tierOf(block) < 0 && !caches[0].adopts(block, len(chain)) {
+			isBorrowed[i], borrowed = true, append(borrowed, block)
+		}
+	}
+
 	for i := range chain {
 		if !s.headFirst {
 			i = len(chain) - 1 - i
 		}
-		if s.pool != nil {
-			s.pool.noteCopy(node, chain[i])
+		if !isBorrowed[i] {
+			if s.pool != nil {
+				s.pool.noteCopy(node, chain[i])
+			}
+			for _, c := range caches {
+				c.access(chain, i, i > 0 && isBorrowed[i-1])
+			}
 		}
-		for _, c := range s.nodes[node] {
-			c.access(chain, i)
+
+		// The load precedes the request's writes, which then replace the borrowed copies.
+		if i == len(s.sources)-1 {
+			caches.borrow(borrowed, len(s.sources))
 		}
 	}
 }
 
 // findSource returns the node to read a block from, or -1.
 func (s *clusterReplay) findSource(node int, block uint64) int {
-	if s.nodes[node].tierOf(block) >= 0 {
+	if s.nodes[node].tierOf(block) >= 0 || s.nodes[node][0].borrowed.resident[block] {
 		return node
 	}
 	if s.Source == nil {

@@ -87,10 +87,10 @@ func TestClusterByHand(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// Request 1 reads 1 and 2 from node 0 and caches them. Request 3 has 1 locally and reads 2 from
-	// node 1. Node 1 evicts 3; node 0 evicts 2, 1 and 4.
-	if got.Hits != 4 || got.LocalHits != 1 || got.RemoteHits != 3 || got.Evicted != 4 || got.Blocks != 8 {
-		t.Errorf("got %+v, want 1 local and 3 remote hits, 4 evictions and 8 blocks", got)
+	// Request 1 borrows 1 and 2 from node 0. Request 3 has 1 locally and misses 2, because node 1 does not list its
+	// borrowed copy. Node 0 evicts 2, 1 and 4.
+	if got.Hits != 3 || got.LocalHits != 1 || got.RemoteHits != 2 || got.Evicted != 3 || got.Blocks != 8 {
+		t.Errorf("got %+v, want 1 local and 2 remote hits, 3 evictions and 8 blocks", got)
 	}
 }
 
@@ -121,7 +121,7 @@ func TestInvalidClusters(t *testing.T) {
 	}
 }
 
-// A pool uses idle nodes within its rate, wastes less on duplicates, and spills little under an even load.
+// A pool uses idle nodes within its rate, and spills little under an even load.
 func TestPoolApproachesOneCache(t *testing.T) {
 	testutil.SkipIfShort(t)
 	const nodes, capacity = 4, 4000
@@ -155,9 +155,7 @@ func TestPoolApproachesOneCache(t *testing.T) {
 		t.Errorf("spilled %d blocks in %d s at one block per second", res.Spilled, seconds)
 	}
 
-	separate, _ := replay(nodes, nil)
-	if pooled, res := replay(nodes, &Pool{SpillRate: 1e6}); pooled <= separate || 20*res.Spilled >= res.Evicted {
-		t.Errorf("even load: %.3f of the hits against %.3f without a pool, with %d of %d blocks spilled",
-			pooled, separate, res.Spilled, res.Evicted)
+	if pooled, res := replay(nodes, &Pool{SpillRate: 1e6}); pooled < 0.98 || 20*res.Spilled >= res.Evicted {
+		t.Errorf("even load: %.3f of the hits, with %d of %d blocks spilled", pooled, res.Spilled, res.Evicted)
 	}
 }

@@ -19,7 +19,7 @@ type Pool struct {
 
 const (
 	horizonRefreshRequests = 16 // between two estimates of a node's horizon
-	spillBurstDivisor      = 16 // unused rate accumulates up to this fraction of a cache, the daemon's reserve
+	reserveDivisor         = 16 // the daemon's reserve is this fraction of a cache; it also bounds a burst
 	maxTakersAsked         = 8  // per block
 )
 
@@ -148,7 +148,7 @@ func (p *pool) spillVictims() {
 		victims := from.victims
 		p.spilling, from.victims = p.spilling[1:], nil
 
-		burst := float64(from.capacity/spillBurstDivisor + 1)
+		burst := float64(from.capacity/reserveDivisor + 1)
 		from.tokens = min(burst, from.tokens+p.SpillRate*(p.now-from.refilledAt).Seconds())
 		from.refilledAt = p.now
 
@@ -190,7 +190,9 @@ func (m *poolMember) receive(b residentBlock) {
 
 // admits reports whether m has free space, or colder space than from.
 func (p *pool) admits(m, from *poolMember) bool {
-	return m.policy.Used() < m.capacity || policy.IsColder(p.horizonOf(m), p.now-m.servedAt, p.horizonOf(from))
+	// Borrowed blocks beyond the reserve count as free space, of which the daemon keeps another reserve.
+	hasRoom := m.room() > 0 || int64(len(m.borrowed.resident)) > 2*m.capacity/reserveDivisor
+	return hasRoom || policy.IsColder(p.horizonOf(m), p.now-m.servedAt, p.horizonOf(from))
 }
 
 // chooseTaker returns the next peer that admits a spill, or nil.

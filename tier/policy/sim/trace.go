@@ -311,7 +311,7 @@ func Replay(name string, capacity int64, t Trace) (Result, error) {
 			if !policy.HeadFirst(name) {
 				j = len(chain) - 1 - j
 			}
-			c.access(chain, j)
+			c.access(chain, j, false /* followsBorrowed */)
 		}
 	}
 	res.Evicted = c.evicted
@@ -327,6 +327,7 @@ type cache struct {
 	free     []policy.ID
 	evicted  int64
 	inserted int64
+	borrowed borrowedBlocks
 
 	makeRoom func() bool   // evicts one block, and reports whether there was one
 	now      time.Duration // advances only in a pool
@@ -346,6 +347,7 @@ type residentBlock struct {
 func newCache(name string, capacity int64) (*cache, error) {
 	c := &cache{capacity: capacity, ids: make(map[uint64]policy.ID)}
 	c.makeRoom = c.evictVictim
+	c.borrowed.resident = map[uint64]bool{}
 	parentOf := func(id policy.ID) (policy.ID, bool) {
 		parent, ok := c.ids[c.blocks[id].parent]
 		return parent, ok
@@ -362,7 +364,7 @@ func (c *cache) has(key uint64) bool {
 }
 
 // access hits or inserts block i of a chain, then evicts down to the capacity.
-func (c *cache) access(chain []uint64, i int) {
+func (c *cache) access(chain []uint64, i int, followsBorrowed bool) {
 	key, parent := chain[i], chain[max(i-1, 0)]
 	a := policy.Access{Key: key, Weight: 1, Position: int32(i), Length: int32(len(chain))}
 	if id, ok := c.ids[key]; ok {
@@ -370,7 +372,7 @@ func (c *cache) access(chain []uint64, i int) {
 		return
 	}
 
-	a.Orphan = i > 0 && !c.has(parent)
+	a.Orphan = i > 0 && !c.has(parent) && !followsBorrowed
 	c.insert(residentBlock{key: key, parent: parent, position: a.Position, usedAt: c.now}, a)
 }
 
@@ -395,7 +397,16 @@ func (c *cache) insert(b residentBlock, a policy.Access) {
 	c.ids[b.key], c.blocks[id] = id, b
 	c.policy.Insert(id, a)
 	c.inserted++
-	for c.policy.Used() > c.capacity && c.makeRoom() {
+	delete(c.borrowed.resident, b.key)
+	c.ensureRoom(0)
+}
+
+// room returns the number of free blocks.
+func (c *cache) room() int64 { return c.capacity - c.policy.Used() - int64(len(c.borrowed.resident)) }
+
+// ensureRoom evicts until the given number of blocks is free.
+func (c *cache) ensureRoom(blocks int64) {
+	for c.room() < blocks && (c.borrowed.evict() || c.makeRoom()) {
 	}
 }
 

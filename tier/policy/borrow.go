@@ -1,0 +1,93 @@
+package policy
+
+// This file decides when a node adopts a block that it has borrowed from a peer, and how much it borrows at a time.
+// The daemon and the simulator share it. Sizes may have any one unit.
+
+const (
+	// A block is adopted if it is borrowed again before the borrowed blocks of other requests add up to
+	// 1/recentDivisor of the tenant's RAM, or else after repeatsToAdopt repeats; see Borrow.
+	recentDivisor  = 16
+	repeatsToAdopt = 2
+
+	// MaxBorrows bounds each half of a BorrowHistory, to about 30 MB. It covers 1 TiB of blocks of 2 MiB.
+	MaxBorrows = 1 << 19
+
+	// WindowDivisor limits one window of a windowed fetch to this fraction of the tenant's RAM.
+	WindowDivisor = 8
+	// A window of borrowed blocks that would displace last copies shrinks to 1/borrowWindows of the prompt, but not
+	// below 1/minWindowDivisor of the tenant's RAM.
+	borrowWindows    = 4
+	minWindowDivisor = 128
+)
+
+// BorrowWindow returns the size of a window of borrowed blocks on a node without disks. room is the part of the
+// tenant's RAM that it can fill without losing a block.
+func BorrowWindow(promptBlocks, blockSize, room, ram int64) int64 {
+	partOfPrompt := (promptBlocks + borrowWindows - 1) / borrowWindows * blockSize
+	return min(ram/WindowDivisor, max(room, partOfPrompt, ram/minWindowDivisor))
+}
+
+// BorrowHistory remembers the blocks that a tenant has borrowed lately. Its clock is the size borrowed, so
+// writes do not shorten its memory. The zero value is empty. It is not safe for concurrent use.
+type BorrowHistory struct {
+	clock int64
+
+	// Both map an Access.Key to its latest read. newer replaces older whenever it covers the tenant's RAM or is full.
+	newer, older map[uint64]Borrow
+	newerSince   int64
+}
+
+// Borrow describes the latest request that has borrowed a block. Of the exported fields, the history reads only Length.
+type Borrow struct {
+	Length    int32  // of the request, in blocks
+	Second    uint32 // Unix time
+	Position  uint32 // of the block in its chain
+	OtherRank bool   // TP rank 0 has not read the block
+	IsWanted  bool   // reading it again has failed, so a copy may lack pages
+
+	repeats uint8 // requests so far that were no longer than the one before
+	at      int64 // BorrowHistory.clock
+}
+
+// IsUnused reports whether nothing was ever borrowed.
+func (h *BorrowHistory) IsUnused() bool { return h.clock == 0 }
+
+// Find returns the latest read of a block, if that is remembered.
+func (h *BorrowHistory) Find(key uint64) (read Borrow, found bool) {
+	if read, found = h.newer[key]; !found {
+		read, found = h.older[key]
+	}
+	return read, found
+}
+
+// Update stores a changed result of Find.
+func (h *BorrowHistory) Update(key uint64, read Borrow) { h.newer[key] = read }
+
+// Forget removes a block.
+func (h *BorrowHistory) Forget(key uint64) {
+	delete(h.newer, key)
+	delete(h.older, key)
+}
+
+// Add records that a request has borrowed a block, and reports whether the block is read so often that the node
+// should have its own copy. ram is the tenant's limit.
+func (h *BorrowHistory) Add(key uint64, read Borrow, blockSize, ram int64) (isRepeated bool) {
+	previous, found := h.Find(key)
+	if h.newer == nil || h.clock-h.newerSince >= ram || len(h.newer) >= MaxBorrows {
+		h.newer, h.older, h.newerSince = map[uint64]Borrow{}, h.newer, h.clock
+	}
+	h.clock += blockSize
+	read.at, read.repeats = h.clock, previous.repeats
+
+	// A conversation that visits the nodes in turn also returns again and again, and every node would copy it.
+	// Unlike a shared prefix, it is longer each time. So it counts only if the node has borrowed little else.
+	if found && read.Length <= previous.Length {
+		read.repeats++
+	}
+	sizeBetween := h.clock - previous.at - int64(read.Length)*blockSize
+	if found && (read.repeats >= repeatsToAdopt || sizeBetween <= ram/recentDivisor) {
+		isRepeated, read.repeats = true, 0
+	}
+	h.newer[key] = read
+	return isRepeated
+}
