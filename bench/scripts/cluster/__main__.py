@@ -81,7 +81,10 @@ def measure(case: str, scenario: Scenario, window: int, trace: list[dict[str, An
 
     prefill = counts["prefill_tokens"] / counts["minimum_tokens"]
     seconds = round(time.monotonic() - started)
-    print(f"{case}, window {window}: prefill {prefill:.3f} times the minimum, in {seconds} s: {counts}")
+    totals = {name: value for name, value in counts.items() if not name.startswith("kvtier_")}
+    print(f"{case}, window {window}: prefill {prefill:.3f} times the minimum, in {seconds} s: {totals}")
+    for name in sorted(counts.keys() - totals.keys()):
+        print(f"{counts[name]:>16,}  {name}")
     return {"window": window, **counts, "conditions": conditions}
 
 

@@ -140,7 +140,7 @@ def run(name: str, scenario: Scenario, requests: list[Request], kvtier: str, dir
         servers.serve(window[served:])
 
         counts = servers.totals()
-        system.details["held_bytes"] = system.held_bytes()
+        system.details.update(system.gauges(), held_bytes=system.held_bytes())
         servers.close()
 
     if counts["timeouts"]:

@@ -27,6 +27,14 @@ from kvtier._integration import saver
 
 DRAIN_TIMEOUT_SECONDS = 15 * 60
 
+# The counters that explain what kvtier's nodes have kept. A run reports each of their series under its own name.
+DECISION_METRICS = (
+    "kvtier_tier_evictions_total",
+    "kvtier_tier_borrowed_blocks_total",
+    "kvtier_tier_adopted_blocks_total",
+    "kvtier_refetch_failures_total",
+)
+
 
 def read_metrics(address: str) -> Counter[str]:
     """Return a server's Prometheus samples, by name and labels."""
@@ -84,6 +92,10 @@ class System:
 
     def server_counts(self) -> dict[str, int]:
         """Return the totals of all servers, including those that have stopped."""
+        return {}
+
+    def gauges(self) -> dict[str, int]:
+        """Return the metrics that say what the running servers hold, summed over them."""
         return {}
 
     def held_bytes(self) -> int | None:
@@ -262,7 +274,12 @@ class Kvtier(System):
             "disk_written_bytes": total("kvtier_disk_written_bytes_total"),
             "peer_read_bytes": total("kvtier_transport_received_bytes_total"),
             "timeouts": total("kvtier_transport_timeouts_total"),
+            **{name: int(value) for name, value in metrics.items() if name.startswith(DECISION_METRICS)},
         }
+
+    def gauges(self) -> dict[str, int]:
+        metrics = self._metrics()
+        return {name: int(value) for name, value in metrics.items() if name.startswith("kvtier_tier_resident_bytes")}
 
     def held_bytes(self) -> int:
         return int(self._metrics()[self._held_metric])
