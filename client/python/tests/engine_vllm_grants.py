@@ -113,7 +113,8 @@ def test_grant_ends_at_the_breakpoint(start: Start, node: Node, model: str) -> N
         assert held_tokens(node) == granted
         engine.clear_vllm_cache()
 
-    # The hit reaches beyond the breakpoint.
+    # The hit reaches beyond the breakpoint. The second prompt has branched off there, so a state was saved too.
+    granted = 192
     assert usage_of(engine, ask(engine, prompt(200) + prompt(300, 2), end=200)).granted_tokens == granted
     assert usage_of(engine, ask(engine, prompt(330, 3), end=31)).granted_tokens == 0
     assert held_tokens(node) == granted
