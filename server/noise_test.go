@@ -142,6 +142,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	write(t, local, ns, hashes)
 	testutil.Eventually(t, "the other node sees the blocks",
 		func() bool { return fetchPrefix(t, remote, ns, hashes, twoParts) == len(hashes) })
+	write(t, remote, ns, hashes) // a node does not claim the blocks that it has only borrowed
 
 	// Gossip messages are labeled with the cluster ID, so read that from the data directory.
 	var record struct{ Cluster string }
