@@ -11,7 +11,6 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/servertest"
@@ -254,7 +253,7 @@ func TestDisklessMemberIsRestarted(t *testing.T) {
 	})
 }
 
-// Staging takes a quarter of a small node's RAM, which is therefore no room for a drain or for new blocks.
+// Staging takes a quarter of a small node's RAM, which is therefore no room for new blocks.
 func TestStagingIsNoRoomForPages(t *testing.T) {
 	t.Parallel()
 	const ramBytes, pageBytes = 16 << 20, 32 << 10
@@ -267,15 +266,6 @@ func TestStagingIsNoRoomForPages(t *testing.T) {
 	peer.register(t, "m", pageBytes)
 
 	const blocksInRAM = ramBytes / (twoParts * pageBytes)
-	for chain := range slices.Chunk(blockHashes(0, blocksInRAM), 4) {
-		write(t, peer.c, ns, chain)
-	}
-	var planned uint64
-	_, err := peer.a.Drain(t.Context(), "large", admin.PlanOptions{}, true, /* dryRun */
-		func(p *kvtierv1.PlanProposal, _ *kvtierv1.PlanStatus) { planned = max(planned, p.GetBytes()) })
-	if err != nil || planned == 0 || planned > ramBytes*3/4 {
-		t.Errorf("the plan places %d bytes in %d of RAM: %v", planned, ramBytes, err)
-	}
 
 	// The node starts to spill before it has to evict anything.
 	for chain := range slices.Chunk(blockHashes(1000, blocksInRAM*3/4-4), 4) {

@@ -1174,8 +1174,8 @@ func testStoreTakesTheLastNode(t *testing.T, s *testStore) {
 	must(n.a.Drain(t.Context(), "only", admin.PlanOptions{}, true, /* dryRun */
 		func(p *kvtierv1.PlanProposal, _ *kvtierv1.PlanStatus) {
 			isLost := func(u *kvtierv1.UnplacedData) bool { return !u.ToObjectStore }
-			if len(p.GetUnplaced()) != 2 || slices.ContainsFunc(p.GetUnplaced(), isLost) {
-				t.Errorf("got %v, want the session and the other blocks to go to the store", p)
+			if len(p.GetUnplaced()) != 1 || slices.ContainsFunc(p.GetUnplaced(), isLost) {
+				t.Errorf("got %v, want all blocks to go to the store", p)
 			}
 		}))
 	const want = "1 session stayed on the node; 48 blocks went to the object store"
@@ -1211,7 +1211,7 @@ func testStoreIsTooSmallForADrain(t *testing.T, s *testStore) {
 	record := n.drain(t, kvtierv1.PlanState_PLAN_STATE_FAILED, "raise object-store-size")
 	testutil.Eventually(t, "eviction has ended", func() bool { return n.status().UsedBytes <= budget*9/10 })
 	kept := n.storedBlocks(ns, hashes)
-	if want := fmt.Sprintf(": %d blocks went", kept); kept < 100 || !strings.Contains(record.GetReason(), want) {
+	if want := fmt.Sprintf("; %d blocks went", kept); kept < 100 || !strings.Contains(record.GetReason(), want) {
 		t.Errorf("the store keeps %d blocks, but the drain reports %q", kept, record.GetReason())
 	}
 	if got := n.status().UploadedBytes; got > 200*blockBytes {

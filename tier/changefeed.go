@@ -3,6 +3,7 @@ package tier
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -46,6 +47,16 @@ type BlockState struct {
 
 	GrantSeconds uint32 // its granted lifetime, or 0
 	GrantEnd     uint32 // without another use, Unix seconds
+
+	usedAt preciseTime
+}
+
+// Worth returns the block's worth, with its last use in Unix milliseconds.
+func (s *BlockState) Worth() Worth {
+	// The precise clock wraps, so it only supplies the fraction of the second.
+	second := time.Unix(int64(s.LastUsed), 0)
+	fraction := min(preciseTimeOf(second).ageAt(s.usedAt), time.Second)
+	return Worth{LastUsed: second.Add(fraction).UnixMilli(), Position: s.Position, Rank: s.Rank}
 }
 
 // record adds a block to the change feed.
@@ -179,6 +190,7 @@ func (c *catalog) blockState(b *block) BlockState {
 		Disk:     c.servedFromDisks(b),
 		Pageless: n.allParts.Minus(n.pagesAt(int(b.position), n.allParts)),
 		LastUsed: b.lastUsed,
+		usedAt:   b.usedAt,
 		Position: b.position,
 		Tenant:   uint32(n.tenant.num),
 		Rank:     standing.rank,

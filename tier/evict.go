@@ -37,6 +37,7 @@ const (
 	evictRecalled EvictionReason = "recalled"
 	evictIndex    EvictionReason = "index"
 	evictDemoted  EvictionReason = "demoted"
+	evictDrain    EvictionReason = "drain"
 )
 
 // allocOptions describes the caller of an allocation. The zero value is a caller that cannot wait.

@@ -150,8 +150,8 @@ type Worth struct {
 	Rank     Rank
 }
 
-// compare returns a positive number if w is worth more than other, regardless of their positions.
-func (w *Worth) compare(other *Worth) int {
+// Compare returns a positive number if w is worth more than other, regardless of their positions.
+func (w *Worth) Compare(other *Worth) int {
 	return cmp.Or(cmp.Compare(w.Rank, other.Rank), cmp.Compare(w.LastUsed, other.LastUsed))
 }
 
@@ -176,16 +176,16 @@ func SortForSaving[T any, K comparable](items []T, worthOf func(*T) *Worth, link
 	for _, e := range order {
 		w := e.worth
 		key, parent := linkOf(&items[e.index])
-		if child := bestChild[key]; child != nil && child.compare(w) > 0 {
+		if child := bestChild[key]; child != nil && child.Compare(w) > 0 {
 			w.Rank, w.LastUsed = child.Rank, child.LastUsed
 		}
-		if sibling := bestChild[parent]; sibling == nil || w.compare(sibling) > 0 {
+		if sibling := bestChild[parent]; sibling == nil || w.Compare(sibling) > 0 {
 			bestChild[parent] = w
 		}
 	}
 
 	slices.SortFunc(order, func(a, b entry) int {
-		return cmp.Or(b.worth.compare(a.worth), cmp.Compare(a.worth.Position, b.worth.Position), a.index-b.index)
+		return cmp.Or(b.worth.Compare(a.worth), cmp.Compare(a.worth.Position, b.worth.Position), a.index-b.index)
 	})
 	unsorted := slices.Clone(items)
 	for to, from := range order {

@@ -68,23 +68,6 @@ func (h *Hierarchy) Settings(ns paging.NamespaceID, hashes []paging.BlockHash) (
 	return found, err
 }
 
-// AllSettings returns the settings of all blocks that have any, by namespace.
-func (h *Hierarchy) AllSettings() map[paging.NamespaceID][]BlockSettings {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	now := nowSeconds()
-	index := h.catalog.index
-	found := map[paging.NamespaceID][]BlockSettings{}
-	h.eachBlockLocked(func(b *block) {
-		if s, ok := h.retention.settingsOf(b, now); ok && index.isVisible(b) {
-			id := index.namespaceOf(b).id
-			found[id] = append(found[id], s)
-		}
-	})
-	return found
-}
-
 // MergeSettings applies settings without weakening any that a block already has. applied[i] is
 // false if that block is not stored, or its grant is refused. It returns the errors of
 // Lookup.

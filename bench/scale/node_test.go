@@ -215,7 +215,41 @@ func (n *hollowNode) idle() int {
 	return 0
 }
 
-// One node with default settings fills its RAM and disks, serves long prompts, and restarts.
+// drain drains the node into a new one, and reports its peak memory. The new node holds a tenth as much, which is about
+// what the default deadline lets a real network move.
+func (n *hollowNode) drain(cfg harness.NodeConfig) {
+	nodes, err := n.admin.Nodes(n.t.Context())
+	must(n.t, err)
+	cfg.RAM, cfg.NVMe = cfg.RAM/10, cfg.NVMe/10
+	cfg.Args = append(harness.MemberArgs(1, nodes[0].PeerAddress), "--http-listen", "off")
+	startHollowNode(n.t, cfg)
+	n.await("the new node can be a target", func() bool {
+		nodes, err := n.admin.Nodes(n.t.Context())
+		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
+	})
+
+	before, err := n.Daemon.PrivateBytes()
+	must(n.t, err)
+	peak := before
+	n.measure("drain", func() int {
+		status, err := n.admin.Drain(n.t.Context(), nodes[0].Name, admin.PlanOptions{}, false, /* dryRun */
+			func(*kvtierv1.PlanProposal, *kvtierv1.PlanStatus) {
+				memory, err := n.Daemon.PrivateBytes()
+				must(n.t, err)
+				peak = max(peak, memory)
+			})
+		must(n.t, err)
+		record := status.GetRecord()
+		if record.State != kvtierv1.PlanState_PLAN_STATE_DONE || record.CopiedBytes == 0 {
+			n.t.Errorf("the drain ended as %v", record)
+		}
+		n.t.Logf("drain: memory rose from %s to at most %s; copied %s; %s", units.FormatBytes(before),
+			units.FormatBytes(peak), units.FormatBytes(int64(record.CopiedBytes)), record.Reason)
+		return int(record.CopiedBytes / pageBytes)
+	})
+}
+
+// One node with default settings fills its RAM and disks, serves long prompts, restarts, and is drained.
 func TestNode(t *testing.T) {
 	const promptBytes = promptBlocks * ranks * pageBytes
 	cfg := harness.NodeConfig{
@@ -248,4 +282,5 @@ func TestNode(t *testing.T) {
 	if evicted := n.metric("kvtier_tier_index_evicted_blocks_total"); evicted > 0 {
 		t.Errorf("the default index-memory evicted %d blocks", evicted)
 	}
+	n.drain(cfg)
 }

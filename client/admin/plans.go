@@ -14,15 +14,19 @@ import (
 )
 
 // A plan is the recorded list of steps of a drain or a rebalance, together with their progress.
-// Each step migrates a session, or copies or drops blocks that belong to no session. A drain is
-// planned again, in a new round, until the node has nothing left to move.
+// Each step migrates a session. A drain is planned again, in a new round, until
+// the node has nothing left to move.
 
-// PlanOptions limits the execution of a drain or rebalance. A zero rate or timeout means no limit.
+// MaxTimeout is the longest PlanOptions.Timeout. Use it to lift a drain's default limit.
+const MaxTimeout = 30 * 24 * time.Hour
+
+// PlanOptions limits the execution of a drain or rebalance. A zero rate or timeout means no limit,
+// except that a drain then offers ordinary blocks for ten minutes only.
 type PlanOptions struct {
 	NodeBytesPerSecond  int64         // sent or received per node
 	TotalBytesPerSecond int64         // across all nodes
 	Timeout             time.Duration // the plan then stops and reports the unfinished work
-	DropCold            bool          // drain only: discard cold data instead of copying it
+	DropCold            bool          // drain only: do not offer cold blocks; deprecated in favor of Timeout
 	HotWindow           time.Duration // data used this recently is hot; default 1 min
 }
 
@@ -45,8 +49,9 @@ func CopiedBytes(p *kvtierv1.PlanStatus) uint64 {
 	return max(p.GetRecord().GetCopiedBytes(), p.GetLive().GetDoneBytes())
 }
 
-// Drain migrates a node's sessions, copies the blocks that only it holds, and removes it from
-// service. It calls report with the proposal first and then with each status update, and returns
+// Drain migrates a node's sessions and grants, offers its other blocks to its peers, and removes it from
+// service. A drain that is done may have left blocks behind; see the record's RemainingBytes and Left.
+// It calls report with the proposal first and then with each status update, and returns
 // the final status. A dry run only reports the proposal.
 //
 // The call has no timeout other than ctx. The drain continues if ctx ends.
@@ -91,7 +96,7 @@ func (c *Client) Undrain(ctx context.Context, node string) (*kvtierv1.UndrainNod
 // RebalanceRequest configures a rebalance.
 type RebalanceRequest struct {
 	// A node's load is a weighted sum of its session bytes, its recently used sessions and its cache
-	// hits. If all weights are 0, only bytes count.
+	// hits. If all weights are 0, the plan first evens out the recently used sessions, and then bytes.
 	BytesWeight, HotSessionsWeight, HitTrafficWeight float64
 
 	Slack         float64 // tolerated fraction above a node's share; default 0.1

@@ -109,7 +109,12 @@ func TestBlocksSpillWithTheirPriority(t *testing.T) {
 		// A block is stored with its priority, which expires when it would have on the first node.
 		retained := map[paging.BlockHash]bool{}
 		for _, node := range tc.Nodes {
-			for _, s := range node.Tiers.AllSettings()[tc.NamespaceID] {
+			var settings []tier.BlockSettings
+			node.Tiers.ScanBlocks(func(b tier.BlockState) {
+				found, _ := node.Tiers.Settings(tc.NamespaceID, []paging.BlockHash{b.ID.Hash})
+				settings = append(settings, found...)
+			})
+			for _, s := range settings {
 				retained[s.Hash] = true
 				age := time.Duration(64-s.Hash[4]) * 200 * time.Millisecond // from the prompt's number
 				if s.Retention != retention || s.Elapsed < age {

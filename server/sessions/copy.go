@@ -61,6 +61,12 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 		switch {
 		case errors.Is(err, errUnreadable):
 			event.Failure = migrate.Unreadable
+		case event.Failure == migrate.NoSpace && mg.isForDrain():
+			// A session needs no room. Query again, as after a lost page, and leave the pages behind.
+			mg.mu.Lock()
+			mg.targetIsFull = true
+			mg.mu.Unlock()
+			event.Failure = migrate.Unreadable
 		case mg.opts.tier == paging.TierHBM && event.Failure == migrate.Incompatible:
 			// The target accepted the layout during the query, so the tier must be the problem.
 			event.Failure = migrate.NoTier

@@ -204,10 +204,7 @@ func (r *reconciler) onArrival(rec *dirstate.Session) {
 
 	// Merge, because the previous owner may already have passed on higher priorities for individual
 	// blocks.
-	settings := make([]tier.BlockSettings, len(hashes))
-	for i := range hashes {
-		settings[i] = tier.BlockSettings{Hash: hashes[i], Retention: toTierRetention(rec.GetRetention())}
-	}
+	settings := retentionSettings(rec, hashes)
 	for _, ns := range r.familyIDs(rec) {
 		_, _ = r.tier.MergeSettings(ns, settings) // fails only if no block is here
 	}
@@ -223,14 +220,23 @@ func (r *reconciler) onDeparture(rec *dirstate.Session) {
 	}
 
 	// The new owner applies the session's own retention itself.
+	self, _ := r.nodeRecord(r.cfg.Self)
 	for _, ns := range r.familyIDs(rec) {
 		settings, _ := r.tier.Settings(ns, hashes) // fails only if no block is here
 		settings = slices.DeleteFunc(settings, func(s tier.BlockSettings) bool {
 			return s.Grant == 0 && uint32(s.Retention.Priority) <= rec.GetRetention().GetPriority()
 		})
-		if len(settings) > 0 {
+		if len(settings) > 0 && !self.Cordoned() {
 			r.migrator.copySettings(rec, ns, settings)
+			continue
 		}
+
+		// A drain passes the settings on later, along with the pages, so they must stay as they are.
+		hasOwn := map[paging.BlockHash]bool{}
+		for _, s := range settings {
+			hasOwn[s.Hash] = uint32(s.Retention.Priority) > rec.GetRetention().GetPriority()
+		}
+		hashes = slices.DeleteFunc(hashes, func(hash paging.BlockHash) bool { return hasOwn[hash] })
 	}
 
 	if residual := residualRetention(rec.GetRetention()); residual != nil {

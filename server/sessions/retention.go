@@ -51,6 +51,15 @@ func toTierRetention(r *kvtierv1.RetainSession) paging.Retention {
 	}
 }
 
+// retentionSettings returns the settings that give blocks their session's retention.
+func retentionSettings(rec *dirstate.Session, hashes []paging.BlockHash) []tier.BlockSettings {
+	settings := make([]tier.BlockSettings, len(hashes))
+	for i := range hashes {
+		settings[i] = tier.BlockSettings{Hash: hashes[i], Retention: toTierRetention(rec.GetRetention())}
+	}
+	return settings
+}
+
 // encodeRetention validates a retention from the API and converts it to the form that a record
 // stores.
 func encodeRetention(r *kvtierv1.Retention) (*kvtierv1.RetainSession, error) {

@@ -4181,7 +4181,7 @@ func (x *PlannedStep) GetNvmeBytes() uint64 {
 // UnplacedData is something that a plan cannot place.
 type UnplacedData struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session, as "tenant/name". Empty: blocks outside any session or, with 0 bytes, an excluded
+	// Session, as "tenant/name". Empty: the blocks that a drain will offer or, with 0 bytes, an excluded
 	// node.
 	Session string `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// Source node id, 16 bytes.

@@ -377,9 +377,9 @@ const (
 	StepKind_STEP_KIND_UNSPECIFIED StepKind = 0
 	// Migrate a session.
 	StepKind_STEP_KIND_MOVE StepKind = 1
-	// Copy unreplicated blocks that belong to no session.
+	// Copy unreplicated blocks that belong to no session. Only release 0.2 plans this.
 	StepKind_STEP_KIND_COPY StepKind = 2
-	// Discard unreplicated blocks that belong to no session.
+	// Discard unreplicated blocks that belong to no session. Only release 0.2 plans this.
 	StepKind_STEP_KIND_DROP StepKind = 3
 )
 
@@ -491,6 +491,91 @@ func (StepState) EnumDescriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{7}
 }
 
+// LeftCause is why a drain left blocks behind.
+type LeftCause int32
+
+const (
+	// Never sent.
+	LeftCause_LEFT_CAUSE_UNSPECIFIED LeftCause = 0
+	// The other nodes hold blocks of more worth.
+	LeftCause_LEFT_CAUSE_PEERS_FULL LeftCause = 1
+	// The time for offering blocks ran out.
+	LeftCause_LEFT_CAUSE_DEADLINE LeftCause = 2
+	// An engine wrote them after the last offers.
+	LeftCause_LEFT_CAUSE_WRITTEN_LATE LeftCause = 3
+	// The settings or the release of the other nodes do not admit them.
+	LeftCause_LEFT_CAUSE_REFUSED LeftCause = 4
+	// The other nodes did not write them to their disks.
+	LeftCause_LEFT_CAUSE_PEER_DISKS LeftCause = 5
+	// The draining node could not read them.
+	LeftCause_LEFT_CAUSE_UNREADABLE LeftCause = 6
+	// They were marked as low-value, or were cold with drop_cold.
+	LeftCause_LEFT_CAUSE_LOW_VALUE LeftCause = 7
+	// No other node answered. This fails the drain.
+	LeftCause_LEFT_CAUSE_UNREACHABLE LeftCause = 8
+	// The object store did not take the blocks of the last node. This fails the drain.
+	LeftCause_LEFT_CAUSE_NOT_UPLOADED LeftCause = 9
+	// Nothing took over their grant. This fails the drain.
+	LeftCause_LEFT_CAUSE_GRANT LeftCause = 10
+)
+
+// Enum value maps for LeftCause.
+var (
+	LeftCause_name = map[int32]string{
+		0:  "LEFT_CAUSE_UNSPECIFIED",
+		1:  "LEFT_CAUSE_PEERS_FULL",
+		2:  "LEFT_CAUSE_DEADLINE",
+		3:  "LEFT_CAUSE_WRITTEN_LATE",
+		4:  "LEFT_CAUSE_REFUSED",
+		5:  "LEFT_CAUSE_PEER_DISKS",
+		6:  "LEFT_CAUSE_UNREADABLE",
+		7:  "LEFT_CAUSE_LOW_VALUE",
+		8:  "LEFT_CAUSE_UNREACHABLE",
+		9:  "LEFT_CAUSE_NOT_UPLOADED",
+		10: "LEFT_CAUSE_GRANT",
+	}
+	LeftCause_value = map[string]int32{
+		"LEFT_CAUSE_UNSPECIFIED":  0,
+		"LEFT_CAUSE_PEERS_FULL":   1,
+		"LEFT_CAUSE_DEADLINE":     2,
+		"LEFT_CAUSE_WRITTEN_LATE": 3,
+		"LEFT_CAUSE_REFUSED":      4,
+		"LEFT_CAUSE_PEER_DISKS":   5,
+		"LEFT_CAUSE_UNREADABLE":   6,
+		"LEFT_CAUSE_LOW_VALUE":    7,
+		"LEFT_CAUSE_UNREACHABLE":  8,
+		"LEFT_CAUSE_NOT_UPLOADED": 9,
+		"LEFT_CAUSE_GRANT":        10,
+	}
+)
+
+func (x LeftCause) Enum() *LeftCause {
+	p := new(LeftCause)
+	*p = x
+	return p
+}
+
+func (x LeftCause) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (LeftCause) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvtier_v1_directory_proto_enumTypes[8].Descriptor()
+}
+
+func (LeftCause) Type() protoreflect.EnumType {
+	return &file_kvtier_v1_directory_proto_enumTypes[8]
+}
+
+func (x LeftCause) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use LeftCause.Descriptor instead.
+func (LeftCause) EnumDescriptor() ([]byte, []int) {
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{8}
+}
+
 // DirectoryResult is what a command did.
 type DirectoryResult int32
 
@@ -556,11 +641,11 @@ func (x DirectoryResult) String() string {
 }
 
 func (DirectoryResult) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvtier_v1_directory_proto_enumTypes[8].Descriptor()
+	return file_kvtier_v1_directory_proto_enumTypes[9].Descriptor()
 }
 
 func (DirectoryResult) Type() protoreflect.EnumType {
-	return &file_kvtier_v1_directory_proto_enumTypes[8]
+	return &file_kvtier_v1_directory_proto_enumTypes[9]
 }
 
 func (x DirectoryResult) Number() protoreflect.EnumNumber {
@@ -569,7 +654,7 @@ func (x DirectoryResult) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DirectoryResult.Descriptor instead.
 func (DirectoryResult) EnumDescriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{9}
 }
 
 // DirectoryCommand is one entry of the log.
@@ -3059,9 +3144,10 @@ type PlanOptions struct {
 	NodeBytesPerSecond uint64 `protobuf:"varint,1,opt,name=node_bytes_per_second,json=nodeBytesPerSecond,proto3" json:"node_bytes_per_second,omitempty"`
 	// Cluster-wide rate limit, shared in the same way. 0: unlimited.
 	TotalBytesPerSecond uint64 `protobuf:"varint,2,opt,name=total_bytes_per_second,json=totalBytesPerSecond,proto3" json:"total_bytes_per_second,omitempty"`
-	// Timeout in milliseconds on the state machine's clock. 0: none.
+	// Timeout in milliseconds on the state machine's clock, at most 30 days. 0: none, except that a drain offers
+	// ordinary blocks for ten minutes only, unless its node is the last one.
 	DeadlineMs uint64 `protobuf:"varint,3,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
-	// Discard cold blocks instead of copying them.
+	// Leave cold blocks behind without offering them. This option is deprecated in favor of deadline_ms.
 	DropCold bool `protobuf:"varint,4,opt,name=drop_cold,json=dropCold,proto3" json:"drop_cold,omitempty"`
 	// How long a session or block counts as hot after use, in milliseconds. 0: one minute.
 	HotWindowMs   uint64 `protobuf:"varint,5,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
@@ -3299,14 +3385,16 @@ type PlanRecord struct {
 	MigratedSessions uint64 `protobuf:"varint,12,opt,name=migrated_sessions,json=migratedSessions,proto3" json:"migrated_sessions,omitempty"`
 	// Bytes copied in earlier rounds. Once ended, it includes the last round's non-session blocks.
 	CopiedBytes uint64 `protobuf:"varint,13,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
-	// Bytes discarded, or remaining at the end.
+	// Bytes that no other node held at the end. A drain that is done may have some.
 	RemainingBytes uint64 `protobuf:"varint,14,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
 	// Sessions that were left when it ended.
 	RemainingSessions uint64 `protobuf:"varint,15,opt,name=remaining_sessions,json=remainingSessions,proto3" json:"remaining_sessions,omitempty"`
-	// The part of copied_bytes that belongs to non-session blocks.
+	// The part of copied_bytes that no migration copied.
 	EvacuatedBytes uint64 `protobuf:"varint,16,opt,name=evacuated_bytes,json=evacuatedBytes,proto3" json:"evacuated_bytes,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The blocks that a drain left behind, largest entry first, at most 512 entries. Empty before cluster version 0.3.
+	Left          []*LeftBlocks `protobuf:"bytes,17,rep,name=left,proto3" json:"left,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PlanRecord) Reset() {
@@ -3451,6 +3539,113 @@ func (x *PlanRecord) GetEvacuatedBytes() uint64 {
 	return 0
 }
 
+func (x *PlanRecord) GetLeft() []*LeftBlocks {
+	if x != nil {
+		return x.Left
+	}
+	return nil
+}
+
+// LeftBlocks describes the blocks of one tenant that a drain left behind for one cause.
+type LeftBlocks struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The tenant.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Why they were left.
+	Cause LeftCause `protobuf:"varint,2,opt,name=cause,proto3,enum=kvtier.v1.LeftCause" json:"cause,omitempty"`
+	// Their number.
+	Blocks uint64 `protobuf:"varint,3,opt,name=blocks,proto3" json:"blocks,omitempty"`
+	// Their size.
+	Bytes uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Time since the last use of the most recently used one, in milliseconds.
+	MinIdleMs uint64 `protobuf:"varint,5,opt,name=min_idle_ms,json=minIdleMs,proto3" json:"min_idle_ms,omitempty"`
+	// The same for the least recently used one.
+	MaxIdleMs uint64 `protobuf:"varint,6,opt,name=max_idle_ms,json=maxIdleMs,proto3" json:"max_idle_ms,omitempty"`
+	// How many of them had a retention priority.
+	PriorityBlocks uint64 `protobuf:"varint,7,opt,name=priority_blocks,json=priorityBlocks,proto3" json:"priority_blocks,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *LeftBlocks) Reset() {
+	*x = LeftBlocks{}
+	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeftBlocks) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeftBlocks) ProtoMessage() {}
+
+func (x *LeftBlocks) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeftBlocks.ProtoReflect.Descriptor instead.
+func (*LeftBlocks) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *LeftBlocks) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *LeftBlocks) GetCause() LeftCause {
+	if x != nil {
+		return x.Cause
+	}
+	return LeftCause_LEFT_CAUSE_UNSPECIFIED
+}
+
+func (x *LeftBlocks) GetBlocks() uint64 {
+	if x != nil {
+		return x.Blocks
+	}
+	return 0
+}
+
+func (x *LeftBlocks) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *LeftBlocks) GetMinIdleMs() uint64 {
+	if x != nil {
+		return x.MinIdleMs
+	}
+	return 0
+}
+
+func (x *LeftBlocks) GetMaxIdleMs() uint64 {
+	if x != nil {
+		return x.MaxIdleMs
+	}
+	return 0
+}
+
+func (x *LeftBlocks) GetPriorityBlocks() uint64 {
+	if x != nil {
+		return x.PriorityBlocks
+	}
+	return 0
+}
+
 // StartPlan starts a plan. At most one rebalance, and one drain per node, run at a time. A drain
 // marks its node as draining.
 type StartPlan struct {
@@ -3463,7 +3658,7 @@ type StartPlan struct {
 
 func (x *StartPlan) Reset() {
 	*x = StartPlan{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3475,7 +3670,7 @@ func (x *StartPlan) String() string {
 func (*StartPlan) ProtoMessage() {}
 
 func (x *StartPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3488,7 +3683,7 @@ func (x *StartPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartPlan.ProtoReflect.Descriptor instead.
 func (*StartPlan) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StartPlan) GetPlan() *PlanRecord {
@@ -3513,7 +3708,7 @@ type UpdatePlanSteps struct {
 
 func (x *UpdatePlanSteps) Reset() {
 	*x = UpdatePlanSteps{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3525,7 +3720,7 @@ func (x *UpdatePlanSteps) String() string {
 func (*UpdatePlanSteps) ProtoMessage() {}
 
 func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3538,7 +3733,7 @@ func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePlanSteps.ProtoReflect.Descriptor instead.
 func (*UpdatePlanSteps) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *UpdatePlanSteps) GetPlan() []byte {
@@ -3579,7 +3774,7 @@ type StepResult struct {
 
 func (x *StepResult) Reset() {
 	*x = StepResult{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3591,7 +3786,7 @@ func (x *StepResult) String() string {
 func (*StepResult) ProtoMessage() {}
 
 func (x *StepResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3604,7 +3799,7 @@ func (x *StepResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepResult.ProtoReflect.Descriptor instead.
 func (*StepResult) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *StepResult) GetStep() uint32 {
@@ -3652,7 +3847,7 @@ type StartPlanRound struct {
 
 func (x *StartPlanRound) Reset() {
 	*x = StartPlanRound{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3664,7 +3859,7 @@ func (x *StartPlanRound) String() string {
 func (*StartPlanRound) ProtoMessage() {}
 
 func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3677,7 +3872,7 @@ func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartPlanRound.ProtoReflect.Descriptor instead.
 func (*StartPlanRound) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *StartPlanRound) GetPlan() []byte {
@@ -3725,13 +3920,15 @@ type SetPlanState struct {
 	RemainingSessions uint64 `protobuf:"varint,6,opt,name=remaining_sessions,json=remainingSessions,proto3" json:"remaining_sessions,omitempty"`
 	// Bytes of non-session blocks copied since the plan began. 0: unchanged.
 	EvacuatedBytes uint64 `protobuf:"varint,7,opt,name=evacuated_bytes,json=evacuatedBytes,proto3" json:"evacuated_bytes,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The blocks that a drain left behind. Needs cluster version 0.3.
+	Left          []*LeftBlocks `protobuf:"bytes,8,rep,name=left,proto3" json:"left,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SetPlanState) Reset() {
 	*x = SetPlanState{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3743,7 +3940,7 @@ func (x *SetPlanState) String() string {
 func (*SetPlanState) ProtoMessage() {}
 
 func (x *SetPlanState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3756,7 +3953,7 @@ func (x *SetPlanState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPlanState.ProtoReflect.Descriptor instead.
 func (*SetPlanState) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SetPlanState) GetPlan() []byte {
@@ -3808,6 +4005,13 @@ func (x *SetPlanState) GetEvacuatedBytes() uint64 {
 	return 0
 }
 
+func (x *SetPlanState) GetLeft() []*LeftBlocks {
+	if x != nil {
+		return x.Left
+	}
+	return nil
+}
+
 // SetPlanOptions changes a running plan's limits.
 type SetPlanOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3823,7 +4027,7 @@ type SetPlanOptions struct {
 
 func (x *SetPlanOptions) Reset() {
 	*x = SetPlanOptions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3835,7 +4039,7 @@ func (x *SetPlanOptions) String() string {
 func (*SetPlanOptions) ProtoMessage() {}
 
 func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3848,7 +4052,7 @@ func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPlanOptions.ProtoReflect.Descriptor instead.
 func (*SetPlanOptions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SetPlanOptions) GetPlan() []byte {
@@ -3885,7 +4089,7 @@ type UndrainNode struct {
 
 func (x *UndrainNode) Reset() {
 	*x = UndrainNode{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3897,7 +4101,7 @@ func (x *UndrainNode) String() string {
 func (*UndrainNode) ProtoMessage() {}
 
 func (x *UndrainNode) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3910,7 +4114,7 @@ func (x *UndrainNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNode.ProtoReflect.Descriptor instead.
 func (*UndrainNode) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *UndrainNode) GetNode() []byte {
@@ -3944,7 +4148,7 @@ type AppendAudit struct {
 
 func (x *AppendAudit) Reset() {
 	*x = AppendAudit{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3956,7 +4160,7 @@ func (x *AppendAudit) String() string {
 func (*AppendAudit) ProtoMessage() {}
 
 func (x *AppendAudit) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3969,7 +4173,7 @@ func (x *AppendAudit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAudit.ProtoReflect.Descriptor instead.
 func (*AppendAudit) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *AppendAudit) GetRequester() string {
@@ -4023,7 +4227,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4035,7 +4239,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4048,7 +4252,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -4111,7 +4315,7 @@ type AuditRecords struct {
 
 func (x *AuditRecords) Reset() {
 	*x = AuditRecords{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4123,7 +4327,7 @@ func (x *AuditRecords) String() string {
 func (*AuditRecords) ProtoMessage() {}
 
 func (x *AuditRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4136,7 +4340,7 @@ func (x *AuditRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecords.ProtoReflect.Descriptor instead.
 func (*AuditRecords) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *AuditRecords) GetRecords() []*AuditRecord {
@@ -4170,7 +4374,7 @@ type DirectoryRecord struct {
 
 func (x *DirectoryRecord) Reset() {
 	*x = DirectoryRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4182,7 +4386,7 @@ func (x *DirectoryRecord) String() string {
 func (*DirectoryRecord) ProtoMessage() {}
 
 func (x *DirectoryRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4195,7 +4399,7 @@ func (x *DirectoryRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DirectoryRecord.ProtoReflect.Descriptor instead.
 func (*DirectoryRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DirectoryRecord) GetRecord() isDirectoryRecord_Record {
@@ -4378,7 +4582,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4390,7 +4594,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4403,7 +4607,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *SnapshotHeader) GetVersion() uint32 {
@@ -4491,7 +4695,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4503,7 +4707,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4516,7 +4720,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *NodeRecord) GetJoined() *JoinNode {
@@ -4604,7 +4808,7 @@ type NamespaceRecord struct {
 
 func (x *NamespaceRecord) Reset() {
 	*x = NamespaceRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4616,7 +4820,7 @@ func (x *NamespaceRecord) String() string {
 func (*NamespaceRecord) ProtoMessage() {}
 
 func (x *NamespaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4629,7 +4833,7 @@ func (x *NamespaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceRecord.ProtoReflect.Descriptor instead.
 func (*NamespaceRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *NamespaceRecord) GetNamespace() []byte {
@@ -4668,7 +4872,7 @@ type ClaimsRecord struct {
 
 func (x *ClaimsRecord) Reset() {
 	*x = ClaimsRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4680,7 +4884,7 @@ func (x *ClaimsRecord) String() string {
 func (*ClaimsRecord) ProtoMessage() {}
 
 func (x *ClaimsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4693,7 +4897,7 @@ func (x *ClaimsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimsRecord.ProtoReflect.Descriptor instead.
 func (*ClaimsRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ClaimsRecord) GetShard() uint32 {
@@ -4723,7 +4927,7 @@ type RequestsRecord struct {
 
 func (x *RequestsRecord) Reset() {
 	*x = RequestsRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4735,7 +4939,7 @@ func (x *RequestsRecord) String() string {
 func (*RequestsRecord) ProtoMessage() {}
 
 func (x *RequestsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4748,7 +4952,7 @@ func (x *RequestsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestsRecord.ProtoReflect.Descriptor instead.
 func (*RequestsRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RequestsRecord) GetRequestIds() []byte {
@@ -4776,7 +4980,7 @@ type SnapshotEnd struct {
 
 func (x *SnapshotEnd) Reset() {
 	*x = SnapshotEnd{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4788,7 +4992,7 @@ func (x *SnapshotEnd) String() string {
 func (*SnapshotEnd) ProtoMessage() {}
 
 func (x *SnapshotEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4801,7 +5005,7 @@ func (x *SnapshotEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotEnd.ProtoReflect.Descriptor instead.
 func (*SnapshotEnd) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SnapshotEnd) GetStateHash() []byte {
@@ -4826,7 +5030,7 @@ type NamespaceSelector struct {
 
 func (x *NamespaceSelector) Reset() {
 	*x = NamespaceSelector{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4838,7 +5042,7 @@ func (x *NamespaceSelector) String() string {
 func (*NamespaceSelector) ProtoMessage() {}
 
 func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4851,7 +5055,7 @@ func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceSelector.ProtoReflect.Descriptor instead.
 func (*NamespaceSelector) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *NamespaceSelector) GetTenant() string {
@@ -4894,7 +5098,7 @@ type PurgeNamespaces struct {
 
 func (x *PurgeNamespaces) Reset() {
 	*x = PurgeNamespaces{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4906,7 +5110,7 @@ func (x *PurgeNamespaces) String() string {
 func (*PurgeNamespaces) ProtoMessage() {}
 
 func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[48]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4919,7 +5123,7 @@ func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeNamespaces.ProtoReflect.Descriptor instead.
 func (*PurgeNamespaces) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PurgeNamespaces) GetSelector() *NamespaceSelector {
@@ -4973,7 +5177,7 @@ type PurgeRecord struct {
 
 func (x *PurgeRecord) Reset() {
 	*x = PurgeRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4985,7 +5189,7 @@ func (x *PurgeRecord) String() string {
 func (*PurgeRecord) ProtoMessage() {}
 
 func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[49]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4998,7 +5202,7 @@ func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRecord.ProtoReflect.Descriptor instead.
 func (*PurgeRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PurgeRecord) GetSelector() *NamespaceSelector {
@@ -5233,7 +5437,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06reason\x18\n" +
 	" \x01(\tR\x06reason\x12\x1d\n" +
 	"\n" +
-	"done_bytes\x18\v \x01(\x04R\tdoneBytes\"\xcf\x04\n" +
+	"done_bytes\x18\v \x01(\x04R\tdoneBytes\"\xfa\x04\n" +
 	"\n" +
 	"PlanRecord\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12'\n" +
@@ -5252,7 +5456,17 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\fcopied_bytes\x18\r \x01(\x04R\vcopiedBytes\x12'\n" +
 	"\x0fremaining_bytes\x18\x0e \x01(\x04R\x0eremainingBytes\x12-\n" +
 	"\x12remaining_sessions\x18\x0f \x01(\x04R\x11remainingSessions\x12'\n" +
-	"\x0fevacuated_bytes\x18\x10 \x01(\x04R\x0eevacuatedBytes\"6\n" +
+	"\x0fevacuated_bytes\x18\x10 \x01(\x04R\x0eevacuatedBytes\x12)\n" +
+	"\x04left\x18\x11 \x03(\v2\x15.kvtier.v1.LeftBlocksR\x04left\"\xe7\x01\n" +
+	"\n" +
+	"LeftBlocks\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12*\n" +
+	"\x05cause\x18\x02 \x01(\x0e2\x14.kvtier.v1.LeftCauseR\x05cause\x12\x16\n" +
+	"\x06blocks\x18\x03 \x01(\x04R\x06blocks\x12\x14\n" +
+	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12\x1e\n" +
+	"\vmin_idle_ms\x18\x05 \x01(\x04R\tminIdleMs\x12\x1e\n" +
+	"\vmax_idle_ms\x18\x06 \x01(\x04R\tmaxIdleMs\x12'\n" +
+	"\x0fpriority_blocks\x18\a \x01(\x04R\x0epriorityBlocks\"6\n" +
 	"\tStartPlan\x12)\n" +
 	"\x04plan\x18\x01 \x01(\v2\x15.kvtier.v1.PlanRecordR\x04plan\"l\n" +
 	"\x0fUpdatePlanSteps\x12\x12\n" +
@@ -5270,7 +5484,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12\x14\n" +
 	"\x05round\x18\x02 \x01(\rR\x05round\x12)\n" +
 	"\x05steps\x18\x03 \x03(\v2\x13.kvtier.v1.PlanStepR\x05steps\x12'\n" +
-	"\x0fevacuated_bytes\x18\x04 \x01(\x04R\x0eevacuatedBytes\"\x85\x02\n" +
+	"\x0fevacuated_bytes\x18\x04 \x01(\x04R\x0eevacuatedBytes\"\xb0\x02\n" +
 	"\fSetPlanState\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.kvtier.v1.PlanStateR\x05state\x12\x16\n" +
@@ -5278,7 +5492,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\trequester\x18\x04 \x01(\tR\trequester\x12'\n" +
 	"\x0fremaining_bytes\x18\x05 \x01(\x04R\x0eremainingBytes\x12-\n" +
 	"\x12remaining_sessions\x18\x06 \x01(\x04R\x11remainingSessions\x12'\n" +
-	"\x0fevacuated_bytes\x18\a \x01(\x04R\x0eevacuatedBytes\"t\n" +
+	"\x0fevacuated_bytes\x18\a \x01(\x04R\x0eevacuatedBytes\x12)\n" +
+	"\x04left\x18\b \x03(\v2\x15.kvtier.v1.LeftBlocksR\x04left\"t\n" +
 	"\x0eSetPlanOptions\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x120\n" +
 	"\aoptions\x18\x02 \x01(\v2\x16.kvtier.v1.PlanOptionsR\aoptions\x12\x1c\n" +
@@ -5414,7 +5629,20 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x12STEP_STATE_RUNNING\x10\x02\x12\x13\n" +
 	"\x0fSTEP_STATE_DONE\x10\x03\x12\x15\n" +
 	"\x11STEP_STATE_FAILED\x10\x04\x12\x16\n" +
-	"\x12STEP_STATE_SKIPPED\x10\x05*\xb8\x02\n" +
+	"\x12STEP_STATE_SKIPPED\x10\x05*\xaf\x02\n" +
+	"\tLeftCause\x12\x1a\n" +
+	"\x16LEFT_CAUSE_UNSPECIFIED\x10\x00\x12\x19\n" +
+	"\x15LEFT_CAUSE_PEERS_FULL\x10\x01\x12\x17\n" +
+	"\x13LEFT_CAUSE_DEADLINE\x10\x02\x12\x1b\n" +
+	"\x17LEFT_CAUSE_WRITTEN_LATE\x10\x03\x12\x16\n" +
+	"\x12LEFT_CAUSE_REFUSED\x10\x04\x12\x19\n" +
+	"\x15LEFT_CAUSE_PEER_DISKS\x10\x05\x12\x19\n" +
+	"\x15LEFT_CAUSE_UNREADABLE\x10\x06\x12\x18\n" +
+	"\x14LEFT_CAUSE_LOW_VALUE\x10\a\x12\x1a\n" +
+	"\x16LEFT_CAUSE_UNREACHABLE\x10\b\x12\x1b\n" +
+	"\x17LEFT_CAUSE_NOT_UPLOADED\x10\t\x12\x14\n" +
+	"\x10LEFT_CAUSE_GRANT\x10\n" +
+	"*\xb8\x02\n" +
 	"\x0fDirectoryResult\x12 \n" +
 	"\x1cDIRECTORY_RESULT_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13DIRECTORY_RESULT_OK\x10\x01\x12\x1a\n" +
@@ -5439,8 +5667,8 @@ func file_kvtier_v1_directory_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_directory_proto_rawDescData
 }
 
-var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
+var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_kvtier_v1_directory_proto_goTypes = []any{
 	(NodeState)(0),            // 0: kvtier.v1.NodeState
 	(StopPhase)(0),            // 1: kvtier.v1.StopPhase
@@ -5450,137 +5678,142 @@ var file_kvtier_v1_directory_proto_goTypes = []any{
 	(PlanState)(0),            // 5: kvtier.v1.PlanState
 	(StepKind)(0),             // 6: kvtier.v1.StepKind
 	(StepState)(0),            // 7: kvtier.v1.StepState
-	(DirectoryResult)(0),      // 8: kvtier.v1.DirectoryResult
-	(*DirectoryCommand)(nil),  // 9: kvtier.v1.DirectoryCommand
-	(*FinalizeVersion)(nil),   // 10: kvtier.v1.FinalizeVersion
-	(*Tick)(nil),              // 11: kvtier.v1.Tick
-	(*JoinNode)(nil),          // 12: kvtier.v1.JoinNode
-	(*Predecessor)(nil),       // 13: kvtier.v1.Predecessor
-	(*TierCapacity)(nil),      // 14: kvtier.v1.TierCapacity
-	(*SetNodeState)(nil),      // 15: kvtier.v1.SetNodeState
-	(*RemoveNode)(nil),        // 16: kvtier.v1.RemoveNode
-	(*PutNamespace)(nil),      // 17: kvtier.v1.PutNamespace
-	(*RemoveNamespace)(nil),   // 18: kvtier.v1.RemoveNamespace
-	(*ClaimBatch)(nil),        // 19: kvtier.v1.ClaimBatch
-	(*ClaimRepair)(nil),       // 20: kvtier.v1.ClaimRepair
-	(*DropClaims)(nil),        // 21: kvtier.v1.DropClaims
-	(*SessionCommand)(nil),    // 22: kvtier.v1.SessionCommand
-	(*MirrorSession)(nil),     // 23: kvtier.v1.MirrorSession
-	(*OpenSession)(nil),       // 24: kvtier.v1.OpenSession
-	(*SessionChain)(nil),      // 25: kvtier.v1.SessionChain
-	(*AppendSession)(nil),     // 26: kvtier.v1.AppendSession
-	(*CloseSession)(nil),      // 27: kvtier.v1.CloseSession
-	(*RetainSession)(nil),     // 28: kvtier.v1.RetainSession
-	(*PrepareMigration)(nil),  // 29: kvtier.v1.PrepareMigration
-	(*FreezeMigration)(nil),   // 30: kvtier.v1.FreezeMigration
-	(*CommitMigration)(nil),   // 31: kvtier.v1.CommitMigration
-	(*AbortMigration)(nil),    // 32: kvtier.v1.AbortMigration
-	(*TakeOver)(nil),          // 33: kvtier.v1.TakeOver
-	(*ExpireSessions)(nil),    // 34: kvtier.v1.ExpireSessions
-	(*SessionRecord)(nil),     // 35: kvtier.v1.SessionRecord
-	(*PlanOptions)(nil),       // 36: kvtier.v1.PlanOptions
-	(*PlanStep)(nil),          // 37: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),        // 38: kvtier.v1.PlanRecord
-	(*StartPlan)(nil),         // 39: kvtier.v1.StartPlan
-	(*UpdatePlanSteps)(nil),   // 40: kvtier.v1.UpdatePlanSteps
-	(*StepResult)(nil),        // 41: kvtier.v1.StepResult
-	(*StartPlanRound)(nil),    // 42: kvtier.v1.StartPlanRound
-	(*SetPlanState)(nil),      // 43: kvtier.v1.SetPlanState
-	(*SetPlanOptions)(nil),    // 44: kvtier.v1.SetPlanOptions
-	(*UndrainNode)(nil),       // 45: kvtier.v1.UndrainNode
-	(*AppendAudit)(nil),       // 46: kvtier.v1.AppendAudit
-	(*AuditRecord)(nil),       // 47: kvtier.v1.AuditRecord
-	(*AuditRecords)(nil),      // 48: kvtier.v1.AuditRecords
-	(*DirectoryRecord)(nil),   // 49: kvtier.v1.DirectoryRecord
-	(*SnapshotHeader)(nil),    // 50: kvtier.v1.SnapshotHeader
-	(*NodeRecord)(nil),        // 51: kvtier.v1.NodeRecord
-	(*NamespaceRecord)(nil),   // 52: kvtier.v1.NamespaceRecord
-	(*ClaimsRecord)(nil),      // 53: kvtier.v1.ClaimsRecord
-	(*RequestsRecord)(nil),    // 54: kvtier.v1.RequestsRecord
-	(*SnapshotEnd)(nil),       // 55: kvtier.v1.SnapshotEnd
-	(*NamespaceSelector)(nil), // 56: kvtier.v1.NamespaceSelector
-	(*PurgeNamespaces)(nil),   // 57: kvtier.v1.PurgeNamespaces
-	(*PurgeRecord)(nil),       // 58: kvtier.v1.PurgeRecord
-	(Tier)(0),                 // 59: kvtier.v1.Tier
+	(LeftCause)(0),            // 8: kvtier.v1.LeftCause
+	(DirectoryResult)(0),      // 9: kvtier.v1.DirectoryResult
+	(*DirectoryCommand)(nil),  // 10: kvtier.v1.DirectoryCommand
+	(*FinalizeVersion)(nil),   // 11: kvtier.v1.FinalizeVersion
+	(*Tick)(nil),              // 12: kvtier.v1.Tick
+	(*JoinNode)(nil),          // 13: kvtier.v1.JoinNode
+	(*Predecessor)(nil),       // 14: kvtier.v1.Predecessor
+	(*TierCapacity)(nil),      // 15: kvtier.v1.TierCapacity
+	(*SetNodeState)(nil),      // 16: kvtier.v1.SetNodeState
+	(*RemoveNode)(nil),        // 17: kvtier.v1.RemoveNode
+	(*PutNamespace)(nil),      // 18: kvtier.v1.PutNamespace
+	(*RemoveNamespace)(nil),   // 19: kvtier.v1.RemoveNamespace
+	(*ClaimBatch)(nil),        // 20: kvtier.v1.ClaimBatch
+	(*ClaimRepair)(nil),       // 21: kvtier.v1.ClaimRepair
+	(*DropClaims)(nil),        // 22: kvtier.v1.DropClaims
+	(*SessionCommand)(nil),    // 23: kvtier.v1.SessionCommand
+	(*MirrorSession)(nil),     // 24: kvtier.v1.MirrorSession
+	(*OpenSession)(nil),       // 25: kvtier.v1.OpenSession
+	(*SessionChain)(nil),      // 26: kvtier.v1.SessionChain
+	(*AppendSession)(nil),     // 27: kvtier.v1.AppendSession
+	(*CloseSession)(nil),      // 28: kvtier.v1.CloseSession
+	(*RetainSession)(nil),     // 29: kvtier.v1.RetainSession
+	(*PrepareMigration)(nil),  // 30: kvtier.v1.PrepareMigration
+	(*FreezeMigration)(nil),   // 31: kvtier.v1.FreezeMigration
+	(*CommitMigration)(nil),   // 32: kvtier.v1.CommitMigration
+	(*AbortMigration)(nil),    // 33: kvtier.v1.AbortMigration
+	(*TakeOver)(nil),          // 34: kvtier.v1.TakeOver
+	(*ExpireSessions)(nil),    // 35: kvtier.v1.ExpireSessions
+	(*SessionRecord)(nil),     // 36: kvtier.v1.SessionRecord
+	(*PlanOptions)(nil),       // 37: kvtier.v1.PlanOptions
+	(*PlanStep)(nil),          // 38: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),        // 39: kvtier.v1.PlanRecord
+	(*LeftBlocks)(nil),        // 40: kvtier.v1.LeftBlocks
+	(*StartPlan)(nil),         // 41: kvtier.v1.StartPlan
+	(*UpdatePlanSteps)(nil),   // 42: kvtier.v1.UpdatePlanSteps
+	(*StepResult)(nil),        // 43: kvtier.v1.StepResult
+	(*StartPlanRound)(nil),    // 44: kvtier.v1.StartPlanRound
+	(*SetPlanState)(nil),      // 45: kvtier.v1.SetPlanState
+	(*SetPlanOptions)(nil),    // 46: kvtier.v1.SetPlanOptions
+	(*UndrainNode)(nil),       // 47: kvtier.v1.UndrainNode
+	(*AppendAudit)(nil),       // 48: kvtier.v1.AppendAudit
+	(*AuditRecord)(nil),       // 49: kvtier.v1.AuditRecord
+	(*AuditRecords)(nil),      // 50: kvtier.v1.AuditRecords
+	(*DirectoryRecord)(nil),   // 51: kvtier.v1.DirectoryRecord
+	(*SnapshotHeader)(nil),    // 52: kvtier.v1.SnapshotHeader
+	(*NodeRecord)(nil),        // 53: kvtier.v1.NodeRecord
+	(*NamespaceRecord)(nil),   // 54: kvtier.v1.NamespaceRecord
+	(*ClaimsRecord)(nil),      // 55: kvtier.v1.ClaimsRecord
+	(*RequestsRecord)(nil),    // 56: kvtier.v1.RequestsRecord
+	(*SnapshotEnd)(nil),       // 57: kvtier.v1.SnapshotEnd
+	(*NamespaceSelector)(nil), // 58: kvtier.v1.NamespaceSelector
+	(*PurgeNamespaces)(nil),   // 59: kvtier.v1.PurgeNamespaces
+	(*PurgeRecord)(nil),       // 60: kvtier.v1.PurgeRecord
+	(Tier)(0),                 // 61: kvtier.v1.Tier
 }
 var file_kvtier_v1_directory_proto_depIdxs = []int32{
-	12, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
-	15, // 1: kvtier.v1.DirectoryCommand.set_node_state:type_name -> kvtier.v1.SetNodeState
-	16, // 2: kvtier.v1.DirectoryCommand.remove_node:type_name -> kvtier.v1.RemoveNode
-	17, // 3: kvtier.v1.DirectoryCommand.put_namespace:type_name -> kvtier.v1.PutNamespace
-	18, // 4: kvtier.v1.DirectoryCommand.remove_namespace:type_name -> kvtier.v1.RemoveNamespace
-	19, // 5: kvtier.v1.DirectoryCommand.claim_batch:type_name -> kvtier.v1.ClaimBatch
-	20, // 6: kvtier.v1.DirectoryCommand.claim_repair:type_name -> kvtier.v1.ClaimRepair
-	21, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
-	11, // 8: kvtier.v1.DirectoryCommand.tick:type_name -> kvtier.v1.Tick
-	22, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
-	34, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
-	39, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
-	40, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
-	42, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
-	43, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
-	45, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
-	46, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
-	44, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
-	57, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
-	10, // 19: kvtier.v1.DirectoryCommand.finalize_version:type_name -> kvtier.v1.FinalizeVersion
-	14, // 20: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
-	13, // 21: kvtier.v1.JoinNode.predecessors:type_name -> kvtier.v1.Predecessor
-	59, // 22: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
+	13, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
+	16, // 1: kvtier.v1.DirectoryCommand.set_node_state:type_name -> kvtier.v1.SetNodeState
+	17, // 2: kvtier.v1.DirectoryCommand.remove_node:type_name -> kvtier.v1.RemoveNode
+	18, // 3: kvtier.v1.DirectoryCommand.put_namespace:type_name -> kvtier.v1.PutNamespace
+	19, // 4: kvtier.v1.DirectoryCommand.remove_namespace:type_name -> kvtier.v1.RemoveNamespace
+	20, // 5: kvtier.v1.DirectoryCommand.claim_batch:type_name -> kvtier.v1.ClaimBatch
+	21, // 6: kvtier.v1.DirectoryCommand.claim_repair:type_name -> kvtier.v1.ClaimRepair
+	22, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
+	12, // 8: kvtier.v1.DirectoryCommand.tick:type_name -> kvtier.v1.Tick
+	23, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
+	35, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
+	41, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
+	42, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
+	44, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
+	45, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
+	47, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
+	48, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
+	46, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
+	59, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
+	11, // 19: kvtier.v1.DirectoryCommand.finalize_version:type_name -> kvtier.v1.FinalizeVersion
+	15, // 20: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
+	14, // 21: kvtier.v1.JoinNode.predecessors:type_name -> kvtier.v1.Predecessor
+	61, // 22: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
 	0,  // 23: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
 	1,  // 24: kvtier.v1.SetNodeState.stop_phase:type_name -> kvtier.v1.StopPhase
-	24, // 25: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
-	26, // 26: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
-	27, // 27: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
-	28, // 28: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
-	29, // 29: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
-	30, // 30: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
-	31, // 31: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
-	32, // 32: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
-	33, // 33: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
-	23, // 34: kvtier.v1.SessionCommand.mirror:type_name -> kvtier.v1.MirrorSession
-	28, // 35: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
-	25, // 36: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
-	59, // 37: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
-	25, // 38: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
+	25, // 25: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
+	27, // 26: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
+	28, // 27: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
+	29, // 28: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
+	30, // 29: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
+	31, // 30: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
+	32, // 31: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
+	33, // 32: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
+	34, // 33: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
+	24, // 34: kvtier.v1.SessionCommand.mirror:type_name -> kvtier.v1.MirrorSession
+	29, // 35: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
+	26, // 36: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
+	61, // 37: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
+	26, // 38: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
 	2,  // 39: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
-	25, // 40: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
-	28, // 41: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
-	59, // 42: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
+	26, // 40: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
+	29, // 41: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
+	61, // 42: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
 	6,  // 43: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
 	7,  // 44: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
 	4,  // 45: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
-	36, // 46: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
-	37, // 47: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
+	37, // 46: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
+	38, // 47: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
 	5,  // 48: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
-	38, // 49: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
-	41, // 50: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
-	7,  // 51: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
-	37, // 52: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
-	5,  // 53: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
-	36, // 54: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
-	47, // 55: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
-	50, // 56: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
-	51, // 57: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
-	52, // 58: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
-	53, // 59: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
-	54, // 60: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
-	55, // 61: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
-	35, // 62: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
-	38, // 63: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
-	48, // 64: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
-	58, // 65: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
-	12, // 66: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
-	0,  // 67: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
-	3,  // 68: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
-	1,  // 69: kvtier.v1.NodeRecord.stop_phase:type_name -> kvtier.v1.StopPhase
-	56, // 70: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
-	56, // 71: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
-	72, // [72:72] is the sub-list for method output_type
-	72, // [72:72] is the sub-list for method input_type
-	72, // [72:72] is the sub-list for extension type_name
-	72, // [72:72] is the sub-list for extension extendee
-	0,  // [0:72] is the sub-list for field type_name
+	40, // 49: kvtier.v1.PlanRecord.left:type_name -> kvtier.v1.LeftBlocks
+	8,  // 50: kvtier.v1.LeftBlocks.cause:type_name -> kvtier.v1.LeftCause
+	39, // 51: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
+	43, // 52: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
+	7,  // 53: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
+	38, // 54: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
+	5,  // 55: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
+	40, // 56: kvtier.v1.SetPlanState.left:type_name -> kvtier.v1.LeftBlocks
+	37, // 57: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
+	49, // 58: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
+	52, // 59: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
+	53, // 60: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
+	54, // 61: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
+	55, // 62: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
+	56, // 63: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
+	57, // 64: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
+	36, // 65: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
+	39, // 66: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
+	50, // 67: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
+	60, // 68: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
+	13, // 69: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
+	0,  // 70: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
+	3,  // 71: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
+	1,  // 72: kvtier.v1.NodeRecord.stop_phase:type_name -> kvtier.v1.StopPhase
+	58, // 73: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
+	58, // 74: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
+	75, // [75:75] is the sub-list for method output_type
+	75, // [75:75] is the sub-list for method input_type
+	75, // [75:75] is the sub-list for extension type_name
+	75, // [75:75] is the sub-list for extension extendee
+	0,  // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_directory_proto_init() }
@@ -5623,7 +5856,7 @@ func file_kvtier_v1_directory_proto_init() {
 		(*SessionCommand_TakeOver)(nil),
 		(*SessionCommand_Mirror)(nil),
 	}
-	file_kvtier_v1_directory_proto_msgTypes[40].OneofWrappers = []any{
+	file_kvtier_v1_directory_proto_msgTypes[41].OneofWrappers = []any{
 		(*DirectoryRecord_Header)(nil),
 		(*DirectoryRecord_Node)(nil),
 		(*DirectoryRecord_Namespace)(nil),
@@ -5639,8 +5872,8 @@ func file_kvtier_v1_directory_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_directory_proto_rawDesc), len(file_kvtier_v1_directory_proto_rawDesc)),
-			NumEnums:      9,
-			NumMessages:   50,
+			NumEnums:      10,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -33,7 +33,7 @@ const (
 	CopyPurpose_COPY_PURPOSE_UNSPECIFIED CopyPurpose = 0
 	// A session moves. Its blocks are a handover.
 	CopyPurpose_COPY_PURPOSE_MIGRATION CopyPurpose = 1
-	// The caller is being drained. The priorities follow with MergeBlockSettings.
+	// The caller is being drained.
 	CopyPurpose_COPY_PURPOSE_DRAIN CopyPurpose = 2
 	// The caller is about to evict the blocks. They keep their rank. Only valid within OfferBlocks.
 	CopyPurpose_COPY_PURPOSE_SPILL CopyPurpose = 3
@@ -898,7 +898,10 @@ type OfferBlocksRequest struct {
 	// Time for which the coldest quarter of the tenant's blocks on the caller has been idle.
 	HorizonMs uint64 `protobuf:"varint,5,opt,name=horizon_ms,json=horizonMs,proto3" json:"horizon_ms,omitempty"`
 	// Fetch the blocks that the receiver lacks, if it has free or colder space.
-	Spill         bool `protobuf:"varint,6,opt,name=spill,proto3" json:"spill,omitempty"`
+	Spill bool `protobuf:"varint,6,opt,name=spill,proto3" json:"spill,omitempty"`
+	// The caller is being drained, and lists the best blocks first. The receiver takes each one that displaces only
+	// blocks of less worth. Release 0.2 ignores this field, and treats the offer as a spill.
+	Drain         bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -971,6 +974,13 @@ func (x *OfferBlocksRequest) GetHorizonMs() uint64 {
 func (x *OfferBlocksRequest) GetSpill() bool {
 	if x != nil {
 		return x.Spill
+	}
+	return false
+}
+
+func (x *OfferBlocksRequest) GetDrain() bool {
+	if x != nil {
+		return x.Drain
 	}
 	return false
 }
@@ -1073,7 +1083,11 @@ type OfferBlocksResponse struct {
 	// that copy's holder. Empty: the receiver refuses the offer.
 	Kept []bool `protobuf:"varint,1,rep,packed,name=kept,proto3" json:"kept,omitempty"`
 	// Bytes that this call transferred and verified.
-	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Bytes uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Drain only, per block: the miss reason for which it did not arrive, as in PullBlocksResponse.
+	Reasons []byte `protobuf:"bytes,3,opt,name=reasons,proto3" json:"reasons,omitempty"`
+	// Drain only: the idle time of the last block that the receiver weighed against the offer. 0: it had free room.
+	VictimIdleMs  uint64 `protobuf:"varint,4,opt,name=victim_idle_ms,json=victimIdleMs,proto3" json:"victim_idle_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1118,6 +1132,20 @@ func (x *OfferBlocksResponse) GetKept() []bool {
 func (x *OfferBlocksResponse) GetBytes() uint64 {
 	if x != nil {
 		return x.Bytes
+	}
+	return 0
+}
+
+func (x *OfferBlocksResponse) GetReasons() []byte {
+	if x != nil {
+		return x.Reasons
+	}
+	return nil
+}
+
+func (x *OfferBlocksResponse) GetVictimIdleMs() uint64 {
+	if x != nil {
+		return x.VictimIdleMs
 	}
 	return 0
 }
@@ -1944,9 +1972,9 @@ type GetNodeUsageResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Usage per tier.
 	Tiers []*TierUse `protobuf:"bytes,1,rep,name=tiers,proto3" json:"tiers,omitempty"`
-	// Bytes of hot blocks that belong to no local session and that no other live node holds.
+	// Bytes of hot blocks that no other live node holds, less those of local sessions.
 	UnreplicatedHotBytes uint64 `protobuf:"varint,2,opt,name=unreplicated_hot_bytes,json=unreplicatedHotBytes,proto3" json:"unreplicated_hot_bytes,omitempty"`
-	// Like unreplicated_hot_bytes, for cold blocks.
+	// The other bytes that no other live node holds.
 	UnreplicatedColdBytes uint64 `protobuf:"varint,3,opt,name=unreplicated_cold_bytes,json=unreplicatedColdBytes,proto3" json:"unreplicated_cold_bytes,omitempty"`
 	// Recent throughput of cache hits.
 	HitBytesPerSecond uint64 `protobuf:"varint,4,opt,name=hit_bytes_per_second,json=hitBytesPerSecond,proto3" json:"hit_bytes_per_second,omitempty"`
@@ -2037,7 +2065,7 @@ type EvacuateRequest struct {
 	Plan []byte `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
 	// Attempt number, from 1. If a later attempt with the same options is running, it continues.
 	Attempt uint32 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// Preferred distribution of the bytes.
+	// Preferred distribution of the bytes. Only release 0.2 uses it.
 	Targets []*EvacuateTarget `protobuf:"bytes,3,rep,name=targets,proto3" json:"targets,omitempty"`
 	// Rate limit; 0 means unlimited.
 	BytesPerSecond uint64 `protobuf:"varint,4,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
@@ -2135,15 +2163,15 @@ type EvacuateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether the attempt has finished.
 	Ended bool `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`
-	// Bytes copied and verified, per node.
+	// Bytes copied and verified, per node. Only release 0.2 sets it.
 	Targets []*EvacuateTarget `protobuf:"bytes,2,rep,name=targets,proto3" json:"targets,omitempty"`
 	// Total bytes copied.
 	CopiedBytes uint64 `protobuf:"varint,3,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
-	// Blocks that are still unreplicated.
+	// Blocks that must move for the drain to succeed, and have not.
 	RemainingBlocks uint64 `protobuf:"varint,4,opt,name=remaining_blocks,json=remainingBlocks,proto3" json:"remaining_blocks,omitempty"`
-	// Size of those blocks.
+	// Size of all blocks that have not moved.
 	RemainingBytes uint64 `protobuf:"varint,5,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
-	// Cold blocks that were dropped.
+	// Cold blocks that were dropped. Only release 0.2 sets it.
 	DroppedBlocks uint64 `protobuf:"varint,6,opt,name=dropped_blocks,json=droppedBlocks,proto3" json:"dropped_blocks,omitempty"`
 	// Size of those blocks.
 	DroppedBytes uint64 `protobuf:"varint,7,opt,name=dropped_bytes,json=droppedBytes,proto3" json:"dropped_bytes,omitempty"`
@@ -2152,7 +2180,9 @@ type EvacuateResponse struct {
 	// The attempt being reported: the requested one or a later one.
 	Attempt uint32 `protobuf:"varint,9,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// Bytes that the plan's earlier attempts copied.
-	EarlierBytes  uint64 `protobuf:"varint,10,opt,name=earlier_bytes,json=earlierBytes,proto3" json:"earlier_bytes,omitempty"`
+	EarlierBytes uint64 `protobuf:"varint,10,opt,name=earlier_bytes,json=earlierBytes,proto3" json:"earlier_bytes,omitempty"`
+	// The blocks that the attempt left behind, once it has ended.
+	Left          []*LeftBlocks `protobuf:"bytes,11,rep,name=left,proto3" json:"left,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2255,6 +2285,13 @@ func (x *EvacuateResponse) GetEarlierBytes() uint64 {
 		return x.EarlierBytes
 	}
 	return 0
+}
+
+func (x *EvacuateResponse) GetLeft() []*LeftBlocks {
+	if x != nil {
+		return x.Left
+	}
+	return nil
 }
 
 // GetPlanProgressRequest is the request of PeerService.GetPlanProgress.
@@ -3541,7 +3578,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x06grants\x18\b \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06grants\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
-	"\areasons\x18\x02 \x01(\fR\areasons\"\xce\x01\n" +
+	"\areasons\x18\x02 \x01(\fR\areasons\"\xe4\x01\n" +
 	"\x12OfferBlocksRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\x1e\n" +
 	"\n" +
@@ -3551,7 +3588,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x06blocks\x18\x04 \x03(\v2\x17.kvtier.v1.OfferedBlockR\x06blocks\x12\x1d\n" +
 	"\n" +
 	"horizon_ms\x18\x05 \x01(\x04R\thorizonMs\x12\x14\n" +
-	"\x05spill\x18\x06 \x01(\bR\x05spill\"\xcd\x01\n" +
+	"\x05spill\x18\x06 \x01(\bR\x05spill\x12\x14\n" +
+	"\x05drain\x18\a \x01(\bR\x05drain\"\xcd\x01\n" +
 	"\fOfferedBlock\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1f\n" +
@@ -3560,10 +3598,12 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\bposition\x18\x03 \x01(\rR\bposition\x12\x17\n" +
 	"\aidle_ms\x18\x04 \x01(\x04R\x06idleMs\x12\x12\n" +
 	"\x04hits\x18\x05 \x01(\rR\x04hits\x124\n" +
-	"\bsettings\x18\x06 \x01(\v2\x18.kvtier.v1.BlockSettingsR\bsettings\"?\n" +
+	"\bsettings\x18\x06 \x01(\v2\x18.kvtier.v1.BlockSettingsR\bsettings\"\x7f\n" +
 	"\x13OfferBlocksResponse\x12\x12\n" +
 	"\x04kept\x18\x01 \x03(\bR\x04kept\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xd4\x02\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x18\n" +
+	"\areasons\x18\x03 \x01(\fR\areasons\x12$\n" +
+	"\x0evictim_idle_ms\x18\x04 \x01(\x04R\fvictimIdleMs\"\xd4\x02\n" +
 	"\rBlockSettings\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1a\n" +
@@ -3627,7 +3667,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x10bytes_per_second\x18\x04 \x01(\x04R\x0ebytesPerSecond\x12\x1b\n" +
 	"\tdrop_cold\x18\x05 \x01(\bR\bdropCold\x12\"\n" +
 	"\rhot_window_ms\x18\x06 \x01(\x04R\vhotWindowMs\x12'\n" +
-	"\x0fevacuated_bytes\x18\a \x01(\x04R\x0eevacuatedBytes\"\xf7\x02\n" +
+	"\x0fevacuated_bytes\x18\a \x01(\x04R\x0eevacuatedBytes\"\xa2\x03\n" +
 	"\x10EvacuateResponse\x12\x14\n" +
 	"\x05ended\x18\x01 \x01(\bR\x05ended\x123\n" +
 	"\atargets\x18\x02 \x03(\v2\x19.kvtier.v1.EvacuateTargetR\atargets\x12!\n" +
@@ -3639,7 +3679,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x06reason\x18\b \x01(\tR\x06reason\x12\x18\n" +
 	"\aattempt\x18\t \x01(\rR\aattempt\x12#\n" +
 	"\rearlier_bytes\x18\n" +
-	" \x01(\x04R\fearlierBytes\",\n" +
+	" \x01(\x04R\fearlierBytes\x12)\n" +
+	"\x04left\x18\v \x03(\v2\x15.kvtier.v1.LeftBlocksR\x04left\",\n" +
 	"\x16GetPlanProgressRequest\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\"\x16\n" +
 	"\x14GetNodeStatusRequest\"D\n" +
@@ -3835,34 +3876,35 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(Tier)(0),                          // 56: kvtier.v1.Tier
 	(*SessionChain)(nil),               // 57: kvtier.v1.SessionChain
 	(*SessionRecord)(nil),              // 58: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 59: kvtier.v1.EngineInstance
-	(*TierUsage)(nil),                  // 60: kvtier.v1.TierUsage
-	(*MigrationProgress)(nil),          // 61: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 62: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 63: kvtier.v1.NodePurgeStatus
-	(*durationpb.Duration)(nil),        // 64: google.protobuf.Duration
-	(*GetSessionRequest)(nil),          // 65: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 66: kvtier.v1.RetainSessionRequest
-	(*MigrateSessionRequest)(nil),      // 67: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 68: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 69: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 70: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 71: kvtier.v1.ListTenantsRequest
-	(*ListMissesRequest)(nil),          // 72: kvtier.v1.ListMissesRequest
-	(*VerifyClaimsRequest)(nil),        // 73: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 74: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 75: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 76: kvtier.v1.RetainSessionResponse
-	(*MigrationPlan)(nil),              // 77: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 78: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 79: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 80: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 81: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 82: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 83: kvtier.v1.ListTenantsResponse
-	(*ListMissesResponse)(nil),         // 84: kvtier.v1.ListMissesResponse
-	(*VerifyClaimsResponse)(nil),       // 85: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 86: kvtier.v1.ScrubPagesResponse
+	(*LeftBlocks)(nil),                 // 59: kvtier.v1.LeftBlocks
+	(*EngineInstance)(nil),             // 60: kvtier.v1.EngineInstance
+	(*TierUsage)(nil),                  // 61: kvtier.v1.TierUsage
+	(*MigrationProgress)(nil),          // 62: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 63: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 64: kvtier.v1.NodePurgeStatus
+	(*durationpb.Duration)(nil),        // 65: google.protobuf.Duration
+	(*GetSessionRequest)(nil),          // 66: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 67: kvtier.v1.RetainSessionRequest
+	(*MigrateSessionRequest)(nil),      // 68: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 69: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 70: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 71: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 72: kvtier.v1.ListTenantsRequest
+	(*ListMissesRequest)(nil),          // 73: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 74: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 75: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 76: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 77: kvtier.v1.RetainSessionResponse
+	(*MigrationPlan)(nil),              // 78: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 79: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 80: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 81: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 82: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 83: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 84: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 85: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 86: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 87: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	6,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
@@ -3881,88 +3923,89 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	44, // 13: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
 	46, // 14: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
 	46, // 15: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	59, // 16: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	40, // 17: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
-	60, // 18: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
-	61, // 19: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	56, // 20: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	62, // 21: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	63, // 22: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	64, // 23: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
-	55, // 24: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
-	1,  // 25: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	3,  // 26: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	7,  // 27: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	9,  // 28: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	11, // 29: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	13, // 30: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
-	17, // 31: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
-	53, // 32: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
-	19, // 33: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	21, // 34: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	23, // 35: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	25, // 36: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	27, // 37: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	65, // 38: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	66, // 39: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	49, // 40: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
-	67, // 41: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	68, // 42: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	29, // 43: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	30, // 44: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	32, // 45: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	34, // 46: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	69, // 47: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	35, // 48: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	70, // 49: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	71, // 50: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	38, // 51: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
-	72, // 52: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
-	47, // 53: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	51, // 54: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
-	73, // 55: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	74, // 56: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	36, // 57: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	41, // 58: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	2,  // 59: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	4,  // 60: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	8,  // 61: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	10, // 62: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	12, // 63: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	15, // 64: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
-	18, // 65: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	54, // 66: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
-	20, // 67: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	22, // 68: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	24, // 69: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	26, // 70: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	28, // 71: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	75, // 72: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	76, // 73: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	50, // 74: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
-	77, // 75: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	78, // 76: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	61, // 77: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	31, // 78: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	33, // 79: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	79, // 80: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	80, // 81: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	81, // 82: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	82, // 83: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	83, // 84: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	39, // 85: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
-	84, // 86: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
-	48, // 87: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	52, // 88: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
-	85, // 89: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	86, // 90: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	37, // 91: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	42, // 92: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	59, // [59:93] is the sub-list for method output_type
-	25, // [25:59] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	59, // 16: kvtier.v1.EvacuateResponse.left:type_name -> kvtier.v1.LeftBlocks
+	60, // 17: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	40, // 18: kvtier.v1.ListLocalEnginesResponse.engines:type_name -> kvtier.v1.EngineNamespaces
+	61, // 19: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
+	62, // 20: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	56, // 21: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	63, // 22: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	64, // 23: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	65, // 24: kvtier.v1.HintSessionRequest.ttl:type_name -> google.protobuf.Duration
+	55, // 25: kvtier.v1.GetGrantTotalsResponse.tokens_by_tenant:type_name -> kvtier.v1.GetGrantTotalsResponse.TokensByTenantEntry
+	1,  // 26: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	3,  // 27: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	7,  // 28: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	9,  // 29: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	11, // 30: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	13, // 31: kvtier.v1.PeerService.OfferBlocks:input_type -> kvtier.v1.OfferBlocksRequest
+	17, // 32: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	53, // 33: kvtier.v1.PeerService.GetGrantTotals:input_type -> kvtier.v1.GetGrantTotalsRequest
+	19, // 34: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	21, // 35: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	23, // 36: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	25, // 37: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	27, // 38: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	66, // 39: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	67, // 40: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	49, // 41: kvtier.v1.PeerService.HintSession:input_type -> kvtier.v1.HintSessionRequest
+	68, // 42: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	69, // 43: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	29, // 44: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	30, // 45: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	32, // 46: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	34, // 47: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	70, // 48: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	35, // 49: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	71, // 50: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	72, // 51: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	38, // 52: kvtier.v1.PeerService.ListLocalEngines:input_type -> kvtier.v1.ListLocalEnginesRequest
+	73, // 53: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	47, // 54: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	51, // 55: kvtier.v1.PeerService.ReservePack:input_type -> kvtier.v1.ReservePackRequest
+	74, // 56: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	75, // 57: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	36, // 58: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	41, // 59: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	2,  // 60: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	4,  // 61: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	8,  // 62: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	10, // 63: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	12, // 64: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	15, // 65: kvtier.v1.PeerService.OfferBlocks:output_type -> kvtier.v1.OfferBlocksResponse
+	18, // 66: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	54, // 67: kvtier.v1.PeerService.GetGrantTotals:output_type -> kvtier.v1.GetGrantTotalsResponse
+	20, // 68: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	22, // 69: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	24, // 70: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	26, // 71: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	28, // 72: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	76, // 73: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	77, // 74: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	50, // 75: kvtier.v1.PeerService.HintSession:output_type -> kvtier.v1.HintSessionResponse
+	78, // 76: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	79, // 77: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	62, // 78: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	31, // 79: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	33, // 80: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	80, // 81: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	81, // 82: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	82, // 83: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	83, // 84: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	84, // 85: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	39, // 86: kvtier.v1.PeerService.ListLocalEngines:output_type -> kvtier.v1.ListLocalEnginesResponse
+	85, // 87: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	48, // 88: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	52, // 89: kvtier.v1.PeerService.ReservePack:output_type -> kvtier.v1.ReservePackResponse
+	86, // 90: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	87, // 91: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	37, // 92: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	42, // 93: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	60, // [60:94] is the sub-list for method output_type
+	26, // [26:60] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }

@@ -11,6 +11,9 @@ import (
 // bytes and hot sessions are proportional to capacity, and shares of hit traffic to bandwidth.
 // Nothing moves unless a node exceeds its share by Options.Slack.
 //
+// Without weights, it first evens out the sessions in use, because only they bring load with them. It then evens
+// out bytes with the other sessions.
+//
 // Plans are stable: after one is executed, the next is empty until usage changes noticeably.
 func PlanRebalance(usage *Usage, opts Options) (*Plan, error) {
 	planLedger, err := newLedger(usage, opts)
@@ -24,18 +27,19 @@ func PlanRebalance(usage *Usage, opts Options) (*Plan, error) {
 		plan:    &Plan{},
 		moved:   make([]bool, len(usage.Sessions)),
 	}
-	for range maxPasses {
-		if !balancer.runPass() {
-			break
-		}
+	if opts.Weights != (Weights{}) {
+		balancer.run(opts.Weights)
+	} else {
+		balancer.run(Weights{HotSessions: 1})
+		balancer.skipsHot = true
+		balancer.run(Weights{Bytes: 1})
 	}
 
 	// A later pass may have moved a session again. Copying it twice would be wasteful, so send it
-	// directly to its final node if the plan still fits that way.
+	// directly to its final node.
 	if balancer.movedTwice {
-		if direct, after, ok := collapseMoves(usage, opts, balancer.plan); ok {
-			balancer.plan = direct
-			planLedger = after
+		if balancer.plan, err = collapseMoves(usage, opts, balancer.plan); err != nil {
+			return nil, err
 		}
 	}
 	balancer.plan.estimateDuration(planLedger)
@@ -55,6 +59,7 @@ type rebalancer struct {
 	plan       *Plan
 	moved      []bool // sessions that the plan moves
 	movedTwice bool   // some session has several moves, which collapseMoves merges
+	skipsHot   bool   // sessions in use stay where they are
 }
 
 // candidate is a session on an overloaded node. Loads are rounded to powers of two, so that similar
@@ -64,6 +69,16 @@ type candidate struct {
 	loadExponent   int // binary exponent of the node's load
 	reliefExponent int // binary exponent of the load that moving the session removes
 	idle           time.Duration
+}
+
+// run evens out the load that weights define.
+func (b *rebalancer) run(weights Weights) {
+	b.ledger.opts.Weights = weights
+	for range maxPasses {
+		if !b.runPass() {
+			return
+		}
+	}
 }
 
 // runPass moves sessions off overloaded nodes and reports whether any moved.
@@ -100,9 +115,9 @@ func (b *rebalancer) runPass() (moved bool) {
 	return moved
 }
 
-// candidates orders the sessions to consider. The most overloaded nodes go first, because space is
-// limited. Large sessions precede small ones, which can fill the remainder. Among similar sizes,
-// the session that has been idle longest goes first, because moving it is the least disruptive.
+// candidates orders the sessions to consider. The most overloaded nodes go first. Large sessions
+// precede small ones, which can fill the remainder. Among similar sizes, the most recently used session
+// goes first, because it is the most likely to be used again.
 func (b *rebalancer) candidates(overloaded []bool) []candidate {
 	l := b.ledger
 	var out []candidate
@@ -117,7 +132,7 @@ func (b *rebalancer) candidates(overloaded []bool) []candidate {
 		// relief is how much the owner's load would fall without the session. If it would not fall,
 		// moving the session is pointless.
 		relief := node.load - l.loadWithout(node, session)
-		if relief <= 0 {
+		if relief <= 0 || (b.skipsHot && l.isHot(session)) {
 			continue
 		}
 
@@ -133,7 +148,7 @@ func (b *rebalancer) candidates(overloaded []bool) []candidate {
 		case x.reliefExponent != y.reliefExponent:
 			return y.reliefExponent - x.reliefExponent
 		case x.idle != y.idle:
-			return cmp.Compare(y.idle, x.idle)
+			return cmp.Compare(x.idle, y.idle)
 		}
 
 		// The ID breaks ties, so that the plan is deterministic.
@@ -159,8 +174,9 @@ func (b *rebalancer) tryMove(i int) bool {
 	removedLoad := source.load - sourceLoadAfter
 	margin := max(0, l.opts.Slack/4*(1+max(0, sourceLoadAfter))-2*removedLoad)
 	maxLoad := max(l.opts.Slack/2, sourceLoadAfter-margin)
-	acceptsLoad := func(load float64) bool { return load <= maxLoad && load < source.load }
-	chosen, ok := b.chooser.choose(i, quickSearch, acceptsLoad)
+	chosen, ok := b.chooser.choose(i, quickSearch, func(target *NodeUsage, load float64) bool {
+		return load <= maxLoad && load < source.load && session.Bytes.Sum() <= target.Budget.Sum()
+	})
 	if !ok {
 		return false
 	}
@@ -171,10 +187,8 @@ func (b *rebalancer) tryMove(i int) bool {
 		reason += "; idle for " + session.Idle.Truncate(time.Second).String()
 	}
 
-	// Apply the move to the ledger, so that later candidates see its effect.
-	l.move(i, chosen.node, chosen.tiers)
 	b.movedTwice = b.movedTwice || b.moved[i]
 	b.moved[i] = true
-	b.plan.add(l, i, from, chosen, reason)
+	b.plan.add(l, i, chosen, reason)
 	return true
 }

@@ -3,11 +3,10 @@ package placement
 import "github.com/kvtier/kvtier/internal/ids"
 
 // collapseMoves rewrites a plan so that each session moves only once, directly to its final node.
-// It returns false if a step no longer fits, because it relied on space that an earlier move freed.
-func collapseMoves(u *Usage, o Options, p *Plan) (direct *Plan, l *ledger, ok bool) {
+func collapseMoves(u *Usage, o Options, p *Plan) (*Plan, error) {
 	l, err := newLedger(u, o)
 	if err != nil {
-		return nil, nil, false
+		return nil, err
 	}
 
 	// Find each moved session's index in the usage, and its last move in the plan.
@@ -26,7 +25,7 @@ func collapseMoves(u *Usage, o Options, p *Plan) (direct *Plan, l *ledger, ok bo
 
 	// Replay only the last moves on a fresh ledger.
 	l.recomputeShares()
-	direct = &Plan{Truncated: p.Truncated}
+	direct := &Plan{Truncated: p.Truncated}
 	for k := range p.Migrations {
 		m := &p.Migrations[k]
 		i := sessionIndex[m.Session]
@@ -35,13 +34,7 @@ func collapseMoves(u *Usage, o Options, p *Plan) (direct *Plan, l *ledger, ok bo
 			continue // not its last move, or it ends where it started
 		}
 
-		missing := l.missingBytes(&u.Sessions[i], from, to)
-		tiers, fits := l.nodes[to].assignToTiers(missing)
-		if !fits {
-			return nil, nil, false
-		}
-		l.move(i, to, tiers)
-		direct.add(l, i, from, choice{node: to, missingBytes: missing.Sum(), tiers: tiers}, m.Reason)
+		direct.add(l, i, choice{node: to, missingBytes: l.missingBytes(&u.Sessions[i], from, to)}, m.Reason)
 	}
-	return direct, l, true
+	return direct, nil
 }

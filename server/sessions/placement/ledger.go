@@ -12,15 +12,16 @@ import (
 // nodes, sessions and shared runs (see SharedRun) by their indexes in the Usage.
 //
 // A target is a node that may receive data. Each target has a fair share of the cluster's bytes,
-// hot sessions and hit traffic, and its load is its relative excess over that share.
+// hot sessions and hit traffic, and its load is its relative excess over that share. Free space plays
+// no part, because a cache is always full.
 type ledger struct {
 	usage *Usage
 	opts  Options
 	index map[ids.NodeID]int32
 	nodes []nodeEntry
-	owner []int32 // node index per session; -1 if unknown
-	runs  map[runKey]runEntry
-	order targetHeap // the targets, least loaded first
+	owner []int32          // node index per session; -1 if unknown
+	runs  map[runKey]int32 // for each copy of a shared run, the node's sessions that include it
+	order targetHeap       // the targets, least loaded first
 
 	// Totals over the eligible targets, computed by recomputeShares.
 	total struct{ bytes, hot, traffic, budget, bandwidth int64 }
@@ -28,25 +29,17 @@ type ledger struct {
 
 // nodeEntry is the projected state of one node.
 type nodeEntry struct {
-	usage       *NodeUsage
-	isTarget    bool      // may receive data
-	unevictable TierBytes // bytes that cannot be evicted
-	limit       TierBytes // maximum for unevictable
-	bytes       int64     // bytes that belong to sessions
-	hot         int64     // sessions used within Options.HotWindow
-	traffic     int64     // hit throughput in bytes per second
-	load        float64   // excess over the fair share; 0.2 is 20%
-	heapIndex   int       // -1 if not in the heap
+	usage     *NodeUsage
+	isTarget  bool    // may receive data
+	bytes     int64   // bytes that belong to sessions
+	hot       int64   // sessions used within Options.HotWindow
+	traffic   int64   // hit throughput in bytes per second
+	load      float64 // excess over the fair share; 0.2 is 20%
+	heapIndex int     // -1 if not in the heap
 }
 
 // runKey identifies the copy of a shared run on one node.
 type runKey struct{ run, node int32 }
-
-// runEntry describes the copy of a shared run on one node.
-type runEntry struct {
-	users int32     // the node's sessions that include the run
-	bytes TierBytes // the run's size in each tier
-}
 
 // newLedger returns the ledger before any step. It fails if the usage is inconsistent.
 func newLedger(usage *Usage, opts Options) (*ledger, error) {
@@ -54,10 +47,9 @@ func newLedger(usage *Usage, opts Options) (*ledger, error) {
 		usage: usage,
 		opts:  opts.withDefaults(),
 		index: make(map[ids.NodeID]int32, len(usage.Nodes)),
-		runs:  map[runKey]runEntry{},
+		runs:  map[runKey]int32{},
 	}
 
-	// Evictable bytes count as free space, because a cache is normally full.
 	l.nodes = make([]nodeEntry, len(usage.Nodes))
 	for i := range usage.Nodes {
 		node := &usage.Nodes[i]
@@ -66,18 +58,12 @@ func newLedger(usage *Usage, opts Options) (*ledger, error) {
 		}
 
 		l.index[node.ID] = int32(i)
-		entry := &l.nodes[i]
-		*entry = nodeEntry{
-			usage:       node,
-			isTarget:    node.Status == topology.Up,
-			unevictable: node.Used.minus(node.Evictable),
-			traffic:     node.HitBytesPerSecond,
-			heapIndex:   -1,
-		}
-
-		entry.bytes = entry.unevictable.Sum() - node.ImmovableBytes
-		for tier, budget := range node.Budget {
-			entry.limit[tier] = int64(l.opts.MaxUtilization * float64(budget))
+		l.nodes[i] = nodeEntry{
+			usage:     node,
+			isTarget:  node.Status == topology.Up,
+			bytes:     node.SessionBytes,
+			traffic:   node.HitBytesPerSecond,
+			heapIndex: -1,
 		}
 	}
 
@@ -86,7 +72,7 @@ func newLedger(usage *Usage, opts Options) (*ledger, error) {
 	for run := range usage.Shared {
 		for _, runCopy := range usage.Shared[run].Copies {
 			if i, known := l.index[runCopy.Node]; known {
-				l.runs[runKey{int32(run), i}] = runEntry{bytes: runCopy.Bytes}
+				l.runs[runKey{int32(run), i}] = 0
 			}
 		}
 	}
@@ -120,9 +106,8 @@ func (l *ledger) addSession(i int) error {
 		if run < 0 || int(run) >= len(l.usage.Shared) {
 			return fmt.Errorf("session %s shares run %d of %d", session.ID, run, len(l.usage.Shared))
 		}
-		if entry, present := l.runs[runKey{run, owner}]; present {
-			entry.users++
-			l.runs[runKey{run, owner}] = entry
+		if l.holds(owner, run) {
+			l.runs[runKey{run, owner}]++
 		}
 	}
 	return nil
@@ -211,84 +196,47 @@ func excess(amount int64, fair, floor float64) float64 {
 	return (float64(amount) - fair) / max(fair, floor, 1)
 }
 
-// missingBytes returns the bytes of a session that a target lacks, by source tier.
-func (l *ledger) missingBytes(s *SessionUsage, from, to int32) TierBytes {
-	b := s.Bytes
+// holds reports whether a node has a copy of a shared run.
+func (l *ledger) holds(node, run int32) bool {
+	_, present := l.runs[runKey{run, node}]
+	return present
+}
+
+// missingBytes returns the bytes of a session that a target lacks.
+func (l *ledger) missingBytes(s *SessionUsage, from, to int32) int64 {
+	bytes := s.Bytes.Sum()
 	for _, r := range s.Shared {
-		if _, atTarget := l.runs[runKey{r, to}]; !atTarget {
-			b = b.plus(l.runs[runKey{r, from}].bytes)
+		if l.holds(from, r) && !l.holds(to, r) {
+			bytes += l.usage.Shared[r].Bytes
 		}
 	}
-	return b
-}
-
-// assignToTiers assigns bytes to a node's tiers: the source tier if possible, then a slower one,
-// then RAM. It returns false if they do not fit.
-func (e *nodeEntry) assignToTiers(b TierBytes) (tiers TierBytes, ok bool) {
-	// Whatever does not fit in a tier spills into the next slower one. What the disk cannot take
-	// goes back to any RAM that is left.
-	var unassigned int64
-	for t := HBM; t <= NVMe; t++ {
-		unassigned += b[t]
-		tiers[t] = min(unassigned, max(0, e.limit[t]-e.unevictable[t]))
-		unassigned -= tiers[t]
-	}
-	extraRAM := min(unassigned, max(0, e.limit[RAM]-e.unevictable[RAM]-tiers[RAM]))
-	tiers[RAM] += extraRAM
-	tiers[Spilled] = b[Spilled] // the target pulls them, and can spill them again
-	return tiers, unassigned == extraRAM
-}
-
-// freeBytes returns the node's free bytes over all tiers.
-func (e *nodeEntry) freeBytes() (sum int64) {
-	for t := range e.limit {
-		sum += max(0, e.limit[t]-e.unevictable[t])
-	}
-	return sum
-}
-
-// roomOf returns the free bytes in the last tier of node i.
-func (l *ledger) roomOf(i int32) int64 {
-	return l.nodes[i].usage.roomInLastTier(l.nodes[i].unevictable, l.opts.MaxUtilization)
+	return bytes
 }
 
 // move applies a session's migration to the ledger.
-func (l *ledger) move(i int, to int32, tiers TierBytes) {
+func (l *ledger) move(i int, to int32) {
 	s := &l.usage.Sessions[i]
 	from := l.owner[i]
 	source := &l.nodes[from]
 	target := &l.nodes[to]
-	freed := s.Bytes
-	unassigned := tiers
+	source.bytes -= s.Bytes.Sum()
+	target.bytes += l.missingBytes(s, from, to)
 
 	// A shared run is copied to the target once, and leaves the source with its last user.
 	for _, r := range s.Shared {
-		sourceKey := runKey{r, from}
-		targetKey := runKey{r, to}
-		sourceRun, atSource := l.runs[sourceKey]
-		targetRun, atTarget := l.runs[targetKey]
-		if !atTarget && atSource {
-			targetRun.bytes = takeSlowest(&unassigned, l.usage.Shared[r].Bytes)
+		if l.holds(from, r) || l.holds(to, r) {
+			l.runs[runKey{r, to}]++
 		}
-		if atTarget || atSource {
-			targetRun.users++
-			l.runs[targetKey] = targetRun
-		}
-
-		sourceRun.users--
-		if atSource && sourceRun.users <= 0 {
-			freed = freed.plus(sourceRun.bytes)
-			delete(l.runs, sourceKey)
-		} else if atSource {
-			l.runs[sourceKey] = sourceRun
+		if key := (runKey{r, from}); l.runs[key] > 1 {
+			l.runs[key]--
+		} else if l.holds(from, r) {
+			source.bytes -= l.usage.Shared[r].Bytes
+			delete(l.runs, key)
 		}
 	}
 
-	// Transfer the session's bytes, hot count and traffic. The totals stay as they are until
-	// recomputeShares.
+	// Transfer the session's hot count and traffic. The totals stay as they are until recomputeShares.
 	l.owner[i] = to
-	source.unevictable, source.bytes = source.unevictable.minus(freed), source.bytes-freed.Sum()
-	target.unevictable, target.bytes = target.unevictable.plus(tiers), target.bytes+tiers.Sum()
 	if l.isHot(s) {
 		source.hot--
 		target.hot++
@@ -298,17 +246,6 @@ func (l *ledger) move(i int, to int32, tiers TierBytes) {
 	target.traffic += s.HitBytesPerSecond
 	l.updateLoad(from)
 	l.updateLoad(to)
-}
-
-// takeSlowest subtracts bytes from *from and returns how much it took from each tier. It starts with
-// the slowest tier, because a shared prefix is the coldest part of a chain.
-func takeSlowest(from *TierBytes, bytes int64) (b TierBytes) {
-	for t := Spilled; t >= 0; t-- {
-		b[t] = min(bytes, from[t])
-		from[t] -= b[t]
-		bytes -= b[t]
-	}
-	return b
 }
 
 // updateLoad recomputes the load of node i and its position in the heap.

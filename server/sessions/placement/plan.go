@@ -6,12 +6,10 @@ import (
 	"github.com/kvtier/kvtier/internal/ids"
 )
 
-// Plan is an ordered list of steps. Each step fits the tier budgets once the earlier ones are done.
+// Plan is an ordered list of steps.
 type Plan struct {
 	Migrations []Migration
-	Copies     []BlockCopy
-	Drops      []BlockDrop
-	// Unplaced lists what cannot be moved, and why.
+	// Unplaced lists what the plan does not promise to move, and why.
 	Unplaced []UnplacedData
 	// Truncated reports that Options.MaxMigrations or MaxBytes cut the plan short.
 	Truncated bool
@@ -21,7 +19,7 @@ type Plan struct {
 }
 
 // Empty reports whether there is nothing to do.
-func (p *Plan) Empty() bool { return len(p.Migrations) == 0 && len(p.Copies) == 0 && len(p.Drops) == 0 }
+func (p *Plan) Empty() bool { return len(p.Migrations) == 0 }
 
 // Migration is the migration of one session.
 type Migration struct {
@@ -29,27 +27,10 @@ type Migration struct {
 	From, To ids.NodeID
 	Epoch    ids.Epoch // the step is skipped if the epoch has changed
 	Bytes    int64     // missing on the target
-	Tiers    TierBytes // Bytes by destination tier
 	Reason   string    // one line
 }
 
-// BlockCopy copies unreplicated blocks that belong to no session.
-type BlockCopy struct {
-	From, To ids.NodeID
-	Hot      bool
-	Bytes    int64
-	Tiers    TierBytes
-	Reason   string // one line
-}
-
-// BlockDrop discards unreplicated cold blocks.
-type BlockDrop struct {
-	Node   ids.NodeID
-	Bytes  int64
-	Reason string // one line
-}
-
-// UnplacedData is data that has to stay on its node.
+// UnplacedData is data for which the plan has no target.
 type UnplacedData struct {
 	Session ids.SessionID // empty for other blocks or, with zero Bytes, for a node left out of the plan
 	Node    ids.NodeID
@@ -63,17 +44,9 @@ type UnplacedData struct {
 func (p *Plan) estimateDuration(l *ledger) {
 	// A transfer occupies both of its nodes.
 	transferred := make([]int64, len(l.nodes))
-	add := func(from, to ids.NodeID, bytes int64) {
-		transferred[l.index[from]] += bytes
-		transferred[l.index[to]] += bytes
-	}
-
-	for i := range p.Migrations {
-		add(p.Migrations[i].From, p.Migrations[i].To, p.Migrations[i].Bytes)
-	}
-
-	for i := range p.Copies {
-		add(p.Copies[i].From, p.Copies[i].To, p.Copies[i].Bytes)
+	for _, m := range p.Migrations {
+		transferred[l.index[m.From]] += m.Bytes
+		transferred[l.index[m.To]] += m.Bytes
 	}
 
 	// Nodes transfer in parallel, so the slowest one determines the duration.

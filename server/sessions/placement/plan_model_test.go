@@ -65,47 +65,30 @@ func (model *clusterModel) missingBytes(s *SessionUsage, to ids.NodeID) (sum int
 	return sum
 }
 
-// addBytes adds bytes to a node, evicting as needed.
-func (n *NodeUsage) addBytes(b TierBytes) {
-	held := n.Used.minus(n.Evictable).plus(b)
-	for t := range b {
-		n.Used[t] = min(max(n.Used[t]+b[t], held[t]), max(n.Budget[t], held[t]))
-		n.Evictable[t] = n.Used[t] - held[t]
-	}
-}
-
-// move applies a migration. The source's copy becomes evictable.
+// move applies a migration.
 func (model *clusterModel) move(migration *Migration) {
 	session := model.session(migration.Session)
 	source, target := model.node[migration.From], model.node[migration.To]
-	freed, targetTiers := session.Bytes, migration.Tiers
-	target.addBytes(migration.Tiers)
+	source.SessionBytes -= session.Bytes.Sum()
+	target.SessionBytes += model.missingBytes(session, migration.To)
 	session.Owner = migration.To
 	session.Epoch++
 
-	// A shared run is copied into the target's slowest tiers, and freed on the source when its last
+	// A shared run is copied to the target, and freed on the source when its last
 	// session leaves.
 	for _, run := range session.Shared {
 		sourceCopy := model.findRunCopy(run, migration.From)
 		if sourceCopy >= 0 && model.findRunCopy(run, migration.To) < 0 {
-			var runBytes TierBytes
-			size := model.u.Shared[run].Bytes
-			for _, tier := range []int{NVMe, RAM, HBM} {
-				runBytes[tier] = min(size, targetTiers[tier])
-				size -= runBytes[tier]
-			}
-			targetTiers = targetTiers.minus(runBytes)
+			runBytes := TierBytes{RAM: model.u.Shared[run].Bytes}
 			model.u.Shared[run].Copies = append(model.u.Shared[run].Copies, RunCopy{migration.To, runBytes})
 		}
 
 		if sourceCopy >= 0 && model.countRunUsers(run, migration.From) == 0 {
-			freed = freed.plus(model.u.Shared[run].Copies[sourceCopy].Bytes)
+			source.SessionBytes -= model.u.Shared[run].Bytes
 			model.u.Shared[run].Copies = slices.Delete(model.u.Shared[run].Copies, sourceCopy, sourceCopy+1)
 		}
 	}
 
-	session.Bytes = targetTiers
-	source.Evictable = source.Evictable.plus(freed)
 	source.HitBytesPerSecond -= session.HitBytesPerSecond
 	target.HitBytesPerSecond += session.HitBytesPerSecond
 }
@@ -116,45 +99,17 @@ func applyPlan(u *Usage, p *Plan) *Usage {
 	for i := range p.Migrations {
 		model.move(&p.Migrations[i])
 	}
-
-	for _, c := range p.Copies {
-		model.node[c.To].addBytes(c.Tiers)
-		if n := model.node[c.From]; c.Hot {
-			n.UnreplicatedHotBytes -= c.Bytes
-		} else {
-			n.UnreplicatedColdBytes -= c.Bytes
-		}
-	}
-
-	for _, d := range p.Drops {
-		model.node[d.Node].UnreplicatedColdBytes -= d.Bytes
-	}
 	return model.u
 }
 
 // checkPlan executes a plan and checks each step.
-func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
+func checkPlan(t *testing.T, u *Usage, p *Plan, copiesPages bool) {
 	t.Helper()
-	o = o.withDefaults()
 	model := newModel(u)
 	checkReason := func(reason string) {
 		t.Helper()
 		if reason == "" || strings.Contains(reason, "\n") || len(reason) > 200 {
 			t.Errorf("got reason %q, want one non-empty line of at most 200 bytes", reason)
-		}
-	}
-
-	checkFits := func(id ids.NodeID, targetTiers TierBytes) {
-		t.Helper()
-		n := model.node[id]
-		if n.Status != topology.Up {
-			t.Errorf("target %d is not up", id[0])
-		}
-		held := n.Used.minus(n.Evictable).plus(targetTiers)
-		for tier, b := range targetTiers {
-			if b < 0 || (b > 0 && held[tier] > int64(o.MaxUtilization*float64(n.Budget[tier]))) {
-				t.Errorf("tier %d of node %d holds %d of %d", tier, id[0], held[tier], n.Budget[tier])
-			}
 		}
 	}
 
@@ -165,31 +120,19 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 		if m.From != s.Owner || m.From == m.To || m.Epoch != s.Epoch {
 			t.Fatalf("move %+v does not match session %+v", m, s)
 		}
-		if want := model.missingBytes(s, m.To); m.Bytes != want || m.Tiers.Sum() != want {
-			t.Fatalf("move of %d bytes into tiers %v, want %d", m.Bytes, m.Tiers, want)
+		if want := model.missingBytes(s, m.To); m.Bytes != want && (copiesPages || s.Mirrored) {
+			t.Fatalf("move of %d bytes, want %d", m.Bytes, want)
+		}
+		if model.node[m.To].Status != topology.Up {
+			t.Errorf("target %d is not up", m.To[0])
 		}
 
-		checkFits(m.To, m.Tiers)
 		checkReason(m.Reason)
 		model.move(m)
 		bytes += m.Bytes
 	}
 
-	for _, c := range p.Copies {
-		if c.Tiers.Sum() != c.Bytes || c.Bytes <= 0 || c.From == c.To {
-			t.Errorf("invalid copy %+v", c)
-		}
-		checkFits(c.To, c.Tiers)
-		model.node[c.To].addBytes(c.Tiers)
-		checkReason(c.Reason)
-		bytes += c.Bytes
-	}
-
 	for _, x := range p.Unplaced {
-		checkReason(x.Reason)
-	}
-
-	for _, x := range p.Drops {
 		checkReason(x.Reason)
 	}
 

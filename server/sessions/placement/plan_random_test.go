@@ -25,9 +25,6 @@ func randomUsage(rng *rand.Rand, nodes, sessions int) *Usage {
 		if rng.IntN(10) == 0 {
 			node.Status = []topology.NodeStatus{topology.Draining, topology.Down, topology.Departed}[rng.IntN(3)]
 		}
-		node.UnreplicatedHotBytes = rng.Int64N(1 << 18)
-		node.UnreplicatedColdBytes = rng.Int64N(1 << 20)
-		node.Used[RAM] = node.UnreplicatedHotBytes + node.UnreplicatedColdBytes
 		usage.Nodes = append(usage.Nodes, node)
 	}
 
@@ -59,40 +56,30 @@ func randomUsage(rng *rand.Rand, nodes, sessions int) *Usage {
 		}
 
 		node := &usage.Nodes[owner]
-		node.Used = node.Used.plus(session.Bytes)
+		node.SessionBytes += session.Bytes.Sum()
 		node.HitBytesPerSecond += session.HitBytesPerSecond
 		for _, run := range session.Shared {
 			model := clusterModel{u: usage}
 			if model.findRunCopy(run, node.ID) < 0 {
 				runBytes := TierBytes{RAM: usage.Shared[run].Bytes}
 				usage.Shared[run].Copies = append(usage.Shared[run].Copies, RunCopy{node.ID, runBytes})
-				node.Used = node.Used.plus(runBytes)
+				node.SessionBytes += runBytes.Sum()
 			}
 		}
 		usage.Sessions = append(usage.Sessions, session)
-	}
-
-	// Raise each budget to cover the node's usage, with 0 to 175% of headroom.
-	for i := range usage.Nodes {
-		node := &usage.Nodes[i]
-		for tier := range node.Budget {
-			node.Budget[tier] = max(node.Budget[tier], node.Used[tier]*int64(4+rng.IntN(8))/4)
-			if node.Used[tier] < node.Budget[tier] && rng.IntN(2) == 0 { // fill the tier with evictable blocks
-				node.Evictable[tier] = node.Budget[tier] - node.Used[tier]
-				node.Used[tier] = node.Budget[tier]
-			}
-		}
 	}
 	return usage
 }
 
 // randomOptions returns random weights and slack.
 func randomOptions(r *rand.Rand) (o Options) {
-	switch r.IntN(3) {
+	switch r.IntN(4) {
 	case 0:
 		o.Weights = Weights{HotSessions: 1}
 	case 1:
 		o.Weights = Weights{Bytes: 1, HotSessions: 0.5, HitTraffic: 0.5}
+	case 2:
+		o.Weights = Weights{Bytes: 1}
 	}
 	o.Slack = []float64{0, 0.05, 0.3}[r.IntN(3)]
 	return o
@@ -100,6 +87,9 @@ func randomOptions(r *rand.Rand) (o Options) {
 
 // nodeLoads returns the planner's load for each node that can receive sessions.
 func nodeLoads(t *testing.T, u *Usage, o Options) map[ids.NodeID]float64 {
+	if o.Weights == (Weights{}) {
+		o.Weights.HotSessions = 1 // they take precedence over bytes
+	}
 	l, err := newLedger(u, o)
 	if err != nil {
 		t.Fatal(err)
@@ -128,7 +118,7 @@ func TestRandomRebalance(t *testing.T) {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
 
-		checkPlan(t, usage, plan, options)
+		checkPlan(t, usage, plan, true /* copiesPages */)
 		if again, _ := PlanRebalance(cloneUsage(usage), options); !reflect.DeepEqual(plan, again) {
 			t.Fatalf("seed %d: two plans of the same usage differ", seed)
 		}
@@ -175,10 +165,10 @@ func checkNoMoveBack(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan,
 		originalOwner[m.Session] = m.From
 	}
 
-	// Change each node's RAM usage and hit traffic by up to 0.5%.
+	// Change each node's session bytes and hit traffic by up to 0.5%.
 	for i := range u.Nodes {
 		n := &u.Nodes[i]
-		n.Evictable[RAM] += n.Used.minus(n.Evictable)[RAM] * int64(r.IntN(2)) / 200
+		n.SessionBytes -= n.SessionBytes * int64(r.IntN(2)) / 200
 		n.HitBytesPerSecond += n.HitBytesPerSecond * int64(r.IntN(3)-1) / 200
 	}
 
@@ -194,83 +184,33 @@ func checkNoMoveBack(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan,
 	}
 }
 
-// On random clusters, a drain of one or two nodes moves data only off those nodes, and reports
-// exactly what it could not place.
+// On random clusters, a drain moves every session of its node and no other, however full the targets are.
 func TestRandomDrain(t *testing.T) {
-	placed, unplaced := 0, 0
+	placed := 0
 	for seed := range uint64(600) {
 		r := rand.New(rand.NewPCG(seed, 2))
 		usage := randomUsage(r, 2+r.IntN(10), r.IntN(200))
-		options := randomOptions(r)
-		options.DropCold = r.IntN(2) == 0
-		nodes := []ids.NodeID{usage.Nodes[r.IntN(len(usage.Nodes))].ID}
-		if other := usage.Nodes[r.IntN(len(usage.Nodes))].ID; other != nodes[0] {
-			nodes = append(nodes, other)
+		for i := range usage.Nodes {
+			usage.Nodes[i].Budget[RAM] = usage.Nodes[i].SessionBytes
 		}
-
-		plan, err := PlanDrain(usage, nodes, options)
-		if err != nil {
-			if !errors.Is(err, ErrNoTarget) {
-				t.Fatalf("seed %d: %v", seed, err)
-			}
+		node := usage.Nodes[r.IntN(len(usage.Nodes))].ID
+		plan, err := PlanDrain(usage, node, randomOptions(r))
+		if errors.Is(err, ErrNoTarget) {
 			continue
+		} else if err != nil {
+			t.Fatalf("seed %d: %v", seed, err)
 		}
 
-		checkPlan(t, usage, plan, options)
-		drained := map[ids.NodeID]bool{}
-		for _, id := range nodes {
-			drained[id] = true
-		}
-
-		for _, m := range plan.Migrations {
-			if drained[m.To] || !drained[m.From] {
-				t.Errorf("seed %d: got move %+v, want one from a drained node to another node", seed, m)
+		checkPlan(t, usage, plan, false /* copiesPages */)
+		for i, s := range applyPlan(usage, plan).Sessions {
+			if before := usage.Sessions[i].Owner; (before == node) != (s.Owner != before) {
+				t.Fatalf("seed %d: draining node %d takes %s from %d to %d", seed, node[0], s.ID, before[0], s.Owner[0])
 			}
 		}
-
-		after := applyPlan(usage, plan)
-		checkDrained(t, usage, after, drained, plan)
-		if followUp, _ := PlanDrain(after, nodes, options); !followUp.Empty() {
-			t.Fatalf("seed %d: the follow-up plan is not empty: %s", seed, formatPlan(followUp))
-		}
-
 		placed += len(plan.Migrations)
-		unplaced += len(plan.Unplaced)
-		if t.Failed() {
-			t.Fatalf("seed %d", seed)
-		}
 	}
-
-	if placed < 1000 || unplaced < 100 {
-		t.Errorf("%d placed and %d unplaced: too few to cover both cases", placed, unplaced)
-	}
-}
-
-// checkDrained verifies that exactly the unplaced data remains on the drained nodes.
-func checkDrained(t *testing.T, before, after *Usage, drained map[ids.NodeID]bool, p *Plan) {
-	t.Helper()
-	unplacedSessions := map[ids.SessionID]bool{}
-	unplacedBytes := map[ids.NodeID]int64{}
-	for _, x := range p.Unplaced {
-		if x.Session != "" {
-			unplacedSessions[x.Session] = true
-		} else {
-			unplacedBytes[x.Node] += x.Bytes
-		}
-	}
-
-	for i := range after.Sessions {
-		if s := &after.Sessions[i]; drained[s.Owner] != unplacedSessions[s.ID] {
-			t.Errorf("session %s is on node %d; reported as unplaced: %v", s.ID, s.Owner[0], unplacedSessions[s.ID])
-		}
-	}
-
-	for i := range after.Nodes {
-		if n := &after.Nodes[i]; drained[n.ID] &&
-			n.UnreplicatedHotBytes+n.UnreplicatedColdBytes != unplacedBytes[n.ID] {
-			t.Errorf("node %d has %d unreplicated bytes; the plan reports %d",
-				n.ID[0], n.UnreplicatedHotBytes+n.UnreplicatedColdBytes, unplacedBytes[n.ID])
-		}
+	if placed < 1000 {
+		t.Errorf("only %d sessions were placed", placed)
 	}
 }
 
@@ -315,11 +255,11 @@ func largeClusterUsage(nodes, sessions int) *Usage {
 			session.Shared = []int32{run}
 			if model.findRunCopy(run, node.ID) < 0 {
 				usage.Shared[run].Copies = append(usage.Shared[run].Copies, RunCopy{node.ID, TierBytes{RAM: 1 << 30}})
-				node.Used[RAM] += 1 << 30
+				node.SessionBytes += 1 << 30
 			}
 		}
 
-		node.Used = node.Used.plus(session.Bytes)
+		node.SessionBytes += session.Bytes.Sum()
 		node.HitBytesPerSecond += session.HitBytesPerSecond
 		usage.Sessions = append(usage.Sessions, session)
 	}
@@ -350,13 +290,8 @@ func BenchmarkPlan(b *testing.B) {
 
 	b.Run("drain", func(b *testing.B) {
 		b.ReportAllocs()
-		var nodes []ids.NodeID
-		for i := range 100 {
-			nodes = append(nodes, usage.Nodes[i].ID)
-		}
-
 		for b.Loop() {
-			plan, err := PlanDrain(usage, nodes, opts)
+			plan, err := PlanDrain(usage, usage.Nodes[0].ID, opts)
 			if err != nil || plan.Empty() {
 				b.Fatal(err)
 			}

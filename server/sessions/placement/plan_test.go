@@ -17,14 +17,14 @@ import (
 // TestPlans runs the scripts in testdata/plans. The "usage" command describes a cluster with lines
 // like these, in which sizes are bytes of HBM/RAM/NVMe:
 //
-//	node 1 budget=0/100/1000 used=0/50/0 evictable=0/10/0 [draining|down]
+//	node 1 budget=0/100/1000 session-bytes=50 [draining|down]
 //	shared-run 1:0/10/0 2:0/10/0
 //	session s owner=1 bytes=0/10/0 shared-runs=0,1 idle=5m priority=50
 //
 // A shared run is part of a prefix that several sessions share. Its line lists NODE:SIZE for each
 // node that holds it, and sessions refer to it by index. See parseUsage for the other attributes.
 //
-// The commands "drain nodes=1" and "rebalance" print a plan. See parseOptions for their
+// The commands "drain node=1" and "rebalance" print a plan. See parseOptions for their
 // arguments. With "apply", later commands see the cluster after the plan.
 func TestPlans(t *testing.T) {
 	datadriven.Walk(t, "testdata/plans", func(t *testing.T, path string) {
@@ -40,15 +40,9 @@ func TestPlans(t *testing.T) {
 			opts := parseOptions(t, d)
 			switch d.Cmd {
 			case "drain":
-				var nodes []ids.NodeID
-				for _, arg := range d.CmdArgs {
-					if arg.Key == "nodes" {
-						for _, value := range arg.Vals {
-							nodes = append(nodes, ids.NodeID{byte(atoi(t, value))})
-						}
-					}
-				}
-				plan, err = PlanDrain(usage, nodes, opts)
+				var node int
+				d.ScanArgs(t, "node", &node)
+				plan, err = PlanDrain(usage, ids.NodeID{byte(node)}, opts)
 			case "rebalance":
 				plan, err = PlanRebalance(usage, opts)
 			default:
@@ -58,7 +52,7 @@ func TestPlans(t *testing.T) {
 				return fmt.Sprintf("%v (ErrNoTarget: %v)\n", err, errors.Is(err, ErrNoTarget))
 			}
 
-			checkPlan(t, usage, plan, opts)
+			checkPlan(t, usage, plan, d.Cmd == "rebalance")
 			if d.HasArg("apply") {
 				usage = applyPlan(usage, plan)
 			}
@@ -86,25 +80,22 @@ func parseTiers(t *testing.T, s string) (b TierBytes) {
 
 // parseOptions converts a command's arguments to planner options.
 func parseOptions(t *testing.T, d *datadriven.TestData) (o Options) {
-	o.MaxUtilization = 1 // use whole budgets, so that the expected sizes are round numbers
 	for _, a := range d.CmdArgs {
 		switch a.Key {
 		case "slack":
 			o.Slack, _ = strconv.ParseFloat(a.Vals[0], 64)
-		case "max-utilization":
-			o.MaxUtilization, _ = strconv.ParseFloat(a.Vals[0], 64)
 		case "max-migrations":
 			o.MaxMigrations = int(atoi(t, a.Vals[0]))
 		case "max-bytes":
 			o.MaxBytes = atoi(t, a.Vals[0])
 		case "bytes-per-sec":
 			o.BytesPerSecond = atoi(t, a.Vals[0])
-		case "drop-cold":
-			o.DropCold = true
+		case "object-store":
+			o.HasObjectStore = true
 		case "weights": // bytes/hot sessions/hit traffic
 			w := parseTiers(t, a.Vals[0])
 			o.Weights = Weights{float64(w[0]), float64(w[1]), float64(w[2])}
-		case "nodes", "apply": // read by TestPlans
+		case "node", "apply": // read by TestPlans
 		default:
 			d.Fatalf(t, "unknown option %q", a.Key)
 		}
@@ -125,10 +116,8 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 				switch key {
 				case "budget":
 					node.Budget = parseTiers(t, value)
-				case "used":
-					node.Used = parseTiers(t, value)
-				case "evictable":
-					node.Evictable = parseTiers(t, value)
+				case "session-bytes":
+					node.SessionBytes = atoi(t, value)
 				case "draining":
 					node.Status = topology.Draining
 				case "down":
@@ -137,10 +126,8 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 					node.BytesPerSecond = atoi(t, value)
 				case "hit-bytes-per-sec":
 					node.HitBytesPerSecond = atoi(t, value)
-				case "unreplicated-hot":
-					node.UnreplicatedHotBytes = atoi(t, value)
-				case "unreplicated-cold":
-					node.UnreplicatedColdBytes = atoi(t, value)
+				case "unreplicated":
+					node.UnreplicatedBytes = atoi(t, value)
 				default:
 					t.Fatalf("unknown node attribute %q", word)
 				}
@@ -170,6 +157,8 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 					}
 				case "idle":
 					session.Idle, _ = time.ParseDuration(value)
+				case "mirrored":
+					session.Mirrored = true
 				case "priority":
 					session.Priority = int(atoi(t, value))
 				case "hit-bytes-per-sec":
@@ -186,25 +175,12 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 	return usage
 }
 
-// formatPlan formats a plan with one line per step. Sizes in brackets are [HBM RAM NVMe].
+// formatPlan formats a plan with one line per step.
 func formatPlan(p *Plan) string {
 	var b strings.Builder
 	for _, m := range p.Migrations {
-		fmt.Fprintf(&b, "migrate %s %d -> %d, %d bytes to %v: %s\n",
-			m.Session, m.From[0], m.To[0], m.Bytes, m.Tiers[:Spilled], m.Reason)
-	}
-
-	for _, c := range p.Copies {
-		temperature := "cold"
-		if c.Hot {
-			temperature = "hot"
-		}
-		fmt.Fprintf(&b, "copy %d -> %d, %s, %d bytes to %v: %s\n",
-			c.From[0], c.To[0], temperature, c.Bytes, c.Tiers[:Spilled], c.Reason)
-	}
-
-	for _, x := range p.Drops {
-		fmt.Fprintf(&b, "drop at %d: %s\n", x.Node[0], x.Reason)
+		fmt.Fprintf(&b, "migrate %s %d -> %d, %d bytes: %s\n",
+			m.Session, m.From[0], m.To[0], m.Bytes, m.Reason)
 	}
 
 	for _, x := range p.Unplaced {

@@ -2,10 +2,12 @@ package plans
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -42,8 +44,8 @@ func checkOptions(opts *kvtierv1.PlanOptions) error {
 // toPlannerOptions converts API options to the input of package placement.
 func (r *Runner) toPlannerOptions(opts *kvtierv1.PlanOptions) placement.Options {
 	return placement.Options{
-		DropCold: opts.GetDropCold(), HotWindow: hotWindowOf(opts.GetHotWindowMs()),
-		MaxMigrations:  dirstate.MaxPlanSteps / 2, // the other half is for copies
+		HotWindow:      hotWindowOf(opts.GetHotWindowMs()),
+		MaxMigrations:  dirstate.MaxPlanSteps,
 		HasObjectStore: r.cfg.ObjectStore != nil,
 	}
 }
@@ -64,20 +66,10 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		out.Expected = durationpb.New(p.ExpectedDuration)
 	}
 
-	add := func(step *kvtierv1.PlanStep, targetTiers placement.TierBytes) {
-		out.Steps = append(out.Steps, &kvtierv1.PlannedStep{
-			Step:      step,
-			HbmBytes:  uint64(targetTiers[placement.HBM]),
-			RamBytes:  uint64(targetTiers[placement.RAM]),
-			NvmeBytes: uint64(targetTiers[placement.NVMe]),
-		})
-	}
-
-	// Migrations come first, then copies, then drops. The truncation below cuts from the end.
 	for i := range p.Migrations {
 		m := &p.Migrations[i]
-		add(
-			&kvtierv1.PlanStep{
+		out.Steps = append(out.Steps, &kvtierv1.PlannedStep{
+			Step: &kvtierv1.PlanStep{
 				Kind:      migrationKind,
 				Session:   string(m.Session),
 				Epoch:     uint64(m.Epoch),
@@ -86,36 +78,8 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 				Bytes:     uint64(m.Bytes),
 				Rationale: m.Reason,
 			},
-			m.Tiers,
-		)
-	}
-
-	for i := range p.Copies {
-		c := &p.Copies[i]
-		add(
-			&kvtierv1.PlanStep{
-				Kind:      copyKind,
-				From:      bytes.Clone(c.From[:]),
-				To:        bytes.Clone(c.To[:]),
-				Bytes:     uint64(c.Bytes),
-				Hot:       c.Hot,
-				Rationale: c.Reason,
-			},
-			c.Tiers,
-		)
-	}
-
-	for i := range p.Drops {
-		drop := &p.Drops[i]
-		add(
-			&kvtierv1.PlanStep{
-				Kind:      kvtierv1.StepKind_STEP_KIND_DROP,
-				From:      bytes.Clone(drop.Node[:]),
-				Bytes:     uint64(drop.Bytes),
-				Rationale: drop.Reason,
-			},
-			placement.TierBytes{},
-		)
+			RamBytes: uint64(m.Bytes), // pages reach the other tiers from there
+		})
 	}
 
 	// Cut off the steps that do not fit in a plan record.
@@ -157,9 +121,7 @@ func (r *Runner) ProposeDrain(
 		return nil, err
 	}
 
-	options := r.toPlannerOptions(opts)
-	options.BytesPerSecond = r.estimateCopyRate(ctx, usage, node, opts)
-	p, err := placement.PlanDrain(usage, []ids.NodeID{node}, options)
+	p, err := placement.PlanDrain(usage, node, r.toPlannerOptions(opts))
 	switch {
 	case errors.Is(err, placement.ErrUnknownNode) && r.findActivePlan(drainKind, node) != nil:
 		return &kvtierv1.PlanProposal{}, nil // the drain is paused and will replan when the node is back
@@ -170,26 +132,22 @@ func (r *Runner) ProposeDrain(
 	case err != nil:
 		return nil, err
 	}
+
+	// The estimate assumes that the peers take every block.
+	if rate := r.estimateCopyRate(ctx, usage, opts); rate > 0 && len(p.Unplaced) > 0 && !p.Unplaced[0].ToObjectStore {
+		limitMs := cmp.Or(int64(opts.GetDeadlineMs()), defaultOfferTime.Milliseconds())
+		p.ExpectedDuration = time.Duration(min(1+p.Unplaced[0].Bytes*1000/rate, limitMs)) * time.Millisecond
+	}
 	p.Unplaced = append(p.Unplaced, unresponsive...)
 	return toProposal(p), nil
 }
 
-// estimateCopyRate estimates a node's outgoing bytes per second, capped by the options, or returns
-// 0. It probes the link from here to that node or, for the local node, to any live peer.
-func (r *Runner) estimateCopyRate(
-	ctx context.Context,
-	u *placement.Usage,
-	node ids.NodeID,
-	opts *kvtierv1.PlanOptions,
-) (speed int64) {
-	for i := range u.Nodes {
-		if n := &u.Nodes[i]; node == r.cfg.Self && n.ID != node && n.Status == topology.Up {
-			node = n.ID
-		}
-	}
-
-	if node != r.cfg.Self {
-		speed = int64(r.cluster.EstimateBandwidth(ctx, node))
+// estimateCopyRate estimates the bytes per second between two nodes, capped by the options, or returns 0. It probes
+// the link from here to any live peer.
+func (r *Runner) estimateCopyRate(ctx context.Context, u *placement.Usage, opts *kvtierv1.PlanOptions) (speed int64) {
+	isPeer := func(n placement.NodeUsage) bool { return n.ID != r.cfg.Self && n.Status == topology.Up }
+	if i := slices.IndexFunc(u.Nodes, isPeer); i >= 0 {
+		speed = int64(r.cluster.EstimateBandwidth(ctx, u.Nodes[i].ID))
 	}
 
 	for _, limit := range []uint64{opts.GetNodeBytesPerSecond(), opts.GetTotalBytesPerSecond()} {
@@ -359,7 +317,7 @@ func (r *Runner) ProposeRebalance(
 	}
 
 	options := r.toPlannerOptions(opts)
-	options.BytesPerSecond = r.estimateCopyRate(ctx, usage, r.cfg.Self, opts)
+	options.BytesPerSecond = r.estimateCopyRate(ctx, usage, opts)
 	options.Weights = placement.Weights{
 		Bytes:       req.GetWeightBytes(),
 		HotSessions: req.GetWeightHotSessions(),
@@ -367,7 +325,6 @@ func (r *Runner) ProposeRebalance(
 	}
 
 	options.Slack = req.GetSlack()
-	options.MaxMigrations = dirstate.MaxPlanSteps
 	if n := req.GetMaxMigrations(); n > 0 {
 		options.MaxMigrations = min(int(n), dirstate.MaxPlanSteps)
 	}

@@ -3,7 +3,6 @@ package plans
 import (
 	"cmp"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/kvtier/kvtier/internal/ids"
@@ -14,8 +13,8 @@ import (
 )
 
 // This file holds the decision logic of a plan, free of I/O. A drain proceeds in rounds: each round
-// migrates the node's sessions, and then evacuates it, which means copying the blocks that no other
-// node holds. A round that leaves work behind is followed by a new one. A rebalance has only
+// migrates sessions, and one that leaves work behind is followed by a new one. Meanwhile the node
+// evacuates, which means that it hands over its grants and offers its other blocks. A rebalance has only
 // migrations.
 
 // Concurrency limits and timeouts of plan execution.
@@ -31,6 +30,8 @@ const (
 	// handoverTimeout limits waiting for backups to move and for takeovers. It exceeds the session
 	// service's own repair intervals.
 	handoverTimeout = time.Minute
+	// windUpTimeout is how long after its deadline a drain may take to count what it leaves.
+	windUpTimeout = 30 * time.Second
 )
 
 // ownership is a session's owner and epoch.
@@ -81,15 +82,14 @@ type sessionCount struct {
 
 // decision is the output of decide.
 type decision struct {
-	results        []*kvtierv1.StepResult
-	start          []int              // steps to start
-	rate           int64              // bytes per second for each; 0 means unlimited
-	newState       kvtierv1.PlanState // 0 means no change
-	reason         string             // reason for newState
-	replan         bool               // plan the next round
-	evacuate       bool               // start or poll the evacuation
-	bytesRemaining uint64             // reported with newState
-	status         string             // one line for the operator
+	results  []*kvtierv1.StepResult
+	start    []int              // steps to start
+	rate     int64              // bytes per second for each; 0 means unlimited
+	newState kvtierv1.PlanState // 0 means no change
+	reason   string             // reason for newState
+	replan   bool               // plan the next round
+	evacuate bool               // start or poll the evacuation
+	status   string             // one line for the operator
 }
 
 const (
@@ -101,7 +101,6 @@ const (
 
 	drainKind     = kvtierv1.PlanKind_PLAN_KIND_DRAIN
 	migrationKind = kvtierv1.StepKind_STEP_KIND_MOVE
-	copyKind      = kvtierv1.StepKind_STEP_KIND_COPY
 
 	stepPending = kvtierv1.StepState_STEP_STATE_PENDING
 	stepRunning = kvtierv1.StepState_STEP_STATE_RUNNING
@@ -115,15 +114,31 @@ const (
 
 // decide returns the next actions for a running or paused plan. It has no side effects.
 func decide(p *dirstate.Plan, obs *observation) decision {
-	d := decision{}
+	d := decideSteps(p, obs)
+	isDrain, result := p.GetKind() == drainKind, obs.evacuationStatus
+	isEnding := d.newState == planDone || d.newState == planFailed
 
-	// The deadline is measured on the directory's clock, so that it survives a change of leader.
-	if ms := p.GetOptions().GetDeadlineMs(); ms > 0 && obs.nowMillis >= p.GetStartedUnixMs()+int64(ms) {
-		d.newState = planFailed
-		d.reason = "the deadline has passed"
-		return d
+	// The deadline is measured on the directory's clock, so that it survives a change of leader. A drain that has kept
+	// its promises by then does not fail.
+	deadlineMs := int64(p.GetOptions().GetDeadlineMs())
+	overdue := time.Duration(obs.nowMillis-p.GetStartedUnixMs()-deadlineMs) * time.Millisecond
+	isWindingUp := d.evacuate && result.GetRemainingBlocks() == 0 && overdue < windUpTimeout
+	if deadlineMs > 0 && overdue >= 0 && !isEnding && !isWindingUp {
+		cause := joinNotes(d.status, lastFailureReason(p, obs.reason))
+		if result.GetRemainingBlocks() > 0 {
+			cause = cmp.Or(result.GetReason(), cause)
+		}
+		reason := fmt.Sprintf("the deadline has passed (%s); try again with a longer --deadline", cause)
+		return decision{results: d.results, newState: planFailed, reason: reason}
 	}
 
+	// Grants do not wait for the sessions, so the evacuation runs from the start.
+	d.evacuate = isDrain && p.GetState() == planRunning && d.newState == 0 && !result.GetEnded()
+	return d
+}
+
+// decideSteps is decide without the deadline. It asks for the evacuation only if no session is left.
+func decideSteps(p *dirstate.Plan, obs *observation) (d decision) {
 	// Evaluate every unfinished migration step, and add up what is running on each node.
 	perNode := map[ids.NodeID]*inFlight{}
 	total := &inFlight{}
@@ -367,8 +382,8 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		// many rounds have made no progress.
 		if obs.stalledRounds >= maxStalls {
 			d.newState = planFailed
-			d.reason = fmt.Sprintf("%s could not be moved: %s",
-				units.Count(n, "session"), lastFailureReason(p, cmp.Or(obs.reason, "no live node has room")))
+			d.reason = fmt.Sprintf("%s could not be moved: %s; see kvtier nodes, and drain again",
+				units.Count(n, "session"), lastFailureReason(p, cmp.Or(obs.reason, "no other node is up")))
 			return
 		}
 		d.replan, d.status = true, fmt.Sprintf("replanning, %d sessions left", n)
@@ -380,19 +395,14 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 	switch {
 	case result == nil || !result.GetEnded():
 		d.evacuate = true
-		d.status = "copying unreplicated blocks"
+		d.status = "offering blocks to the other nodes"
 	case result.GetRemainingBlocks() == 0 && obs.sessions.backups > 0:
 		d.awaitBackups(obs)
 	case result.GetRemainingBlocks() == 0:
-		// Every block has been copied or dropped on request. The reason lists what was lost on the
-		// way.
 		d.newState = planDone
 		var reason []string
 		if n := obs.sessions.staying; n > 0 {
 			reason = append(reason, units.Count(n, "session")+" stayed on the node")
-		}
-		if n := result.GetDroppedBlocks(); n > 0 {
-			reason = append(reason, fmt.Sprintf("%d cold blocks were dropped as requested", n))
 		}
 
 		incomplete := 0 // sessions of this round that lost blocks
@@ -406,26 +416,14 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 			reason = append(reason,
 				"blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted")
 		}
-		if result.GetReason() != "" {
-			reason = append(reason, result.GetReason())
-		}
 
-		d.reason = strings.Join(reason, "; ")
+		d.reason = joinNotes(append(reason, result.GetReason())...)
 		d.status = "transferring the node's Raft vote"
-		d.recordCopyResults(p, result)
 	case obs.stalledRounds >= maxStalls:
-		d.newState = planFailed
-		d.reason = fmt.Sprintf(
-			"%s (%s) could not be copied: %s",
-			units.Count(int(result.GetRemainingBlocks()), "block"),
-			units.FormatBytes(int64(result.GetRemainingBytes())),
-			result.GetReason(),
-		)
-		d.recordCopyResults(p, result)
+		d.newState, d.reason = planFailed, result.GetReason()
 	default:
 		d.replan, d.status = true, fmt.Sprintf("replanning, %d blocks left", result.GetRemainingBlocks())
 	}
-	d.bytesRemaining = result.GetRemainingBytes()
 }
 
 // awaitBackups waits for the node's session backups to move. Without them, losing an owner would
@@ -443,41 +441,9 @@ func (d *decision) awaitBackups(obs *observation) {
 	if n.ownerDownBackups == n.backups {
 		d.reason = fmt.Sprintf(
 			"the node has the only record of %s whose owners are down; "+
-				"start the owners, open the sessions elsewhere, or discard them with --drop-cold",
+				"start or remove the owners, or open the sessions elsewhere",
 			units.Count(n.backups, "session"),
 		)
-	}
-}
-
-// recordCopyResults sets the results of the round's copy and drop steps.
-func (d *decision) recordCopyResults(p *dirstate.Plan, result *kvtierv1.EvacuateResponse) {
-	copied := map[ids.NodeID]uint64{}
-	for _, t := range result.GetTargets() {
-		copied[toNodeID(t.GetNode())] += t.GetBytes()
-	}
-
-	dropped := result.GetDroppedBytes()
-	for i, step := range p.GetSteps() {
-		if step.GetKind() == migrationKind || dirstate.StepEnded(step) {
-			continue
-		}
-
-		// The evacuation reports totals per target, not per step. The first step of each target
-		// gets the whole total, so that no byte is counted twice.
-		r := &kvtierv1.StepResult{Step: uint32(i), State: stepDone}
-		if step.GetKind() == copyKind {
-			to := toNodeID(step.GetTo())
-			r.DoneBytes, copied[to] = copied[to], 0
-		} else {
-			r.DoneBytes = dropped
-			dropped = 0
-		}
-
-		if result.GetRemainingBlocks() > 0 {
-			r.State = stepFailed
-			r.Reason = result.GetReason()
-		}
-		d.results = append(d.results, r)
 	}
 }
 

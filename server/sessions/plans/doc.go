@@ -7,12 +7,7 @@
 // on their own nodes, so a new leader can continue from the record alone.
 //
 // A plan pauses while a node that it needs is down, and ends as done, failed or cancelled. A drain
-// is done when:
-//
-//   - the node owns no sessions and holds no session backup that could be elsewhere, and
-//   - other nodes confirm that they hold its blocks, on disk if they were on disk and the receiver
-//     has one.
-//
-// Blocks dropped on request and those written at the last moment are exempt. A drained node keeps
-// serving reads until it is stopped.
+// is done when its node is safe to stop: its sessions, session backups, grants and Raft vote have
+// moved. Ordinary blocks are only offered, by worth and within a time limit, and the result lists those that
+// were left. A drained node keeps serving reads until it is stopped.
 package plans

@@ -363,13 +363,14 @@ func TestTargetDiesDuringDrain(t *testing.T) {
 	})
 }
 
-// A drain fails at its deadline, reports the remaining work and loses nothing.
+// A drain whose grants have not moved by its deadline fails, says why, and loses nothing.
 func TestDeadline(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
 		otherNodes := tc.Running(drained)
 		writeTestChains(drained, otherNodes[0])
+		drained.putGranted(5, 100)
 		id := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 6000})
 		start := time.Now()
 		p := otherNodes[0].waitForPlanState(id, planFailed)
@@ -378,7 +379,7 @@ func TestDeadline(t *testing.T) {
 		}
 
 		if (p.GetRemainingSessions() == 0 && p.GetRemainingBytes() == 0) ||
-			!strings.Contains(p.GetReason(), "deadline") {
+			!strings.Contains(p.GetReason(), "(grants were still moving); try again with a longer --deadline") {
 			t.Errorf("got plan %v, want remaining work and the deadline as the reason", p)
 		}
 		if s := otherNodes[0].StateOf(drained.ID); s != nodeDraining {
@@ -388,20 +389,41 @@ func TestDeadline(t *testing.T) {
 	})
 }
 
-// A drain that times out reports what it copied.
+// A deadline, by default ten minutes, ends the offers without failing the drain. A session in use goes first, to its
+// new owner, and then the other blocks by their last use, even if they were written during the drain.
 func TestDeadlineDuringEvacuation(t *testing.T) {
 	t.Parallel()
-	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		drained := tc.Follower()
-		otherNodes := tc.Running(drained)
-		drained.put(3, 500)
-		options := &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: 6000}
-		p := otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, options), planFailed)
-		if copied := p.GetCopiedBytes(); copied < 100*pageBytes || copied+p.GetRemainingBytes() > 520*pageBytes ||
-			copied+p.GetRemainingBytes() < 480*pageBytes {
-			t.Errorf("%d bytes were copied and %d are left, of %d", copied, p.GetRemainingBytes(), 500*pageBytes)
+	for _, options := range []*kvtierv1.PlanOptions{
+		{NodeBytesPerSecond: 25 * pageBytes, DeadlineMs: 12_000},
+		{NodeBytesPerSecond: pageBytes / 2},
+	} {
+		if testing.Short() && options.DeadlineMs == 0 {
+			continue // ten minutes of gossip and heartbeats take long even in fake time
 		}
-	})
+		withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+			const cold, session, hot, late = 1, 2, 3, 4
+			drained := tc.Follower()
+			other := tc.Running(drained)[0]
+			drained.put(cold, 500)
+			drained.createSession("a", session, 40)
+			time.Sleep(time.Second)
+			drained.put(hot, 40)
+
+			id := other.startDrain(drained, options)
+			held := func(c int) int { return other.countHeld(c, 500) + tc.Running(drained)[1].countHeld(c, 500) }
+			tc.Eventually(time.Hour, "the hot blocks to move", func() bool { return held(hot) > 0 })
+			if owner := other.owner("a"); owner == drained || owner.countHeld(session, 40) != 40 {
+				t.Error("the session's pages did not go first, to its owner")
+			}
+			drained.put(late, 40)
+
+			p := other.waitForPlan(id, time.Hour)
+			if p.GetState() != planDone || held(hot) != 40 || held(late) != 40 || held(cold) < 120 || held(cold) > 220 {
+				t.Errorf("%d hot, %d late and %d cold blocks moved in plan %v", held(hot), held(late), held(cold), p)
+			}
+			checkLeft(t, p, leftDeadline, 500-held(cold))
+		})
+	}
 }
 
 // With DropCold, blocks that were not used within the hot window are dropped instead of copied.
@@ -415,10 +437,7 @@ func TestDropCold(t *testing.T) {
 		writeTestChains(drained, otherNodes[0])
 		p := otherNodes[0].waitForPlanState(
 			otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}), planDone)
-		if !strings.Contains(p.GetReason(), "50 cold blocks were dropped") {
-			t.Errorf("got plan %v, want it to report 50 dropped cold blocks", p)
-		}
-
+		checkLeft(t, p, leftLowValue, 50)
 		checkDrained(t, tc, drained)
 		if n := otherNodes[0].fetch(5, 50); n != 0 {
 			t.Errorf("%d cold blocks were copied, want 0", n)
@@ -552,8 +571,8 @@ func TestRebalance(t *testing.T) {
 		// Claims are published asynchronously. Until the targets' claims arrive, the source counts
 		// its copies of the migrated blocks as unreplicated and so still looks overloaded.
 		tc.Eventually(time.Second, "the source to see the targets' claims", func() bool {
-			unreplicated := 0
-			overloaded.runner.newReplicaFinder().eachUnreplicated(func(unreplicatedBlock) { unreplicated++ })
+			usage, _ := overloaded.runner.localUsage(t.Context(), nil)
+			unreplicated := int(usage.GetUnreplicatedHotBytes()+usage.GetUnreplicatedColdBytes()) / pageBytes
 
 			// Only its remaining sessions and the closed one stay unreplicated.
 			return unreplicated == 20*(len(overloaded.runner.sessionsOf(overloaded.ID))+1)
@@ -787,7 +806,7 @@ func TestDrainReportsLostBlockSettings(t *testing.T) {
 		time.Sleep(2 * defaultHotWindow)
 
 		p := target.waitForPlanState(target.startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}), planDone)
-		if !strings.Contains(p.GetReason(), "priority of 2 blocks") {
+		if checkLeft(t, p, leftLowValue, 10).GetPriorityBlocks() != 2 {
 			t.Errorf("the drain ended with %q, want it to report the lost settings of 2 blocks", p.GetReason())
 		}
 	})

@@ -12,22 +12,18 @@ import (
 // treats blocks with the same last-use time as one prompt, and keeps them together.
 //
 // In the table, each letter is one 10-byte block, and equal letters have the same last-use time. A
-// space in want separates two groups. The limits are in bytes.
+// space in want separates two groups. The limit is in bytes.
 func TestGroupBlocks(t *testing.T) {
 	for _, test := range []struct {
-		name                   string
-		blocks                 string
-		batchLimit, groupLimit int64
-		want                   string
+		name   string
+		blocks string
+		limit  int64
+		want   string
 	}{
-		{"no blocks", "", 20, 50, ""},
-		{"a prompt over the batch limit is not split", "aaaa", 10, 50, "aaaa"},
-		{"each prompt over the batch limit gets its own group", "aaaabbbcc", 10, 50, "aaaa bbb cc"},
-		{"small prompts share a group", "aabbccdde", 40, 50, "aabb ccdd e"},
-		{"a prompt that would exceed the batch limit starts a new group", "abbbccc", 40, 50, "abbb ccc"},
-		{"a prompt over the group limit is split", "aaaaaaaaaaaa", 10, 50, "aaaaa aaaaa aa"},
-		{"the rest of a split prompt shares a group with the next prompt", "aaaaaabcc", 30, 50, "aaaaa ab cc"},
-		{"a block over both limits gets its own group", "abcde", 5, 5, "a b c d e"},
+		{"no blocks", "", 20, ""},
+		{"each prompt over the limit gets its own group", "aaaabbbcc", 10, "aaaa bbb cc"},
+		{"small prompts share a group", "aabbccdde", 40, "aabb ccdd e"},
+		{"the prompt that exceeds the limit is not split", "abbbbbccc", 40, "abbbbb ccc"},
 	} {
 		// The backlog is sorted by last use, most recent first, so later letters get earlier times.
 		var backlog []unreplicatedBlock
@@ -36,7 +32,7 @@ func TestGroupBlocks(t *testing.T) {
 		}
 
 		var groups []string
-		for _, group := range groupBlocks(backlog, test.batchLimit, test.groupLimit) {
+		for _, group := range groupBlocks(backlog, test.limit) {
 			letters := ""
 			for _, block := range group {
 				letters += string('z' - rune(block.LastUsed))

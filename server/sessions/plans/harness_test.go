@@ -49,9 +49,20 @@ func withCluster(t *testing.T, nodes int, test func(t *testing.T, tc *testCluste
 // node stores a block). 0 selects the default.
 func withClusterAndClaimBudget(t *testing.T, nodes int, maxClaims int64, test func(t *testing.T, tc *testCluster)) {
 	t.Helper()
+	withConfiguredCluster(t, nodes, func(env *clustertest.Env) { env.MaxClaims = maxClaims }, test)
+}
+
+// withConfiguredCluster is withCluster with a function that changes the settings.
+func withConfiguredCluster(
+	t *testing.T,
+	nodes int,
+	configure func(*clustertest.Env),
+	test func(t *testing.T, tc *testCluster),
+) {
+	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		tc := &testCluster{clustertest.New[*testNode](t)}
-		tc.MaxClaims = maxClaims
+		configure(&tc.Env)
 		tc.Start(nodes, func(base *clustertest.Node) *testNode {
 			m := &testNode{Node: base, tc: tc, fs: vfs.NewMem()}
 			base.NewServices = m.newServices

@@ -132,7 +132,7 @@ func TestDrainOfARefusedNamespace(t *testing.T) {
 				drained.openWithBlocks(id, hashes)
 
 				p := drained.waitForPlanState(drained.startDrain(drained, nil), planDone)
-				if strings.Contains(p.GetReason(), "skipped 8 blocks of tenant t") != (refusing == len(peers)) {
+				if strings.Contains(p.GetReason(), "the other nodes refuse them") != (refusing == len(peers)) {
 					t.Errorf("the drain reports %q", p.GetReason())
 				}
 				for _, m := range peers[refusing:] {

@@ -138,8 +138,8 @@ func TestDropColdOfALongDrain(t *testing.T) {
 		time.Sleep(20 * time.Second) // wait for write-back
 		options := &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 25_000, NodeBytesPerSecond: 30 * pageBytes}
 		p := target.waitForPlan(target.startDrain(drained, options), 10*time.Minute)
-		if p.GetState() != planFailed || !strings.Contains(p.GetReason(), "room") {
-			t.Errorf("the drain is %v (%s) with %d of 3000 blocks copied, want it to fail for lack of room",
+		if p.GetState() != planDone || strings.Contains(p.GetReason(), "cold") {
+			t.Errorf("the drain is %v (%s) with %d of 3000 blocks copied, want none left as cold",
 				p.GetState(), p.GetReason(), target.countHeld(3, 3000))
 		}
 	})

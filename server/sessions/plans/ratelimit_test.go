@@ -83,7 +83,7 @@ func (meter *trafficMeter) checkLimit(t *testing.T, what string, node int, limit
 	}
 }
 
-// Two concurrent drains share the total limit to within 5%, while migrating and while evacuating.
+// Two concurrent drains share the total limit to within 5%.
 // When one ends, the other gets the whole limit.
 func TestTwoDrainsKeepOneLimit(t *testing.T) {
 	testutil.SkipIfShort(t)
@@ -109,13 +109,6 @@ func TestTwoDrainsKeepOneLimit(t *testing.T) {
 			return p.GetState() == planDone || p.GetState() == planFailed
 		}
 
-		meter.sampleUntil(tc, "the sessions to move", func() bool {
-			ownedByA := otherNodes[0].runner.countSessions(sourceA.ID, false /* ignoreOwnerDown */).owned
-			ownedByB := otherNodes[0].runner.countSessions(sourceB.ID, false /* ignoreOwnerDown */).owned
-			return ownedByA+ownedByB == 0
-		})
-
-		meter.checkLimit(t, "migrations of two drains", allNodes, limit)
 		meter.sampleUntil(tc, "both drains to end", func() bool { return hasEnded(first) && hasEnded(second) })
 		meter.checkLimit(t, "two drains", allNodes, limit)
 		for _, id := range [][]byte{first, second} {

@@ -81,11 +81,10 @@ func TestDrainOfForks(t *testing.T) {
 		}
 
 		plan, err := target.runner.ProposeDrain(t.Context(), source.ID, nil)
-		if err != nil || int64(plan.GetBytes()) != want || len(plan.GetSteps()) != 8 {
-			t.Errorf("got a plan of %d bytes, want %d bytes in 8 steps: %v, %v", plan.GetBytes(), want, plan, err)
+		if err != nil || int64(plan.GetUnplaced()[0].GetBytes()) != want || len(plan.GetSteps()) != 8 {
+			t.Errorf("want a plan with 8 steps that offers %d bytes: %v, %v", want, plan, err)
 		}
 
-		// The rate limit makes the sessions migrate one after another.
 		before := target.Tiers.Metrics().RemoteBytes
 		target.waitForPlanState(target.startDrain(source, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20}), planDone)
 		if got := target.Tiers.Metrics().RemoteBytes - before; got != want {

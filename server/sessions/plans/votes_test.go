@@ -150,7 +150,7 @@ func TestDrainWhileAnotherVoterIsDown(t *testing.T) {
 }
 
 // If the only other node cannot become a Raft voter, here because its log disk hangs, the drain
-// ends with a quorum warning. Blocks written while it waits for the vote to move are still copied.
+// fails. Blocks written while it waits for the vote to move are still copied.
 func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
@@ -163,7 +163,7 @@ func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 		id := drained.startDrain(drained, nil)
 		time.Sleep(retireVoterTimeout / 2)
 		drained.write(9, 0, 50)
-		p := drained.waitForPlanState(id, planDone)
+		p := drained.waitForPlanState(id, planFailed)
 		took := time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs()) * time.Millisecond
 		if took < retireVoterTimeout || !strings.Contains(p.GetReason(), "quorum") {
 			t.Errorf("the drain ended after %v: %q", took, p.GetReason())
@@ -175,7 +175,7 @@ func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 	})
 }
 
-// A drain that is only waiting for the vote does not fail at its deadline.
+// A drain that is only waiting for the vote names that cause at its deadline.
 func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
@@ -185,7 +185,7 @@ func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		defer other.Raft.Hang(false)
 
-		p := drained.waitForPlanState(drained.startDrain(drained, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), planDone)
+		p := drained.waitForPlanState(drained.startDrain(drained, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), planFailed)
 		if !strings.Contains(p.GetReason(), "quorum") {
 			t.Errorf("the drain ended with %q, want a quorum warning", p.GetReason())
 		}

@@ -177,7 +177,7 @@ func (p *pool) spillVictims() {
 func (m *poolMember) receive(b residentBlock) {
 	b.spilledIn = true
 	m.insert(b, policy.Access{
-		Key: b.key, Weight: 1, Position: b.position, Uses: b.hits, Restored: true, Now: int64(b.usedAt),
+		Key: b.key, Weight: 1, Position: b.position, Uses: b.hits, Backdated: true,
 	})
 	if child, ok := m.ids[m.awaitedParents[b.key]]; ok {
 		m.policy.Link(child)

@@ -380,6 +380,7 @@ func (c *cache) access(chain []uint64, i int, followsBorrowed bool) {
 func (c *cache) hit(id policy.ID, a policy.Access) {
 	b := &c.blocks[id]
 	b.usedAt, b.hits, b.spilledIn = c.now, min(b.hits, math.MaxUint8-1)+1, false
+	a.UsedAt = uint32(b.usedAt.Milliseconds())
 	c.policy.Hit(id, a)
 }
 
@@ -395,6 +396,7 @@ func (c *cache) insert(b residentBlock, a policy.Access) {
 	}
 
 	c.ids[b.key], c.blocks[id] = id, b
+	a.UsedAt = uint32(b.usedAt.Milliseconds())
 	c.policy.Insert(id, a)
 	c.inserted++
 	delete(c.borrowed.resident, b.key)

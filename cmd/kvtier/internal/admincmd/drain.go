@@ -21,7 +21,7 @@ import (
 )
 
 // This file implements drain and undrain, and the plan output that rebalance shares. A plan is the
-// list of steps (session migrations, and copies or drops of blocks) that the cluster runs for a
+// list of session migrations that the cluster runs for a
 // drain or a rebalance. A proposal is a plan that has been computed but not started.
 
 // drainOutput returns the JSON output of drain. The plan is null after a dry run, and both fields are
@@ -36,12 +36,13 @@ type planFlags struct {
 	deadline, hotWindow           time.Duration
 }
 
-func (f *planFlags) bind(cmd *cobra.Command) {
+func (f *planFlags) bind(cmd *cobra.Command, deadline time.Duration) {
 	flags := cmd.Flags()
 	flags.Var(&f.nodeBandwidth, "max-bandwidth",
 		"per-node bandwidth limit for all plans, such as 2GiB/s; 0 is unlimited")
 	flags.Var(&f.totalBandwidth, "max-total-bandwidth", "cluster-wide bandwidth limit for all plans; 0 is unlimited")
-	flags.DurationVar(&f.deadline, "deadline", 0, "stop after this long and report what remains; 0 is unlimited")
+	flags.DurationVar(&f.deadline, "deadline", deadline,
+		"stop after this long and report what remains; 0 is unlimited")
 	flags.DurationVar(&f.hotWindow, "hot-window", time.Minute, "treat data used within this period as hot")
 }
 
@@ -66,20 +67,27 @@ func newDrain(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var dryRun, dropCold, statusOnly bool
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
-		Short: "Move all sessions and unique blocks off a node",
-		Long: `Take a node out of service without failing any fetch. The node is cordoned, its sessions
-are migrated, and blocks that exist nowhere else are copied, hottest first. The node is then
-marked as drained and is safe to stop. It keeps serving until you stop it, and kvtier nodes
-still lists it. It stays drained, even after a restart, until you run kvtier undrain.
+		Short: "Move sessions, grants and the most valuable blocks off a node",
+		Long: `Take a node out of service without failing any fetch. The node is cordoned, and its
+sessions, its grants and its vote move to other nodes. Its other blocks are offered to them,
+hottest first, and displace only blocks of less worth. The node is then marked as drained.
+It keeps serving until you stop it, and stays drained, even after a restart, until you run
+kvtier undrain.
+
+Exit code 0 means that the node is safe to stop, even if blocks were left behind. The result
+lists those by tenant, cause and idle time. After a failure, the node stays cordoned.
+
+The deadline counts from the start of the drain. The default one only ends the offers, and
+does not apply to the last node's upload. If you set a deadline, the drain also fails when
+sessions or grants remain at that time.
 
 The drain continues if this command is interrupted. Use --status to check on it, or run
-drain again to change its limits. At the deadline, counted from the start of the drain, it
-stops and reports what remains (exit code 1); the node stays cordoned.`,
+drain again to change its limits.`,
 		Example: `  kvtier drain gpu-7 --dry-run
   kvtier drain gpu-7
-  kvtier drain gpu-7 --max-bandwidth 2GiB/s --deadline 10m
+  kvtier drain gpu-7 --max-bandwidth 2GiB/s --deadline 2m
   kvtier drain gpu-7 --status
-  kvtier drain gpu-7 --drop-cold -o json`,
+  kvtier drain gpu-7 --deadline 0 -o json`,
 		Args: cli.OneArg("a node"),
 
 		ValidArgsFunction: target.CompleteNodes,
@@ -90,6 +98,14 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 			}
 
 			options.DropCold = dropCold
+			if !cmd.Flags().Changed("deadline") {
+				options.Timeout = 0 // the cluster applies the default, and a running drain keeps its deadline
+			} else if options.Timeout == 0 {
+				options.Timeout = admin.MaxTimeout
+			}
+			if dropCold {
+				fmt.Fprintln(stderr, "warning: --drop-cold is deprecated; use --deadline to shorten a drain")
+			}
 
 			// --status only reads, so reject the flags that would suggest that it changes the drain.
 			if statusOnly {
@@ -117,11 +133,11 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 	}
 
 	target.Bind(cmd)
-	limits.bind(cmd)
+	limits.bind(cmd, 10*time.Minute)
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "print the plan without running it")
 	cmd.Flags().BoolVar(&statusOnly, "status", false, "show the status of the current or last drain")
 	cmd.Flags().BoolVar(&dropCold, "drop-cold", false,
-		"drop unique blocks not used within --hot-window instead of copying them")
+		"deprecated: do not offer the blocks that were not used within --hot-window")
 	return cmd
 }
 
@@ -231,6 +247,9 @@ func reportPlanResult(out *cli.Output, p *kvtierv1.PlanStatus) error {
 	}
 
 	name, record := planName(p), p.Record
+	if !out.IsJSON() {
+		_ = printLeft(out, record.Left) // best effort
+	}
 	if record.State != kvtierv1.PlanState_PLAN_STATE_DONE {
 		return fmt.Errorf("%s %w: %s", name, errIncomplete, cmp.Or(record.Reason, enumName(record.State)))
 	}
@@ -243,6 +262,24 @@ func reportPlanResult(out *cli.Output, p *kvtierv1.PlanStatus) error {
 		}
 	}
 	return nil
+}
+
+// printLeft prints the blocks that a drain left behind, if there are any.
+func printLeft(out *cli.Output, left []*kvtierv1.LeftBlocks) error {
+	if len(left) == 0 {
+		return nil
+	}
+
+	idle := func(ms uint64) string { return (time.Duration(ms/1000) * time.Second).String() }
+	var rows [][]string
+	for _, l := range left {
+		rows = append(rows, []string{
+			l.Tenant, units.FormatBytes(int64(l.Bytes)), fmt.Sprint(l.Blocks), fmt.Sprint(l.PriorityBlocks),
+			idle(l.MinIdleMs) + " to " + idle(l.MaxIdleMs),
+			strings.ToLower(strings.TrimPrefix(l.Cause.String(), "LEFT_CAUSE_")),
+		})
+	}
+	return out.Table([]string{"tenant", "left", "blocks", "with priority", "idle", "cause"}, rows)
 }
 
 // planName describes a plan, for example as "drain of gpu-7".
@@ -258,38 +295,25 @@ const maxShownSteps = 50
 
 // printProposal prints a summary line, the steps, and the data for which no target node was found.
 func printProposal(out *cli.Output, p *kvtierv1.PlanProposal, nodes nodeList) {
-	stepsByKind := map[string]int{}
-	for _, s := range p.Steps {
-		stepsByKind[enumName(s.Step.Kind)]++
-	}
-
 	// An entry with neither a session nor a size means that a node did not report its contents.
 	hasUnreportedNode := slices.ContainsFunc(p.Unplaced,
 		func(u *kvtierv1.UnplacedData) bool { return u.Session == "" && u.Bytes == 0 })
 	switch {
 	case len(p.Steps) == 0 && hasUnreportedNode:
 		fmt.Fprintln(out.W, "plan: no known data to move")
-	case len(p.Steps) == 0 && len(p.Unplaced) > 0: // the lines below say what happens instead
-		fmt.Fprintln(out.W, "plan: nothing moves to other nodes")
-	case len(p.Steps) == 0:
+	case len(p.Steps) == 0 && len(p.Unplaced) == 0:
 		fmt.Fprintln(out.W, "plan: nothing to move")
 	default:
-		fmt.Fprintf(out.W, "plan: %s", units.Count(stepsByKind["move"], "migration"))
-		if n := stepsByKind["copy"]; n > 0 {
-			fmt.Fprintf(out.W, ", %s of sessionless blocks", units.Count(n, "copy"))
+		fmt.Fprintf(out.W, "plan: %s", units.Count(len(p.Steps), "migration"))
+		if p.Bytes > 0 {
+			fmt.Fprintf(out.W, ", %s", units.FormatBytes(int64(p.Bytes)))
 		}
-		if n := stepsByKind["drop"]; n > 0 {
-			fmt.Fprintf(out.W, ", %s of sessionless blocks", units.Count(n, "drop"))
-		}
-
-		fmt.Fprintf(out.W, ", %s", units.FormatBytes(int64(p.Bytes)))
 		if p.Expected.AsDuration() > 0 {
 			fmt.Fprintf(out.W, ", %s", formatEstimate(p.Expected))
 		}
 		fmt.Fprintln(out.W)
 	}
 
-	// Steps without a session copy or drop sessionless blocks.
 	var rows [][]string
 	for _, planned := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
 		s := planned.Step
@@ -314,16 +338,15 @@ func printProposal(out *cli.Output, p *kvtierv1.PlanProposal, nodes nodeList) {
 	}
 
 	for _, u := range p.Unplaced[:min(len(p.Unplaced), maxShownSteps)] {
-		subject := "sessionless blocks"
+		outcome, subject := "to offer", "blocks that no other node holds"
 		switch {
 		case u.Session != "":
-			subject = "session " + u.Session
+			outcome, subject = "not placed", "session "+u.Session
 		case u.Bytes == 0: // concerns the whole node
 			fmt.Fprintln(out.W, u.Reason)
 			continue
 		}
 
-		outcome := "not placed"
 		if u.ToObjectStore {
 			outcome = "to the object store"
 		}

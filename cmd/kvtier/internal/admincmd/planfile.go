@@ -28,8 +28,6 @@ type planFile struct {
 	ExpectedDuration string          `yaml:"expected,omitempty"`
 	Truncated        bool            `yaml:"truncated,omitempty"` // a limit was reached, so another plan is needed
 	Migrations       []planMigration `yaml:"migrations"`
-	Copies           []planCopy      `yaml:"copies,omitempty"`
-	Drops            []planDrop      `yaml:"drops,omitempty"`
 	Unplaced         []planUnplaced  `yaml:"unplaced,omitempty"`
 }
 
@@ -50,22 +48,6 @@ type planMigration struct {
 	Reason      string    `yaml:"reason,omitempty"`
 }
 
-// planCopy is a copy of blocks that belong to no session.
-type planCopy struct {
-	From         string    `yaml:"from"`
-	To           string    `yaml:"to"`
-	RecentlyUsed bool      `yaml:"hot"`
-	TargetTiers  planTiers `yaml:"target_tiers,flow"`
-	Reason       string    `yaml:"reason,omitempty"`
-}
-
-// planDrop is a set of blocks that are discarded instead of copied.
-type planDrop struct {
-	Node   string `yaml:"node"`
-	Bytes  int64  `yaml:"bytes"`
-	Reason string `yaml:"reason,omitempty"`
-}
-
 // planUnplaced is data for which no target node was found. It is informational.
 type planUnplaced struct {
 	Session string `yaml:"session,omitempty"`
@@ -73,12 +55,6 @@ type planUnplaced struct {
 	Bytes   int64  `yaml:"bytes"`
 	Reason  string `yaml:"reason,omitempty"`
 }
-
-func toPlanTiers(b placement.TierBytes) planTiers {
-	return planTiers{b[placement.HBM], b[placement.RAM], b[placement.NVMe]}
-}
-
-func (t planTiers) bytes() placement.TierBytes { return placement.TierBytes{t.HBM, t.RAM, t.NVMe} }
 
 const planHeader = `# kvtier rebalance plan. You may remove or reorder steps. Nodes are given by name or ID.
 # Run it with: kvtier rebalance apply FILE
@@ -97,23 +73,9 @@ func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
 			From:        nodes.label(m.From),
 			To:          nodes.label(m.To),
 			Epoch:       uint64(m.Epoch),
-			TargetTiers: toPlanTiers(m.Tiers),
+			TargetTiers: planTiers{RAM: m.Bytes},
 			Reason:      m.Reason,
 		})
-	}
-
-	for _, c := range p.Copies {
-		f.Copies = append(f.Copies, planCopy{
-			From:         nodes.label(c.From),
-			To:           nodes.label(c.To),
-			RecentlyUsed: c.Hot,
-			TargetTiers:  toPlanTiers(c.Tiers),
-			Reason:       c.Reason,
-		})
-	}
-
-	for _, d := range p.Drops {
-		f.Drops = append(f.Drops, planDrop{nodes.label(d.Node), d.Bytes, d.Reason})
 	}
 
 	for _, u := range p.Unplaced {
@@ -175,7 +137,7 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 			From:    validator.resolveNode(field, m.From),
 			To:      validator.resolveNode(field, m.To),
 			Epoch:   ids.Epoch(m.Epoch),
-			Tiers:   validator.convertTiers(field, m.TargetTiers),
+			Bytes:   validator.sumTiers(field, m.TargetTiers),
 			Reason:  m.Reason,
 		}
 
@@ -183,35 +145,8 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 		validator.require(step.From != step.To, "%s is from a node to itself", field)
 		validator.require(!seen[m.Session] || m.Session == "", "%s moves session %q a second time", field, m.Session)
 		seen[m.Session] = true
-		step.Bytes = step.Tiers.Sum()
 		plan.Bytes += step.Bytes
 		plan.Migrations = append(plan.Migrations, step)
-	}
-
-	for i, c := range file.Copies {
-		field := fmt.Sprintf("copies[%d]", i)
-		step := placement.BlockCopy{
-			From:   validator.resolveNode(field, c.From),
-			To:     validator.resolveNode(field, c.To),
-			Hot:    c.RecentlyUsed,
-			Tiers:  validator.convertTiers(field, c.TargetTiers),
-			Reason: c.Reason,
-		}
-
-		validator.require(step.From != step.To, "%s is from a node to itself", field)
-		step.Bytes = step.Tiers.Sum()
-		plan.Bytes += step.Bytes
-		plan.Copies = append(plan.Copies, step)
-	}
-
-	// Drops transfer nothing, so they do not count towards the total.
-	for i, d := range file.Drops {
-		field := fmt.Sprintf("drops[%d]", i)
-		validator.require(d.Bytes >= 0, "%s has negative size %d", field, d.Bytes)
-		plan.Drops = append(
-			plan.Drops,
-			placement.BlockDrop{Node: validator.resolveNode(field, d.Node), Bytes: d.Bytes, Reason: d.Reason},
-		)
 	}
 
 	for _, u := range file.Unplaced {
@@ -255,8 +190,8 @@ func (v *planValidator) resolveNode(field, text string) ids.NodeID {
 	return id
 }
 
-// convertTiers converts t, and records a problem if a size is negative.
-func (v *planValidator) convertTiers(field string, t planTiers) placement.TierBytes {
+// sumTiers returns the total of t, and records a problem if a size is negative.
+func (v *planValidator) sumTiers(field string, t planTiers) int64 {
 	v.require(t.HBM >= 0 && t.RAM >= 0 && t.NVMe >= 0, "%s has negative sizes %v", field, t)
-	return t.bytes()
+	return t.HBM + t.RAM + t.NVMe
 }

@@ -29,20 +29,15 @@ func TestPlanFile(t *testing.T) {
 				To:      target,
 				Epoch:   3,
 				Bytes:   30,
-				Tiers:   placement.TierBytes{0, 10, 20},
 				Reason:  "n1 is being drained; n2 is at its share",
 			},
 			{Session: "true", From: source, To: target, Epoch: 1, Reason: "x"},
 		},
-		Copies: []placement.BlockCopy{
-			{From: source, To: target, Hot: true, Bytes: 7, Tiers: placement.TierBytes{0, 7, 0}, Reason: "y"},
-		},
-		Drops: []placement.BlockDrop{{Node: source, Bytes: 9, Reason: "z"}},
 		Unplaced: []placement.UnplacedData{
 			{Session: "q", Node: source, Bytes: 5, Reason: "no room"},
 			{Node: source, Bytes: 6, Reason: "no room"},
 		},
-		Bytes:            37,
+		Bytes:            30,
 		ExpectedDuration: 1500 * time.Millisecond,
 		Truncated:        true,
 	}
@@ -58,13 +53,19 @@ func TestPlanFile(t *testing.T) {
 		t.Fatalf("round trip failed (error %v) (-want +got):\n%s\n%s", err, cmp.Diff(plan, got), data)
 	}
 
+	// Release 0.2 divides the bytes among the tiers.
+	older := strings.Replace(string(data), "ram: 30", "hbm: 5, ram: 5, nvme: 20", 1)
+	if got, err := decodePlan([]byte(older), nil); err != nil || !cmp.Equal(got, plan) {
+		t.Errorf("a plan with several tiers: got %+v, %v", got, err)
+	}
+
 	// Remove the second move, which has no bytes.
 	text := string(data)
 	start := strings.Index(text, `    - session: "true"`)
-	end := strings.Index(text, "copies:")
+	end := strings.Index(text, "unplaced:")
 	got, err = decodePlan([]byte(text[:start]+text[end:]), nil)
-	if err != nil || len(got.Migrations) != 1 || got.Bytes != 37 {
-		t.Errorf("after removing a move: got %+v, %v; want 1 move and 37 bytes", got, err)
+	if err != nil || len(got.Migrations) != 1 || got.Bytes != 30 {
+		t.Errorf("after removing a move: got %+v, %v; want 1 move and 30 bytes", got, err)
 	}
 
 	// Each edit must make the plan invalid.
@@ -74,10 +75,9 @@ func TestPlanFile(t *testing.T) {
 		{`to: "02`, `to: "2`},  // malformed node ID
 		{"epoch: 3", "epoch: 0"},
 		{"epoch: 3", "epoch: x"},
-		{"ram: 10", "ram: -10"},
-		{"ram: 10", "rma: 10"}, // unknown key
+		{"ram: 30", "ram: -10"},
+		{"ram: 30", "rma: 10"}, // unknown key
 		{`"true"`, `"s: 1"`},   // the session moves twice
-		{"bytes: 9", "bytes: -9"},
 		{"expected: 1.5s", "expected: soon"},
 		{text, ""}, // empty file
 	} {

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -51,8 +52,9 @@ func newRebalancePlan(out *cli.Output) *cobra.Command {
 		Use:   "plan",
 		Short: "Propose session migrations without running them",
 		Long: `Print which sessions should migrate, where to and why. With -f, also write the plan to a
-file that you can edit and pass to apply. The weights select what to balance: session
-bytes, recently used sessions or hit traffic.`,
+file that you can edit and pass to apply. By default, the plan first evens out the sessions
+in use, and then session bytes. If you set a weight, it evens out the weighted sum of session
+bytes, sessions in use and hit traffic instead. A full node can receive sessions.`,
 		Example: `  kvtier rebalance plan
   kvtier rebalance plan --hot-sessions 1 --bytes 0.5 -f plan.yaml`,
 		Args: cli.NoArgs,
@@ -61,6 +63,9 @@ bytes, recently used sessions or hit traffic.`,
 				return err
 			}
 
+			if !slices.ContainsFunc([]string{"bytes", "hot-sessions", "hit-traffic"}, cmd.Flags().Changed) {
+				request.BytesWeight = 0 // selects the default plan
+			}
 			request.MaxBytes = int64(maxBytes)
 			negativeLimit := request.MaxMigrations < 0 || request.MaxBytes < 0
 			negativeWeight := request.BytesWeight < 0 || request.HotSessionsWeight < 0 || request.HitTrafficWeight < 0
@@ -99,7 +104,7 @@ bytes, recently used sessions or hit traffic.`,
 	}
 
 	target.Bind(cmd)
-	limits.bind(cmd)
+	limits.bind(cmd, 0)
 	flags := cmd.Flags()
 	flags.StringVarP(&file, "file", "f", "", "also write the plan to this `file`, which must not exist")
 	flags.Float64Var(&request.BytesWeight, "bytes", 1, "`weight` of session bytes")
@@ -137,12 +142,7 @@ func proposalToPlan(p *kvtierv1.PlanProposal) (*placement.Plan, error) {
 				To:      parseNodeID(s.To),
 				Epoch:   ids.Epoch(s.Epoch),
 				Bytes:   int64(s.Bytes),
-				Tiers: placement.TierBytes{
-					int64(planned.HbmBytes),
-					int64(planned.RamBytes),
-					int64(planned.NvmeBytes),
-				},
-				Reason: s.Rationale,
+				Reason:  s.Rationale,
 			})
 		}
 	}
@@ -182,11 +182,6 @@ func parseSteps(file string, text []byte, nodes nodeList) ([]*kvtierv1.PlanStep,
 	p, err := decodePlan(text, nodes)
 	if err != nil {
 		return nil, &cli.UsageError{Err: fmt.Errorf("%s: %w", file, err)}
-	}
-
-	// The file format can also express copies and drops, but ApplyPlan accepts only migrations.
-	if len(p.Copies)+len(p.Drops) > 0 {
-		return nil, cli.Usagef("%s: rebalance only migrates sessions; use kvtier drain to copy or drop blocks", file)
 	}
 
 	var steps []*kvtierv1.PlanStep
@@ -248,7 +243,7 @@ skipped. The plan continues if this command is interrupted; see "rebalance statu
 	}
 
 	target.Bind(cmd)
-	limits.bind(cmd)
+	limits.bind(cmd, 0)
 	return cmd
 }
 
@@ -367,5 +362,5 @@ func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *kvtierv1
 	if n := len(steps) - maxShownSteps; n > 0 {
 		fmt.Fprintf(out.W, "and %d more steps\n", n)
 	}
-	return nil
+	return printLeft(out, p.Record.Left)
 }

@@ -1,6 +1,6 @@
 package main
 
-// hollowPatches make a daemon that neither copies, hashes, reads nor writes page bytes. Its RAM and its
+// hollowPatches make a daemon that neither copies, hashes, reads, writes nor sends page bytes. Its RAM and its
 // segment files stay sparse, and all else is real.
 var hollowPatches = []patch{
 	{"paging/checksum.go", "func Checksum(page []byte) uint64 {", "$0 return 1;"},
@@ -15,6 +15,11 @@ var hollowPatches = []patch{
 	{"tier/nvme/disk.go", "ReadAt(bufs [][]byte, offset int64) error {", "$0 f.disk.Read(bufs); return nil;"},
 	{"tier/nvme/disk.go", "WriteAt(bufs [][]byte, offset int64) error {", "$0 return nil;"},
 	{"tier/nvme/disk.go", "func (f *diskFile) Sync() error {", "$0 return nil;"},
+	{
+		"server/cluster/remote.go",
+		"sink.fetch(ctx, n.pages, &req)",
+		"for i := range pages { done(i, 1, nil) }",
+	},
 	{"tier/lock.go", "l.costSinceAcquire = 0", "$0; hollow.BeginHold()"},
 	{"tier/lock.go", "l.Mutex.Unlock()", "hollow.EndHold(); $0"},
 	{

@@ -25,6 +25,7 @@ const (
 	planFixedBytes   = 4 << 10   // reserved for fields other than steps
 	maxActivePlans   = 64        // active plans
 	maxEndedPlans    = 32        // ended plans that are kept
+	maxLeftEntries   = 512       // in a drain's result
 	maxPlanTextBytes = 256       // bytes per reason; longer text is truncated
 )
 
@@ -243,6 +244,7 @@ func copyPlan(p *Plan) *Plan {
 		EvacuatedBytes:    p.EvacuatedBytes,
 		RemainingBytes:    p.RemainingBytes,
 		RemainingSessions: p.RemainingSessions,
+		Left:              p.Left,
 	}
 }
 
@@ -349,6 +351,7 @@ func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
 	next.Reason = truncate(c.GetReason(), maxPlanTextBytes)
 	next.RemainingBytes = c.GetRemainingBytes()
 	next.RemainingSessions = c.GetRemainingSessions()
+	next.Left = c.GetLeft()[:min(len(c.GetLeft()), maxLeftEntries)]
 	recordEvacuated(next, c.GetEvacuatedBytes())
 	requester := c.GetRequester()
 	if requester == "" {

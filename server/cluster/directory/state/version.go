@@ -19,7 +19,10 @@ import (
 
 // addedIn has the version of each command, and of each field of a command, that the first release lacks. A
 // replica stops at an unknown command, and would diverge by ignoring an unknown field.
-var addedIn = map[protoreflect.FullName]release.Version{}
+var addedIn = map[protoreflect.FullName]release.Version{
+	"kvtier.v1.SetPlanState.left": release.DrainByOffers,
+	"kvtier.v1.PlanRecord.left":   release.DrainByOffers,
+}
 
 // Version returns the cluster version.
 func (s *State) Version() release.Version { return s.version }

@@ -66,6 +66,20 @@ class StepState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     STEP_STATE_FAILED: _ClassVar[StepState]
     STEP_STATE_SKIPPED: _ClassVar[StepState]
 
+class LeftCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    LEFT_CAUSE_UNSPECIFIED: _ClassVar[LeftCause]
+    LEFT_CAUSE_PEERS_FULL: _ClassVar[LeftCause]
+    LEFT_CAUSE_DEADLINE: _ClassVar[LeftCause]
+    LEFT_CAUSE_WRITTEN_LATE: _ClassVar[LeftCause]
+    LEFT_CAUSE_REFUSED: _ClassVar[LeftCause]
+    LEFT_CAUSE_PEER_DISKS: _ClassVar[LeftCause]
+    LEFT_CAUSE_UNREADABLE: _ClassVar[LeftCause]
+    LEFT_CAUSE_LOW_VALUE: _ClassVar[LeftCause]
+    LEFT_CAUSE_UNREACHABLE: _ClassVar[LeftCause]
+    LEFT_CAUSE_NOT_UPLOADED: _ClassVar[LeftCause]
+    LEFT_CAUSE_GRANT: _ClassVar[LeftCause]
+
 class DirectoryResult(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     DIRECTORY_RESULT_UNSPECIFIED: _ClassVar[DirectoryResult]
@@ -112,6 +126,17 @@ STEP_STATE_RUNNING: StepState
 STEP_STATE_DONE: StepState
 STEP_STATE_FAILED: StepState
 STEP_STATE_SKIPPED: StepState
+LEFT_CAUSE_UNSPECIFIED: LeftCause
+LEFT_CAUSE_PEERS_FULL: LeftCause
+LEFT_CAUSE_DEADLINE: LeftCause
+LEFT_CAUSE_WRITTEN_LATE: LeftCause
+LEFT_CAUSE_REFUSED: LeftCause
+LEFT_CAUSE_PEER_DISKS: LeftCause
+LEFT_CAUSE_UNREADABLE: LeftCause
+LEFT_CAUSE_LOW_VALUE: LeftCause
+LEFT_CAUSE_UNREACHABLE: LeftCause
+LEFT_CAUSE_NOT_UPLOADED: LeftCause
+LEFT_CAUSE_GRANT: LeftCause
 DIRECTORY_RESULT_UNSPECIFIED: DirectoryResult
 DIRECTORY_RESULT_OK: DirectoryResult
 DIRECTORY_RESULT_STALE: DirectoryResult
@@ -537,7 +562,7 @@ class PlanStep(_message.Message):
     def __init__(self, kind: _Optional[_Union[StepKind, str]] = ..., session: _Optional[str] = ..., epoch: _Optional[int] = ..., to: _Optional[bytes] = ..., bytes: _Optional[int] = ..., hot: bool = ..., rationale: _Optional[str] = ..., state: _Optional[_Union[StepState, str]] = ..., reason: _Optional[str] = ..., done_bytes: _Optional[int] = ..., **kwargs) -> None: ...
 
 class PlanRecord(_message.Message):
-    __slots__ = ("plan", "kind", "node", "options", "requester", "steps", "state", "reason", "round", "started_unix_ms", "ended_unix_ms", "migrated_sessions", "copied_bytes", "remaining_bytes", "remaining_sessions", "evacuated_bytes")
+    __slots__ = ("plan", "kind", "node", "options", "requester", "steps", "state", "reason", "round", "started_unix_ms", "ended_unix_ms", "migrated_sessions", "copied_bytes", "remaining_bytes", "remaining_sessions", "evacuated_bytes", "left")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -554,6 +579,7 @@ class PlanRecord(_message.Message):
     REMAINING_BYTES_FIELD_NUMBER: _ClassVar[int]
     REMAINING_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     EVACUATED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LEFT_FIELD_NUMBER: _ClassVar[int]
     plan: bytes
     kind: PlanKind
     node: bytes
@@ -570,7 +596,26 @@ class PlanRecord(_message.Message):
     remaining_bytes: int
     remaining_sessions: int
     evacuated_bytes: int
-    def __init__(self, plan: _Optional[bytes] = ..., kind: _Optional[_Union[PlanKind, str]] = ..., node: _Optional[bytes] = ..., options: _Optional[_Union[PlanOptions, _Mapping]] = ..., requester: _Optional[str] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., state: _Optional[_Union[PlanState, str]] = ..., reason: _Optional[str] = ..., round: _Optional[int] = ..., started_unix_ms: _Optional[int] = ..., ended_unix_ms: _Optional[int] = ..., migrated_sessions: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., remaining_bytes: _Optional[int] = ..., remaining_sessions: _Optional[int] = ..., evacuated_bytes: _Optional[int] = ...) -> None: ...
+    left: _containers.RepeatedCompositeFieldContainer[LeftBlocks]
+    def __init__(self, plan: _Optional[bytes] = ..., kind: _Optional[_Union[PlanKind, str]] = ..., node: _Optional[bytes] = ..., options: _Optional[_Union[PlanOptions, _Mapping]] = ..., requester: _Optional[str] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., state: _Optional[_Union[PlanState, str]] = ..., reason: _Optional[str] = ..., round: _Optional[int] = ..., started_unix_ms: _Optional[int] = ..., ended_unix_ms: _Optional[int] = ..., migrated_sessions: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., remaining_bytes: _Optional[int] = ..., remaining_sessions: _Optional[int] = ..., evacuated_bytes: _Optional[int] = ..., left: _Optional[_Iterable[_Union[LeftBlocks, _Mapping]]] = ...) -> None: ...
+
+class LeftBlocks(_message.Message):
+    __slots__ = ("tenant", "cause", "blocks", "bytes", "min_idle_ms", "max_idle_ms", "priority_blocks")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    MIN_IDLE_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_IDLE_MS_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    cause: LeftCause
+    blocks: int
+    bytes: int
+    min_idle_ms: int
+    max_idle_ms: int
+    priority_blocks: int
+    def __init__(self, tenant: _Optional[str] = ..., cause: _Optional[_Union[LeftCause, str]] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ..., min_idle_ms: _Optional[int] = ..., max_idle_ms: _Optional[int] = ..., priority_blocks: _Optional[int] = ...) -> None: ...
 
 class StartPlan(_message.Message):
     __slots__ = ("plan",)
@@ -613,7 +658,7 @@ class StartPlanRound(_message.Message):
     def __init__(self, plan: _Optional[bytes] = ..., round: _Optional[int] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., evacuated_bytes: _Optional[int] = ...) -> None: ...
 
 class SetPlanState(_message.Message):
-    __slots__ = ("plan", "state", "reason", "requester", "remaining_bytes", "remaining_sessions", "evacuated_bytes")
+    __slots__ = ("plan", "state", "reason", "requester", "remaining_bytes", "remaining_sessions", "evacuated_bytes", "left")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -621,6 +666,7 @@ class SetPlanState(_message.Message):
     REMAINING_BYTES_FIELD_NUMBER: _ClassVar[int]
     REMAINING_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     EVACUATED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LEFT_FIELD_NUMBER: _ClassVar[int]
     plan: bytes
     state: PlanState
     reason: str
@@ -628,7 +674,8 @@ class SetPlanState(_message.Message):
     remaining_bytes: int
     remaining_sessions: int
     evacuated_bytes: int
-    def __init__(self, plan: _Optional[bytes] = ..., state: _Optional[_Union[PlanState, str]] = ..., reason: _Optional[str] = ..., requester: _Optional[str] = ..., remaining_bytes: _Optional[int] = ..., remaining_sessions: _Optional[int] = ..., evacuated_bytes: _Optional[int] = ...) -> None: ...
+    left: _containers.RepeatedCompositeFieldContainer[LeftBlocks]
+    def __init__(self, plan: _Optional[bytes] = ..., state: _Optional[_Union[PlanState, str]] = ..., reason: _Optional[str] = ..., requester: _Optional[str] = ..., remaining_bytes: _Optional[int] = ..., remaining_sessions: _Optional[int] = ..., evacuated_bytes: _Optional[int] = ..., left: _Optional[_Iterable[_Union[LeftBlocks, _Mapping]]] = ...) -> None: ...
 
 class SetPlanOptions(_message.Message):
     __slots__ = ("plan", "options", "requester")
