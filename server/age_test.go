@@ -162,7 +162,7 @@ func TestDrainKeepsRAMOnlyTenantsOutOfTheStore(t *testing.T) {
 	n := s.startWithTenants(t, "only", "", func(cfg *config.Config) { cfg.Tenants[0].RAMOnly = true })
 	awaitHealthy(t, n.a, 1)
 	n.reuse(t, n.register(t, "m", 10000), blockHashes(0, 3))
-	n.drain(t, kvtierv1.PlanState_PLAN_STATE_FAILED, "3 blocks of ram-only tenants")
+	n.drain(t, kvtierv1.PlanState_PLAN_STATE_FAILED, "the tenant is ram-only")
 	if uploads := s.packWrites.Load(); uploads != 0 {
 		t.Errorf("%d packs were uploaded", uploads)
 	}

@@ -38,6 +38,7 @@ type backlog struct {
 // outcome is the result of offering a block. The zero value means that it has not been offered.
 type outcome struct {
 	holder   *ids.NodeID // the peer that has taken it, if any
+	lastUsed int64       // when it was left
 	cause    kvtierv1.LeftCause
 	failures uint8
 	inStore  bool
@@ -99,7 +100,7 @@ func (bl *backlog) markUploaded(id paging.BlockID) {
 // markLeft records that no peer has taken b.
 func (bl *backlog) markLeft(b *unreplicatedBlock, cause kvtierv1.LeftCause) {
 	bl.update(b.id, func(o *outcome) {
-		*o = outcome{cause: cause, failures: o.failures + 1}
+		*o = outcome{cause: cause, lastUsed: b.LastUsed, failures: o.failures + 1}
 		if cause == leftUnreadable || cause == leftUnreachable {
 			return
 		}
@@ -117,7 +118,7 @@ func (bl *backlog) markLost(finder *replicaFinder, b *unreplicatedBlock) {
 	bl.lost.add(finder, b, leftUnreadable)
 }
 
-// forgetFailures lets a new attempt offer all blocks again that have not moved.
+// forgetFailures lets the next pass offer all blocks again that have not moved.
 func (bl *backlog) forgetFailures() {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
@@ -159,6 +160,8 @@ func (bl *backlog) scan(
 			case o.inStore || b.Rank == tier.RankGranted:
 			case b.Rank == tier.RankLow || b.LastUsed < bl.coldBefore:
 				f(b, outcome{cause: leftLowValue, failures: maxBlockFailures})
+			case b.LastUsed > o.lastUsed: // a use since the offer has made it worth more
+				f(b, outcome{})
 			default:
 				f(b, o)
 			}
