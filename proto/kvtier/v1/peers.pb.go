@@ -901,7 +901,11 @@ type OfferBlocksRequest struct {
 	Spill bool `protobuf:"varint,6,opt,name=spill,proto3" json:"spill,omitempty"`
 	// The caller is being drained, and lists the best blocks first. The receiver takes each one that displaces only
 	// blocks of less worth. Release 0.2 ignores this field, and treats the offer as a spill.
-	Drain         bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
+	Drain bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
+	// Drain only: the tenant's maximum age on the caller, or 0. A laxer receiver would not get the pages.
+	MaxAgeSeconds uint32 `protobuf:"varint,8,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
+	// Drain only: likewise, whether the tenant is RAM-only.
+	RamOnly       bool `protobuf:"varint,9,opt,name=ram_only,json=ramOnly,proto3" json:"ram_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -981,6 +985,20 @@ func (x *OfferBlocksRequest) GetSpill() bool {
 func (x *OfferBlocksRequest) GetDrain() bool {
 	if x != nil {
 		return x.Drain
+	}
+	return false
+}
+
+func (x *OfferBlocksRequest) GetMaxAgeSeconds() uint32 {
+	if x != nil {
+		return x.MaxAgeSeconds
+	}
+	return 0
+}
+
+func (x *OfferBlocksRequest) GetRamOnly() bool {
+	if x != nil {
+		return x.RamOnly
 	}
 	return false
 }
@@ -3578,7 +3596,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x06grants\x18\b \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06grants\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
-	"\areasons\x18\x02 \x01(\fR\areasons\"\xe4\x01\n" +
+	"\areasons\x18\x02 \x01(\fR\areasons\"\xa7\x02\n" +
 	"\x12OfferBlocksRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\x1e\n" +
 	"\n" +
@@ -3589,7 +3607,9 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\n" +
 	"horizon_ms\x18\x05 \x01(\x04R\thorizonMs\x12\x14\n" +
 	"\x05spill\x18\x06 \x01(\bR\x05spill\x12\x14\n" +
-	"\x05drain\x18\a \x01(\bR\x05drain\"\xcd\x01\n" +
+	"\x05drain\x18\a \x01(\bR\x05drain\x12&\n" +
+	"\x0fmax_age_seconds\x18\b \x01(\rR\rmaxAgeSeconds\x12\x19\n" +
+	"\bram_only\x18\t \x01(\bR\aramOnly\"\xcd\x01\n" +
 	"\fOfferedBlock\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1f\n" +

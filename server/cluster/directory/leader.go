@@ -253,7 +253,13 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids
 	// The configuration is stable, so tell the nodes that wait for it that they are safe to stop.
 	if !needed {
 		d.release(waiting, topology.CanRelease(replicas, members, d.cfg.ID, d.cfg.ReplaceAfter))
-		d.retiring.markRetired(replicas, d.cfg.ID)
+
+		// Stopping a drained voter relies on the other voters as much as demoting it would.
+		isRetiring := func(f topology.Replica) bool { return f.Voter && d.retiring.isRetiring(f.ID) }
+		demotion := topology.Change{Kind: topology.Demote}
+		if !slices.ContainsFunc(replicas, isRetiring) || d.confirmFollowers(r, replicas, demotion) {
+			d.retiring.markRetired(replicas, d.cfg.ID)
+		}
 		return false
 	}
 

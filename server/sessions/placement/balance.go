@@ -12,7 +12,7 @@ import (
 // Nothing moves unless a node exceeds its share by Options.Slack.
 //
 // Without weights, it first evens out the sessions in use, because only they bring load with them. It then evens
-// out bytes with the other sessions.
+// out bytes with the other sessions, but only into free space, because their pages would displace hotter ones.
 //
 // Plans are stable: after one is executed, the next is empty until usage changes noticeably.
 func PlanRebalance(usage *Usage, opts Options) (*Plan, error) {
@@ -31,7 +31,7 @@ func PlanRebalance(usage *Usage, opts Options) (*Plan, error) {
 		balancer.run(opts.Weights)
 	} else {
 		balancer.run(Weights{HotSessions: 1})
-		balancer.skipsHot = true
+		balancer.onlyIdle = true
 		balancer.run(Weights{Bytes: 1})
 	}
 
@@ -59,7 +59,7 @@ type rebalancer struct {
 	plan       *Plan
 	moved      []bool // sessions that the plan moves
 	movedTwice bool   // some session has several moves, which collapseMoves merges
-	skipsHot   bool   // sessions in use stay where they are
+	onlyIdle   bool   // only idle sessions move, and only into free space
 }
 
 // candidate is a session on an overloaded node. Loads are rounded to powers of two, so that similar
@@ -132,7 +132,7 @@ func (b *rebalancer) candidates(overloaded []bool) []candidate {
 		// relief is how much the owner's load would fall without the session. If it would not fall,
 		// moving the session is pointless.
 		relief := node.load - l.loadWithout(node, session)
-		if relief <= 0 || (b.skipsHot && l.isHot(session)) {
+		if relief <= 0 || (b.onlyIdle && l.isHot(session)) {
 			continue
 		}
 
@@ -175,7 +175,11 @@ func (b *rebalancer) tryMove(i int) bool {
 	margin := max(0, l.opts.Slack/4*(1+max(0, sourceLoadAfter))-2*removedLoad)
 	maxLoad := max(l.opts.Slack/2, sourceLoadAfter-margin)
 	chosen, ok := b.chooser.choose(i, quickSearch, func(target *NodeUsage, load float64) bool {
-		return load <= maxLoad && load < source.load && session.Bytes.Sum() <= target.Budget.Sum()
+		room := target.Budget.Sum()
+		if b.onlyIdle {
+			room = target.FreeBytes - (l.nodes[l.index[target.ID]].bytes - target.SessionBytes)
+		}
+		return load <= maxLoad && load < source.load && session.Bytes.Sum() <= room
 	})
 	if !ok {
 		return false

@@ -12,8 +12,7 @@ import (
 // nodes, sessions and shared runs (see SharedRun) by their indexes in the Usage.
 //
 // A target is a node that may receive data. Each target has a fair share of the cluster's bytes,
-// hot sessions and hit traffic, and its load is its relative excess over that share. Free space plays
-// no part, because a cache is always full.
+// hot sessions and hit traffic, and its load is its relative excess over that share.
 type ledger struct {
 	usage *Usage
 	opts  Options

@@ -25,6 +25,7 @@ func randomUsage(rng *rand.Rand, nodes, sessions int) *Usage {
 		if rng.IntN(10) == 0 {
 			node.Status = []topology.NodeStatus{topology.Draining, topology.Down, topology.Departed}[rng.IntN(3)]
 		}
+		node.FreeBytes = int64(i%2) << 20
 		usage.Nodes = append(usage.Nodes, node)
 	}
 

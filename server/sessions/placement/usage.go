@@ -44,6 +44,7 @@ type NodeUsage struct {
 	Status topology.NodeStatus // only Up nodes receive data
 
 	Budget            TierBytes
+	FreeBytes         int64 // in its last tier
 	SessionBytes      int64 // of its sessions' blocks, counting each block once
 	UnreplicatedBytes int64 // of the blocks that no other node holds, within sessions or not
 

@@ -105,7 +105,7 @@ func (bl *backlog) markLeft(b *unreplicatedBlock, cause kvtierv1.LeftCause) {
 			return
 		}
 		o.failures = maxBlockFailures
-		if key := (floorKey{b.id.Namespace, b.Rank}); b.LastUsed > bl.floors[key].lastUsed {
+		if key := (floorKey{b.id.Namespace, b.ownRank}); b.LastUsed > bl.floors[key].lastUsed {
 			bl.floors[key] = floor{b.LastUsed, cause}
 		}
 	})
@@ -130,7 +130,7 @@ func (bl *backlog) forgetFailures() {
 func (bl *backlog) floorCause(b *unreplicatedBlock) kvtierv1.LeftCause {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
-	if f := bl.floors[floorKey{b.id.Namespace, b.Rank}]; b.LastUsed < f.lastUsed {
+	if f := bl.floors[floorKey{b.id.Namespace, b.ownRank}]; b.LastUsed < f.lastUsed {
 		return f.cause
 	}
 	return 0
@@ -151,6 +151,9 @@ func (bl *backlog) scan(
 	allClaimed = true
 	isSilent := map[ids.NodeID]bool{}
 	finder.eachChunk(func(blocks []unreplicatedBlock) {
+		if ctx.Err() != nil {
+			return
+		}
 		moved := map[query][]unreplicatedBlock{}
 		for i := range blocks {
 			switch b, o := &blocks[i], bl.outcomeOf(blocks[i].id); {
@@ -234,7 +237,7 @@ func (bl *backlog) selectBest(
 	return best, totalBytes, cutoff == nil
 }
 
-// countLeft adds the blocks to left that no peer holds. unoffered is the cause for those that no pass has reached. It
+// countLeft adds the blocks to left that are nowhere else. unoffered is the cause for those that no pass has reached. It
 // returns the result of scan.
 func (bl *backlog) countLeft(
 	ctx context.Context,
@@ -243,9 +246,18 @@ func (bl *backlog) countLeft(
 	left tally,
 ) (allClaimed bool) {
 	return bl.scan(ctx, finder, func(b *unreplicatedBlock, o outcome) {
+		cause := cmp.Or(o.cause, bl.floorCause(b), unoffered)
+
+		// The object store's index does not overrule a failed upload of the last node.
+		var inStore [1]paging.PartSet
+		if store := finder.r.cfg.ObjectStore; store != nil && cause != leftNotUploaded {
+			store.Locate(b.id.Namespace, []paging.BlockHash{b.id.Hash}, inStore[:])
+		}
+
 		// The claim of a peer that is unreachable, or cannot flush the block, is worth nothing.
-		if !b.isClaimed() || o.cause == leftUnreachable || o.cause == leftPeerDisks {
-			left.add(finder, b, cmp.Or(o.cause, bl.floorCause(b), unoffered))
+		isOnPeer := b.isClaimed() && o.cause != leftUnreachable && o.cause != leftPeerDisks
+		if !isOnPeer && !inStore[0].Contains(b.parts) {
+			left.add(finder, b, cause)
 		}
 	})
 }

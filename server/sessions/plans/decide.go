@@ -129,6 +129,9 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 			cause = cmp.Or(result.GetReason(), cause)
 		}
 		reason := fmt.Sprintf("the deadline has passed (%s); try again with a longer --deadline", cause)
+		if result.GetEnded() && result.GetRemainingBlocks() > 0 {
+			reason = "the deadline has passed; " + cause // which names its own cure
+		}
 		return decision{results: d.results, newState: planFailed, reason: reason}
 	}
 

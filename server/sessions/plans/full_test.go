@@ -206,7 +206,14 @@ func TestDrainDisplacesOnlyColderBlocks(t *testing.T) {
 
 				p := peer.waitForPlanState(peer.startDrain(drained, nil), planDone)
 				checkLeft(t, p, leftPeersFull, 10*32-peer.countFilled(dead, 10))
-				if own, moved := peer.countFilled(peerLive, 8), peer.countFilled(live, 4); own != peerBefore || moved != 4*32 {
+				if own, moved := peer.countFilled(
+					peerLive,
+					8,
+				), peer.countFilled(
+					live,
+					4,
+				); own != peerBefore ||
+					moved != 4*32 {
 					t.Errorf("the peer has %d of its %d live blocks, and %d of the other 128", own, peerBefore, moved)
 				}
 				for _, m := range tc.Nodes {
@@ -266,6 +273,42 @@ func TestDrainRespectsPriorities(t *testing.T) {
 		}
 		if n := peer.countHeld(2, 256); n != 256 {
 			t.Errorf("the peer has %d of its 256 blocks with a priority", n)
+		}
+	})
+}
+
+// A plain prefix is offered along with its prioritized tail. Its refusal says nothing about other blocks of that priority.
+func TestRefusedPrefixDoesNotStrandOtherPrompts(t *testing.T) {
+	fullClusters["RAM"].run(t, 2, func(t *testing.T, tc *testCluster) {
+		peer, drained := tc.Nodes[0], tc.Nodes[1]
+		peer.Cluster.SetSpillBandwidth(0)
+		peer.write(1, 0, lastTierBlocks)
+		peer.Tiers.Retain(tc.NamespaceID, chain(1, lastTierBlocks), paging.Retention{Priority: 30}, tier.RetainReplace)
+		drained.fill(100, 5)
+		for _, hashes := range [][]paging.BlockHash{chain(100, 32), chain(101, 32), chain(104, 32)[16:]} {
+			drained.Tiers.Retain(tc.NamespaceID, hashes, paging.Retention{Priority: 80}, tier.RetainReplace)
+		}
+		peer.waitForPlanState(peer.startDrain(drained, throttledOptions), planDone)
+		if n := peer.countFilled(100, 2); n != 64 {
+			t.Errorf("%d of 64 blocks with the higher priority moved", n)
+		}
+	})
+}
+
+// A peer evicts nothing for blocks that its settings bar it from getting.
+func TestLaxPeerKeepsItsBlocks(t *testing.T) {
+	fullClusters["RAM"].run(t, 2, func(t *testing.T, tc *testCluster) {
+		peer, drained := tc.Nodes[0], tc.Nodes[1]
+		peer.Cluster.SetSpillBandwidth(0)
+		if err := drained.Tiers.SetQuotas(map[string]tier.Quota{"t": {MaxAge: time.Hour}}); err != nil {
+			t.Fatal(err)
+		}
+		peer.fill(100, 16)
+		drained.fill(200, 4)
+		before := peer.countFilled(100, 16)
+		checkLeft(t, peer.waitForPlanState(peer.startDrain(drained, nil), planDone), leftRefused, 4*32)
+		if after := peer.countFilled(100, 16); after != before {
+			t.Errorf("the peer has %d of its %d blocks", after, before)
 		}
 	})
 }

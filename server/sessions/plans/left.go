@@ -30,7 +30,7 @@ const (
 // causeTexts explains the causes, except leftGrant, which finishGrants does.
 var causeTexts = map[kvtierv1.LeftCause]string{
 	leftPeersFull:   "the other nodes hold hotter blocks",
-	leftDeadline:    "the deadline has passed; raise --deadline to move more",
+	leftDeadline:    "the time ran out; to move more, undrain the node and drain it with a longer --deadline",
 	leftWrittenLate: "engines are still writing to the node",
 	leftRefused: "the other nodes refuse them; check that they have the same release, page size limit, max-age " +
 		"and ram-only, and room for the namespace",

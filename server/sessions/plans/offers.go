@@ -40,7 +40,7 @@ type target struct {
 	fault         kvtierv1.LeftCause // why it gets no offers, or 0
 }
 
-// batch is blocks with one namespace, part set and preferred peer.
+// batch is blocks with one namespace, part set, rank and preferred peer.
 type batch struct {
 	ns     *paging.Namespace
 	parts  paging.PartSet
@@ -68,11 +68,12 @@ func makeBatches(finder *replicaFinder, blocks []unreplicatedBlock, limitBytes i
 		ns    *paging.Namespace
 		parts paging.PartSet
 		peer  ids.NodeID
+		ranks [2]tier.Rank // a peer stops at the first block that it declines, so the worth must not rise after it
 	}
 
 	open := map[batchKey]int{} // the index of the batch that is being filled
 	for _, b := range blocks {
-		k := batchKey{finder.namespaces[b.id.Namespace], b.parts, b.peer}
+		k := batchKey{finder.namespaces[b.id.Namespace], b.parts, b.peer, [2]tier.Rank{b.Rank, b.ownRank}}
 		if k.ns == nil {
 			continue // purged meanwhile
 		}
@@ -102,7 +103,10 @@ func (e *evacuation) offerSessions(ctx context.Context) {
 			moved = append(moved, rec)
 		}
 	})
-	slices.SortFunc(moved, func(a, b *dirstate.Session) int { return cmp.Compare(b.GetUsedUnixMs(), a.GetUsedUnixMs()) })
+	slices.SortFunc(
+		moved,
+		func(a, b *dirstate.Session) int { return cmp.Compare(b.GetUsedUnixMs(), a.GetUsedUnixMs()) },
+	)
 
 	offerCtx, cancel := context.WithTimeout(ctx, e.timeLeft())
 	defer cancel()
@@ -297,7 +301,11 @@ func (e *evacuation) call(
 	for i := range worth {
 		worth[i] = work.blocks[i].Worth
 	}
-	resp, err := e.r.cluster.OfferDrained(ctx, to.id, e.r.tier.DrainOffer(work.ns, work.parts, hashesOf(work.blocks), worth))
+	resp, err := e.r.cluster.OfferDrained(
+		ctx,
+		to.id,
+		e.r.tier.DrainOffer(work.ns, work.parts, hashesOf(work.blocks), worth),
+	)
 	e.countCopied(resp.GetBytes())
 
 	e.mu.Lock()

@@ -149,6 +149,22 @@ func TestDrainWhileAnotherVoterIsDown(t *testing.T) {
 	})
 }
 
+// A voter that has only just died still looks healthy. The drain must not rely on it.
+func TestDrainRightAfterAnotherVoterDies(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		survivor, drained := tc.Leader(), tc.Follower()
+		id := survivor.startDrain(drained, nil)
+		tc.Eventually(time.Minute, "the driver to start", func() bool {
+			status, _ := survivor.runner.Status(t.Context(), id)
+			return status.GetLive() != nil
+		})
+		tc.Running(survivor, drained)[0].Crash()
+		survivor.waitForPlanState(id, planDone)
+		tc.stopDrained(drained)
+	})
+}
+
 // If the only other node cannot become a Raft voter, here because its log disk hangs, the drain
 // fails. Blocks written while it waits for the vote to move are still copied.
 func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
@@ -185,7 +201,10 @@ func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		defer other.Raft.Hang(false)
 
-		p := drained.waitForPlanState(drained.startDrain(drained, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), planFailed)
+		p := drained.waitForPlanState(
+			drained.startDrain(drained, &kvtierv1.PlanOptions{DeadlineMs: 12_000}),
+			planFailed,
+		)
 		if !strings.Contains(p.GetReason(), "quorum") {
 			t.Errorf("the drain ended with %q, want a quorum warning", p.GetReason())
 		}

@@ -300,7 +300,7 @@ func printProposal(out *cli.Output, p *kvtierv1.PlanProposal, nodes nodeList) {
 		func(u *kvtierv1.UnplacedData) bool { return u.Session == "" && u.Bytes == 0 })
 	switch {
 	case len(p.Steps) == 0 && hasUnreportedNode:
-		fmt.Fprintln(out.W, "plan: no known data to move")
+		fmt.Fprintln(out.W, "plan: no known session to move")
 	case len(p.Steps) == 0 && len(p.Unplaced) == 0:
 		fmt.Fprintln(out.W, "plan: nothing to move")
 	default:
