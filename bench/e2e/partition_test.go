@@ -170,12 +170,9 @@ func TestCommandsOnACutOffNode(t *testing.T) {
 	victim := nextNode(c.leader(), 1)
 	drained := harness.NodeName(nextNode(victim, 1))
 	c.stop.Store(true)
-	c.awaitOutput(
-		ctx,
-		victim,
-		"drain --drop-cold --hot-window 1ms "+drained,
-		func(_ string, ok bool) bool { return ok },
-	)
+	if output, ok := c.command(victim, "drain "+drained); !ok {
+		t.Fatalf("the drain has failed:\n%s", output)
+	}
 	if output, _ := c.command(victim, "nodes"); strings.Contains(output, "cut off or behind") {
 		t.Errorf("a warning without a fault:\n%s", output)
 	}

@@ -105,15 +105,7 @@ func (l *tenantLoad) disturb(random *rand.Rand, victim int) string {
 		return "damaged packs"
 
 	case 2:
-		// The drain may fail, since the other nodes may be full.
-		l.drains[victim].Add(1)
-		defer l.drains[victim].Add(1)
-		output, ok := l.command(victim, fmt.Sprintf("drain --deadline %v %s", soakDrainDeadline, name))
-		if !ok {
-			l.t.Log(output)
-		}
-		l.undrain(victim, victim)
-		return fmt.Sprintf("drain of %s (complete: %v)", name, ok)
+		return l.drain(victim)
 
 	case 3:
 		plan := filepath.Join(l.t.TempDir(), "plan.yaml")
@@ -122,6 +114,20 @@ func (l *tenantLoad) disturb(random *rand.Rand, victim int) string {
 		return fmt.Sprintf("rebalance (applied: %v)", ok)
 	}
 	return l.injectRandomFault(random, victim) + " of " + name
+}
+
+// drain drains a node and returns it to service. The cluster has recovered from the previous fault, so nothing
+// excuses a failure.
+func (l *tenantLoad) drain(node int) string {
+	l.drains[node].Add(1)
+	defer l.drains[node].Add(1)
+
+	name := harness.NodeName(node)
+	if output, ok := l.command(node, fmt.Sprintf("drain --deadline %v %s", soakDrainDeadline, name)); !ok {
+		l.t.Errorf("the drain of %s has failed:\n%s", name, output)
+	}
+	l.undrain(node, node)
+	return "drain of " + name
 }
 
 // soakRound appends to a new session, injects a fault, and checks that the session survived. In
@@ -232,6 +238,7 @@ func TestSoak(t *testing.T) {
 			t.Error("the hit rate has not recovered")
 		}
 	}
+	tenants.drain(disklessNode) // the random rounds of a short run may have no drain
 	tenants.checkFeaturesWereUsed(os.Getenv("KVTIER_SOAK") != "")
 
 	failed, wrong := cluster.Stats.FailedRequests.Load(), cluster.Stats.WrongPages.Load()

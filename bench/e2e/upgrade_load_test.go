@@ -63,10 +63,6 @@ func (e *steadyEngine) progress() (durable []paging.BlockHash, peerHits int) {
 	return e.durable, e.peerHits
 }
 
-func onlyPage(ns paging.NamespaceID, hash paging.BlockHash) paging.PageID {
-	return paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: hash}}
-}
-
 // commit reports whether the node has acknowledged the block as durable.
 func (e *steadyEngine) commit(ns paging.NamespaceID, hash paging.BlockHash) bool {
 	request := client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{hash}, Timeout: workload.ReserveTimeout}

@@ -363,6 +363,14 @@ func TestUpgradeRollBackAndFinalize(t *testing.T) {
 	u.checkSessions()
 }
 
+// The runbook's loop for a failing drain keeps the sessions, whichever releases lead and drain.
+func TestUpgradeOfFullNodesWithoutDisks(t *testing.T) {
+	b := startBusyCluster(t, 14, releasedBuild(t).program)
+	b.runLoop("kvtier drain $node --deadline 10m", currentBuild.program, "10m", "20s")
+	b.expectCLIOn(0, cliSucceeds, "", "cluster", "finalize")
+	b.finish()
+}
+
 // failAt makes each node use a failpoint from its next start.
 func (u *upgradeCluster) failAt(failpoint string) {
 	for _, node := range u.Nodes {
