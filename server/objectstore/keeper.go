@@ -25,6 +25,12 @@ const (
 	// reservationTTL is how long after its admission a pack may still appear.
 	reservationTTL = requestTimeout + 15*time.Second
 
+	// urgentTTL is how long other uploads give way to an urgent one that found no room, and will ask again.
+	urgentTTL = 2 * retryDelay
+
+	// newPackAge is how long a pack may seem to be behind a gap, because its predecessor is waiting for room.
+	newPackAge = 5 * retryDelay
+
 	maxDeletesPerPoll = 1 << 14
 )
 
@@ -47,6 +53,8 @@ type keeper struct {
 	isReady        bool      // storedBytes is from a listing that started since then
 	inheritedBytes int64     // the most that uploads from earlier terms may add to storedBytes
 	refusedBytes   int64     // of the uploads that found no room in this term, up to the headroom
+	urgentUntil    time.Time // until then, only urgent uploads are admitted
+	savingSince    time.Time // when this node began its first Save of the term; zero if it has not
 	storedBytes    int64
 	reserved       map[ids.BlockKey][]reservation // by anchor; packs that storedBytes may lack
 	reservedBytes  int64
@@ -81,7 +89,7 @@ func (k *keeper) observe(l leadership, nodes int, now time.Time) {
 
 	// Any node may be running uploads that another leader admitted, or this one before a restart.
 	k.leadership, k.since, k.isReady = l, now, false
-	k.inheritedBytes, k.refusedBytes = 0, 0
+	k.inheritedBytes, k.refusedBytes, k.savingSince = 0, 0, time.Time{}
 	if nodes > 1 {
 		k.inheritedBytes = int64(nodes) * k.cfg.inFlightBytes()
 	}
@@ -93,11 +101,12 @@ func (k *keeper) role() leadership {
 	return k.leadership
 }
 
-// awaitsListing reports whether this node is a new leader, which admits no upload before its first listing.
+// awaitsListing reports whether this node is a new leader, which admits no upload before its first listing,
+// or a leader that an urgent upload is asking for room.
 func (k *keeper) awaitsListing() bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.isLeader && !k.isReady
+	return k.isLeader && (!k.isReady || time.Now().Before(k.urgentUntil))
 }
 
 // settle takes the result of a listing, and ends the reservations that this accounts for.
@@ -160,8 +169,12 @@ func (k *keeper) reserve(r reservation) *kvtierv1.ReservePackResponse {
 		k.index.len()+k.reservedPacks < k.cfg.MaxPacks
 	if !isDuplicate && !hasRoom && k.isReady {
 		k.refusedBytes = min(k.refusedBytes+r.bytes, k.cfg.BudgetBytes/headroomDivisor)
+		if r.isUrgent {
+			k.urgentUntil = time.Now().Add(urgentTTL)
+		}
 	}
-	if isDuplicate || !hasRoom || !k.isReady || !k.isLeader {
+	givesWay := !r.isUrgent && time.Now().Before(k.urgentUntil)
+	if isDuplicate || !hasRoom || givesWay || !k.isReady || !k.isLeader {
 		return &kvtierv1.ReservePackResponse{Duplicate: isDuplicate, Full: !isDuplicate}
 	}
 
@@ -181,17 +194,27 @@ func (k *keeper) eachKept(f func(*pack)) {
 	})
 }
 
+// beginSave records that this node is about to upload for a drain.
+func (k *keeper) beginSave(now time.Time) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.savingSince = cmp.Or(k.savingSince, now)
+}
+
 // electionHeadroom returns the bytes to evict beyond the usual headroom, because uploads from earlier terms may
-// take that, and the start of the term. An election evicts nothing until an upload lacks room, and leaves at least
-// half of the bucket filled.
-func (k *keeper) electionHeadroom() (bytes int64, since time.Time) {
+// take that. Only packs that were last used before usedBefore may provide them. An election evicts nothing until an
+// upload lacks room, and leaves at least half of the bucket filled.
+func (k *keeper) electionHeadroom() (bytes int64, usedBefore time.Time) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.refusedBytes == 0 {
-		return 0, k.since
+		return 0, usedBefore
 	}
+
+	// The last node often leads only since the others were drained, and must not evict its own upload for that.
+	usedBefore = cmp.Or(k.savingSince, time.Now()).Add(-newPackAge)
 	freeBytes := min(k.inheritedBytes+k.refusedBytes, k.cfg.BudgetBytes/2)
-	return max(0, freeBytes-k.cfg.BudgetBytes/headroomDivisor), k.since
+	return max(0, freeBytes-k.cfg.BudgetBytes/headroomDivisor), usedBefore
 }
 
 // victims returns the packs to evict. Each comes from the tenant that stores the most, so every tenant can
@@ -199,7 +222,7 @@ func (k *keeper) electionHeadroom() (bytes int64, since time.Time) {
 func (k *keeper) victims() (victims []bucket.Object) {
 	bytes, count := k.newerBytes.Load(), 0
 	k.eachKept(func(p *pack) { bytes, count = bytes+p.bytes, count+1 })
-	electionBytes, electedAt := k.electionHeadroom()
+	electionBytes, usedBefore := k.electionHeadroom()
 	extraBytes := bytes + electionBytes - (k.cfg.BudgetBytes - k.cfg.BudgetBytes/headroomDivisor)
 	extraPacks := count - (k.cfg.MaxPacks - k.cfg.MaxPacks/headroomDivisor)
 	if extraBytes <= 0 && extraPacks <= 0 {
@@ -231,9 +254,7 @@ func (k *keeper) victims() (victims []bucket.Object) {
 
 		p := queues[largest][0]
 		queues[largest] = queues[largest][1:]
-
-		// The room after an election comes only from older packs, or a large upload would evict its own start.
-		isSpared := extraBytes <= electionBytes && extraPacks <= 0 && p.used.After(electedAt)
+		isSpared := extraBytes <= electionBytes && extraPacks <= 0 && p.used.After(usedBefore)
 		if isSpared || !k.holds.tryEvict(p) {
 			continue
 		}

@@ -48,18 +48,18 @@ func TestNewLeaderLeavesRoomForEarlierUploads(t *testing.T) {
 func TestElectionEvictsOnlyWhatUploadsNeed(t *testing.T) {
 	for name, test := range map[string]struct {
 		nodes, stored, wantVictims int
-		areNew                     bool
+		areSaved                   bool
 	}{
-		"small cluster":           {nodes: 3, stored: 90, wantVictims: 4},
-		"large cluster":           {nodes: 64, stored: 90, wantVictims: 4},
-		"half empty":              {nodes: 64, stored: 50},
-		"used since the election": {nodes: 3, stored: 90, areNew: true},
+		"small cluster":    {nodes: 3, stored: 90, wantVictims: 4},
+		"large cluster":    {nodes: 64, stored: 90, wantVictims: 4},
+		"half empty":       {nodes: 64, stored: 50},
+		"saved by a drain": {nodes: 3, stored: 90, areSaved: true},
 	} {
 		k, now := newTestKeeper(100, 1000), time.Now()
-		used := now.Add(-time.Minute)
-		k.observe(leadership{1, true}, test.nodes, now.Add(-time.Second))
-		if test.areNew {
-			used = now
+		k.observe(leadership{1, true}, test.nodes, now.Add(-time.Minute))
+		used := now.Add(-2 * newPackAge)
+		if test.areSaved {
+			k.beginSave(used)
 		}
 		for i := range byte(test.stored) {
 			k.index.add(&packID{anchor: ids.BlockKey{i + 1}}, 1, used, true /* listed */)
@@ -89,6 +89,24 @@ func TestUploadsToAFullBucketContinueAfterAnElection(t *testing.T) {
 		time.Sleep(reservationTTL / 2)
 		if got := n.stored(written); got != 8 {
 			t.Errorf("the new leader has admitted %d of 8 blocks", got)
+		}
+	})
+}
+
+func TestUrgentUploadGetsTheNextRoom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k, now := newTestKeeper(100, 10), time.Now()
+		k.observe(leadership{isLeader: true}, 1, now)
+		k.settle(100, now)
+		urgent := reservation{bytes: 5, isUrgent: true}
+		if !k.reserve(urgent).GetFull() || !k.awaitsListing() {
+			t.Error("want a refusal, and a listing without a rest")
+		}
+		if k.settle(90, now); k.admits(1, 5, now) || k.reserve(urgent).GetFull() {
+			t.Error("the urgent upload did not come first")
+		}
+		if time.Sleep(urgentTTL); !k.admits(1, 5, now) || k.awaitsListing() {
+			t.Error("the urgency has not ended")
 		}
 	})
 }

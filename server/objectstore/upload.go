@@ -234,10 +234,9 @@ func (s *Store) Save(ctx context.Context, blocks []paging.BlockID) (isKept map[p
 // saveWithRetries repeats saveBatch until it succeeds, up to saveAttempts times.
 func (s *Store) saveWithRetries(ctx context.Context, blocks []paging.BlockID) (err error) {
 	for attempt := 1; ; attempt++ {
-		// A listing shows what other nodes have stored, which may be only some of these blocks. Only the first
-		// attempt relies on their running uploads, which may never arrive.
+		// A listing shows what other nodes have stored, which may be only some of these blocks.
 		if err = s.poll(ctx, true /* mustList */); err == nil {
-			err = s.saveBatch(ctx, blocks, attempt > 1 /* isUrgent */)
+			err = s.saveBatch(ctx, blocks)
 		}
 
 		delay := s.cfg.PollInterval
@@ -293,7 +292,7 @@ func (u *uploader) takeOver(ctx context.Context) (release func(), _ error) {
 
 // saveBatch stores blocks and their ancestors. The tenants' uploads give way to it. It returns an error that
 // concerns one pack only if there is no other.
-func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID, isUrgent bool) error {
+func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID) error {
 	release, err := s.uploader.takeOver(ctx)
 	if err != nil {
 		return err
@@ -302,9 +301,7 @@ func (s *Store) saveBatch(ctx context.Context, blocks []paging.BlockID, isUrgent
 
 	drafts, used := s.cutPacks(s.withAncestors(blocks, nil /* stopsAt */), nil /* victims */)
 	drafts = slices.DeleteFunc(drafts, func(d *draft) bool { return s.index.isExpired(&d.packID) })
-	for _, d := range drafts {
-		d.isUrgent = isUrgent
-	}
+	s.keeper.beginSave(time.Now())
 	s.upload(ctx, fairslots.Operator, drafts, used)
 	for _, d := range drafts {
 		if d.err != nil && (err == nil || concernsOnePack(err)) {
@@ -361,6 +358,7 @@ func (s *Store) uploadPacks(ctx context.Context, owner string, drafts []*draft) 
 	var remaining int64
 	for _, d := range drafts {
 		remaining += d.bytes
+		d.isUrgent = owner == fairslots.Operator
 	}
 
 	start := time.Now()
@@ -396,7 +394,7 @@ func (s *Store) uploadPacks(ctx context.Context, owner string, drafts []*draft) 
 			case d.err == nil:
 				failuresInARow.Store(0)
 				u.clearProblems()
-			case concernsOnePack(d.err):
+			case concernsOnePack(d.err), errors.Is(d.err, errUntried):
 				credit.Add(d.bytes)
 			case ctx.Err() == nil:
 				failuresInARow.Add(1)
@@ -637,6 +635,8 @@ func (s *Store) awaitRoom(ctx context.Context, d *draft, bytes int, latestPurge 
 			return errDuplicate
 		case !resp.GetFull():
 			return nil
+		case !d.isUrgent && s.uploader.saves.Load() > 0:
+			return errUntried // a drain is waiting for this upload to end
 		case !sleep(ctx, min(retryDelay, s.cfg.PollInterval)):
 			return ctx.Err()
 		}

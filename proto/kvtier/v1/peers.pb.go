@@ -3305,7 +3305,7 @@ type ReservePackRequest struct {
 	Used []byte `protobuf:"bytes,4,opt,name=used,proto3" json:"used,omitempty"`
 	// Packs to keep for their grants, in the format of holds.json. Only for a request without a name.
 	Holds []byte `protobuf:"bytes,5,opt,name=holds,proto3" json:"holds,omitempty"`
-	// Admit the pack even if another node is uploading its blocks. Release 0.2 ignores this.
+	// A drain's upload gets room first, even if another node is uploading its blocks. Release 0.2 ignores this.
 	Urgent        bool `protobuf:"varint,6,opt,name=urgent,proto3" json:"urgent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
