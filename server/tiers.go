@@ -133,7 +133,6 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 		Peers:              remote,
 		Store:              store,
 		Uploads:            t.cfg.UploadPolicy(),
-		Gate:               t.gate,
 		TrackChanges:       true,
 		RAMPolicy:          t.cfg.Policy,
 		DiskPolicy:         t.cfg.Policy,

@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/policy"
 )
@@ -23,8 +22,6 @@ type Config struct {
 	TrackChanges bool
 	// Uploads selects the blocks that TakeUploads returns.
 	Uploads UploadPolicy
-	// Gate keeps the features of this release unavailable until an upgrade is finalized. It is optional.
-	Gate *release.Gate
 
 	RAMPolicy  string // eviction policy for RAM and HBM (default: DefaultPolicy)
 	DiskPolicy string // eviction policy for the disk (default: DefaultPolicy)
