@@ -149,6 +149,7 @@ func (c *faultCluster) drainVia(ctx context.Context, via, node int, onProgress f
 	}
 	options := admin.PlanOptions{NodeBytesPerSecond: copyBytesPerSecond}
 	last, err := adminClient.Drain(ctx, harness.NodeName(node), options, false /* dryRun */, onUpdate)
+	c.t.Logf("drain of node %d: %s %v", node, last.GetRecord().GetReason(), last.GetRecord().GetLeft())
 	if err == nil && last.Record.State != kvtierv1.PlanState_PLAN_STATE_DONE {
 		err = fmt.Errorf(
 			"drain ended in state %s: %s: %w",

@@ -252,6 +252,9 @@ func (e *evacuation) offerTo(
 		}
 	}
 	if len(e.awaitFlush(ctx, to, work.ns, toFlush)) > 0 {
+		if !e.r.cluster.Reachable(to.id) {
+			return work.blocks, leftUnreachable
+		}
 		return work.blocks, cmp.Or(e.faultOf(to), leftPeersFull)
 	}
 
@@ -274,7 +277,7 @@ func (e *evacuation) offerTo(
 			e.backlog.markMoved(b.id, &to.id)
 		case reason == paging.ReasonNone || reason == paging.ReasonNoSpace || reason == paging.ReasonOverQuota:
 			declined = append(declined, b)
-		case (reason == paging.ReasonUnreachable || reason == paging.ReasonStopping) && readable[i] == work.parts:
+		case !isDamaged && reason != paging.ReasonTimeout && readable[i] == work.parts:
 			declined, cause = append(declined, b), leftUnreachable
 		case isDamaged && e.r.tier.BlockState(b.id).Parts.IsEmpty():
 			e.backlog.markLost(finder, &b)
