@@ -133,13 +133,7 @@ func (e *evacuation) offerSessions(ctx context.Context) {
 
 // offerAll offers several groups at a time, in order, until ctx ends.
 func (e *evacuation) offerAll(ctx context.Context, finder *replicaFinder, groups iter.Seq[[]unreplicatedBlock]) {
-	e.mu.Lock()
-	for _, t := range e.targets {
-		if t.fault == leftUnreachable {
-			t.fault = 0
-		}
-	}
-	e.mu.Unlock()
+	e.retryUnreachable()
 
 	// A peer can receive one group while another waits for its disks.
 	var offers errgroup.Group
@@ -252,9 +246,6 @@ func (e *evacuation) offerTo(
 		}
 	}
 	if len(e.awaitFlush(ctx, to, work.ns, toFlush)) > 0 {
-		if !e.r.cluster.Reachable(to.id) {
-			return work.blocks, leftUnreachable
-		}
 		return work.blocks, cmp.Or(e.faultOf(to), leftPeersFull)
 	}
 
@@ -335,6 +326,26 @@ func (e *evacuation) faultOf(t *target) kvtierv1.LeftCause {
 	return t.fault
 }
 
+// setFault stops the offers to a peer, unless the end of ctx explains its failure.
+func (e *evacuation) setFault(ctx context.Context, t *target, fault kvtierv1.LeftCause) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if ctx.Err() == nil {
+		t.fault = fault
+	}
+}
+
+// retryUnreachable resumes the offers to the peers that did not answer.
+func (e *evacuation) retryUnreachable() {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for _, t := range e.targets {
+		if t.fault == leftUnreachable {
+			t.fault = 0
+		}
+	}
+}
+
 func (e *evacuation) countCopied(bytes uint64) {
 	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
 		p.CopiedBytes += bytes
@@ -350,45 +361,34 @@ func (e *evacuation) awaitFlush(
 	ns *paging.Namespace,
 	pending []unreplicatedBlock,
 ) []unreplicatedBlock {
-	for len(pending) > 0 && ctx.Err() == nil && e.faultOf(to) == 0 {
-		// The peer may lack some parts, or have evicted a block meanwhile.
-		absent := findMissing(ctx, e.r.cluster.MissingParts, to.id, ns, pending)
-		if len(absent) == len(pending) {
-			break
+	type query = func(context.Context, ids.NodeID, *paging.Namespace, []cluster.Block, []paging.PartSet) error
+	lacking := func(ask query) (missing []unreplicatedBlock) {
+		callCtx, cancel := context.WithTimeout(ctx, flushTimeout)
+		defer cancel()
+		parts := make([]paging.PartSet, len(pending))
+		if ask(callCtx, to.id, ns, toClusterBlocks(ns, pending), parts) != nil {
+			e.setFault(ctx, to, leftUnreachable)
+			return pending
 		}
+		for i, b := range pending {
+			if !parts[i].IsEmpty() {
+				missing = append(missing, b)
+			}
+		}
+		return missing
+	}
 
+	// The peer may lack some parts, or have evicted a block meanwhile. Those are not worth waiting for.
+	for len(pending) > 0 && e.faultOf(to) == 0 && len(lacking(e.r.cluster.MissingParts)) < len(pending) {
 		before := len(pending)
 		if !await(ctx, flushTimeout, func() bool {
-			pending = findMissing(ctx, e.r.cluster.UnflushedParts, to.id, ns, pending)
-			return len(pending) < before
-		}) && ctx.Err() == nil {
-			e.mu.Lock()
-			to.fault = leftPeerDisks
-			e.mu.Unlock()
+			pending = lacking(e.r.cluster.UnflushedParts)
+			return len(pending) < before || e.faultOf(to) != 0
+		}) {
+			e.setFault(ctx, to, leftPeerDisks)
 		}
 	}
 	return pending
-}
-
-// findMissing returns the blocks that a peer lacks according to a query. Without an answer, it lacks all.
-func findMissing(
-	ctx context.Context,
-	query func(context.Context, ids.NodeID, *paging.Namespace, []cluster.Block, []paging.PartSet) error,
-	peer ids.NodeID,
-	ns *paging.Namespace,
-	blocks []unreplicatedBlock,
-) (missing []unreplicatedBlock) {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-
-	parts := make([]paging.PartSet, len(blocks))
-	err := query(ctx, peer, ns, toClusterBlocks(ns, blocks), parts)
-	for i, b := range blocks {
-		if err != nil || !parts[i].IsEmpty() {
-			missing = append(missing, b)
-		}
-	}
-	return missing
 }
 
 func toClusterBlocks(ns *paging.Namespace, blocks []unreplicatedBlock) []cluster.Block {
