@@ -30,8 +30,9 @@ const (
 	// handoverTimeout limits waiting for backups to move and for takeovers. It exceeds the session
 	// service's own repair intervals.
 	handoverTimeout = time.Minute
-	// windUpTimeout is how long after its deadline a drain may take to count what it leaves.
-	windUpTimeout = 30 * time.Second
+	// windUpTimeout is how long after its deadline a drain may take to count what it leaves. On a full-size node that is
+	// short of CPU, the scans take about a minute.
+	windUpTimeout = 3 * time.Minute
 )
 
 // ownership is a session's owner and epoch.
@@ -122,7 +123,8 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 	// its promises by then does not fail.
 	deadlineMs := int64(p.GetOptions().GetDeadlineMs())
 	overdue := time.Duration(obs.nowMillis-p.GetStartedUnixMs()-deadlineMs) * time.Millisecond
-	isWindingUp := d.evacuate && result.GetRemainingBlocks() == 0 && overdue < windUpTimeout
+	isAnswering := result != nil || overdue < 2*callTimeout
+	isWindingUp := d.evacuate && isAnswering && result.GetRemainingBlocks() == 0 && overdue < windUpTimeout
 	if deadlineMs > 0 && overdue >= 0 && !isEnding && !isWindingUp {
 		cause := joinNotes(d.status, lastFailureReason(p, obs.reason))
 		if result.GetRemainingBlocks() > 0 {
