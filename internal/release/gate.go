@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"sync"
 	"sync/atomic"
-
-	"github.com/kvtier/kvtier/paging"
 )
 
 // Gate is a node's copy of the cluster version. Whatever the previous release cannot read, such as a new file,
@@ -33,18 +31,6 @@ func (g *Gate) Saved() Version { return Version(g.saved.Load()) }
 
 // Active returns the version whose formats the node writes.
 func (g *Gate) Active() Version { return max(g.Saved(), Previous) }
-
-// Allows reports whether v, which introduces a feature, is active. A nil Gate allows everything.
-func (g *Gate) Allows(v Version) bool { return g == nil || g.Active() >= v }
-
-// Require returns paging.ErrIncompatible unless the gate allows v.
-func (g *Gate) Require(v Version, feature string) error {
-	if g.Allows(v) {
-		return nil
-	}
-	return fmt.Errorf("%s needs version %v, but the cluster is at %v; upgrade all nodes, and run "+
-		"kvtier cluster finalize: %w", feature, v, g.Active(), paging.ErrIncompatible)
-}
 
 // Range returns the versions at which the node can work with other nodes.
 func (g *Gate) Range() Range { return Range{g.Active(), Current} }
