@@ -660,7 +660,7 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 		otherNodes := tc.Running(drained)
 		writeTestChains(drained, otherNodes[0])
 
-		// Write one block every 20 ms throughout the drain.
+		// Write one block every 2 ms throughout the drain.
 		stop := make(chan struct{})
 		ended := make(chan struct{})
 		var written atomic.Int32
@@ -670,7 +670,7 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 				select {
 				case <-stop:
 					return
-				case <-time.After(20 * time.Millisecond):
+				case <-time.After(2 * time.Millisecond):
 					drained.write(9, int(written.Load()), 1)
 					written.Add(1)
 				}
@@ -689,7 +689,7 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 		}
 
 		checkDrained(t, tc, drained)
-		if got := otherNodes[0].fetch(9, before); got < before-25 { // allow for the last half second of writes
+		if got := otherNodes[0].fetch(9, before); got < before-100 { // allow for the last 200 ms of writes
 			t.Errorf("%d of %d blocks written during the drain were copied", got, before)
 		}
 	})

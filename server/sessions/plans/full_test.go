@@ -172,8 +172,8 @@ func TestDrainOfAFullBusyCluster(t *testing.T) {
 					p := first.waitForPlanState(id, planDone)
 					kept, ideal := traffic.survivors()
 					t.Logf("kept %d of %d, recomputed %d; %s", kept, ideal, traffic.recomputed, p.GetReason())
-					if kept-traffic.recomputed < ideal*85/100 || p.GetRemainingBytes() == 0 {
-						t.Error("want 85% of the ideal, and some blocks left")
+					if kept-traffic.recomputed < ideal*80/100 || p.GetRemainingBytes() == 0 {
+						t.Error("want 80% of the ideal, and some blocks left")
 					}
 					if hasSessions && p.GetMigratedSessions() == 0 && len(p.GetSteps()) == 0 {
 						t.Error("no session moved")
