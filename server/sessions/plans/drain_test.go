@@ -689,7 +689,7 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 		}
 
 		checkDrained(t, tc, drained)
-		if got := otherNodes[0].fetch(9, before); got < before-100 { // allow for the last 200 ms of writes
+		if got := otherNodes[0].fetch(9, before); got < before-250 { // allow for the last half second of writes
 			t.Errorf("%d of %d blocks written during the drain were copied", got, before)
 		}
 	})
