@@ -211,7 +211,7 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 
 	// Do the same with a drain.
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
-	testutil.Eventually(t, "the drain starts migrating", func() bool { return cluster.sessionState() == "migrating" })
+	testutil.Eventually(t, "the drain starts", func() bool { return cluster.nodeState("n1") == "draining" })
 	code, stderr = drain.interrupt()
 	if code != exitFailed || !saysOperationContinues(stderr, "the drain of n1") {
 		t.Errorf("interrupted command: exit %d, want a failure that says the operation continues\n%s", code, stderr)
@@ -278,7 +278,7 @@ func TestKilledCommandsContinue(t *testing.T) {
 
 	// Kill the drain command. A second one raises the bandwidth limit and waits for the end.
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
-	testutil.Eventually(t, "the drain starts migrating", func() bool { return cluster.sessionState() == "migrating" })
+	testutil.Eventually(t, "the drain starts", func() bool { return cluster.nodeState("n1") == "draining" })
 	kill(drain)
 	code, out, stderr := kvtier(t, "drain", "n1", "--max-bandwidth", "1GiB", "--socket", cluster.socket)
 	if code != exitOK ||
