@@ -26,7 +26,7 @@ func (t *shmTransport) reserve(ctx context.Context, res *Reservation, r *Reserve
 		Attachment: t.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.FirstBlock),
 		Parts: r.Parts.Words(), Ttl: conn.EncodeDuration(r.TTL), Timeout: conn.EncodeDuration(r.Timeout),
 		Reservation: make([]byte, wire.AttachmentBytes), Durable: r.Durable, BeganAfter: r.BeganAfter,
-		ParentHash: r.Parent[:], Handover: r.Handover,
+		ParentHash: r.Parent[:], Handover: r.Handover, Local: r.Local,
 	}
 
 	if r.Region != nil {

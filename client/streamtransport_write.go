@@ -24,6 +24,7 @@ type stagedPages struct {
 	first     int                // chain position of hashes[0]
 	parent    paging.BlockHash   // of hashes[0]
 	handover  bool
+	local     bool
 	pages     [][]byte // rows × parts; nil where the part has no page
 	parts     []int    // part numbers in ascending order
 	bytes     int64
@@ -73,6 +74,7 @@ func (t *streamTransport) reserve(ctx context.Context, res *Reservation, r *Rese
 		first:     r.FirstBlock,
 		parent:    r.Parent,
 		handover:  r.Handover,
+		local:     r.Local,
 	}
 	for _, part := range parts.All() {
 		staged.parts = append(staged.parts, part)
@@ -137,7 +139,7 @@ func (t *streamTransport) markExisting(ctx context.Context, r *ReserveRequest, n
 	}
 
 	for i, tier := range prefix.Tiers {
-		if tier != TierNone {
+		if tier != TierNone && tier != TierRemote { // only the node can tell whether a peer's copy is enough
 			res.Outcomes[i] = OutcomeExists
 		}
 	}
@@ -217,7 +219,7 @@ func (t *streamTransport) writeRun(
 	header := &kvtierv1.WritePagesHeader{
 		NamespaceId: staged.namespace[:], BlockHashes: packed, FirstBlock: uint32(staged.first + first),
 		Parts: res.Parts.Words(), Durable: durable, Retention: retention, BeganAfter: &res.BeganAfter,
-		ParentHash: parent[:], Handover: staged.handover,
+		ParentHash: parent[:], Handover: staged.handover, Local: staged.local,
 	}
 
 	err = stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})

@@ -75,7 +75,7 @@ type Outcome uint8
 const (
 	OutcomeNotReached         Outcome = iota // Reserve stopped at an earlier block; Commit: the block was not reserved
 	OutcomeGranted                           // Reserve: space is reserved
-	OutcomeExists                            // Reserve: already stored
+	OutcomeExists                            // Reserve: already stored, here or on a peer
 	OutcomeInFlight                          // Reserve: another reservation is writing the block
 	OutcomeStagingFull                       // Reserve: no staging memory is left
 	OutcomeNoSpace                           // Reserve: nothing could be evicted from RAM in time

@@ -32,6 +32,14 @@ func (p *deferredPeers) HasUnreachableHolder(ns paging.NamespaceID, hash paging.
 	return c != nil && c.HasUnreachableHolder(ns, hash)
 }
 
+// AskToKeep implements tier.Peers.
+func (p *deferredPeers) AskToKeep(ctx context.Context, o tier.Offer) []paging.BlockHash {
+	if c := p.cluster.Node(); c != nil {
+		return c.AskToKeep(ctx, o)
+	}
+	return nil
+}
+
 // FetchRemote implements tier.Peers.
 func (p *deferredPeers) FetchRemote(
 	ctx context.Context,

@@ -69,6 +69,7 @@ type Metrics struct {
 
 	// Ownership, and the reasons for decisions.
 	BorrowedBlocks int64
+	SkippedBlocks  int64 // not saved, because a peer keeps them
 	Adoptions      map[AdoptionReason]int64
 	Evictions      map[TierLabel]int64 // by EvictionReason
 	ResidentBytes  map[TierLabel]int64 // a gauge of slot bytes, by state of ownership

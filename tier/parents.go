@@ -18,8 +18,11 @@ import (
 // links cannot form a cycle. If pages span several blocks, only the blocks that end one are linked; see
 // Layout.ChainStep.
 
-// evictedParent is the parent of a block that arrived after its parent was evicted. It resolves to nil.
-var evictedParent = blockRef{version: 1}
+// These stand for a parent that is not on this node, and resolve to nil.
+var (
+	evictedParent = blockRef{version: 1} // it was evicted before the block arrived
+	parentOnPeer  = blockRef{version: 2} // the node has relied on a peer's copy
+)
 
 // maxAwaitedParents bounds index.awaitedParents.
 const maxAwaitedParents = 1 << 16
@@ -87,9 +90,15 @@ func (c *catalog) orphanChild(l *level, b *block, parts paging.PartSet) {
 	}
 }
 
-// hasLostParent reports whether b's parent has left this node.
-func (idx *index) hasLostParent(b *block) bool {
-	return b.parent != blockRef{} && idx.resolve(b.parent) == nil
+// prefixOf tells the policies where the parent of a new block is.
+func (idx *index) prefixOf(b *block) policy.Prefix {
+	switch parent := idx.resolve(b.parent); {
+	case b.parent == parentOnPeer || (parent != nil && parent.state == borrowed):
+		return policy.PrefixOnPeer
+	case parent == nil && b.parent != blockRef{}:
+		return policy.PrefixLost
+	}
+	return policy.PrefixLocal
 }
 
 // linkByHash links b to the block with the given hash, now or when that arrives. A zero hash does nothing.
@@ -101,15 +110,17 @@ func (c *catalog) linkByHash(b *block, hash *paging.BlockHash) {
 
 	n := idx.namespaceOf(b)
 	parent := idx.find(n, hash)
-	idx.link(b, parent)
-	if parent != nil && !c.storedParts(parent).IsEmpty() {
-		return
-	}
-
 	key := policyKey(n, hash)
-
-	// A parent that was borrowed lately is on a peer, even if this node once evicted a copy of its own.
-	if _, isOnPeer := n.tenant.borrows.Find(key); parent == nil && !isOnPeer && c.wasEvicted(n, hash) {
+	switch _, wasBorrowed := n.tenant.borrows.Find(key); {
+	// A borrowed copy may well be evicted for b's own write, which must not make b an orphan. A parent that was borrowed
+	// lately is on a peer too, even if this node once evicted a copy of its own.
+	case (parent != nil && parent.state == borrowed) || (parent == nil && wasBorrowed):
+		b.parent = parentOnPeer
+	case parent != nil:
+		if idx.link(b, parent); !c.storedParts(parent).IsEmpty() {
+			return
+		}
+	case c.wasEvicted(n, hash):
 		b.parent = evictedParent
 	}
 

@@ -44,6 +44,17 @@ func (peer *fakePeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, r
 // HasUnreachableHolder implements tier.Peers.
 func (peer *fakePeer) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
 
+// AskToKeep implements tier.Peers.
+func (peer *fakePeer) AskToKeep(_ context.Context, o tier.Offer) (hashes []paging.BlockHash) {
+	kept, _ := peer.PromiseToKeep(&o, tier.PromiseOptions{})
+	for i := range kept {
+		if kept[i] {
+			hashes = append(hashes, o.Blocks[i].Hash)
+		}
+	}
+	return hashes
+}
+
 // FetchRemote implements tier.Peers.
 func (peer *fakePeer) FetchRemote(
 	ctx context.Context,
@@ -335,8 +346,9 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		hashes := promptHashes(1, 2)
 		peer.putPrefix(hashes)
-		reservation, out, _, err := cache.Reserve(t.Context(),
-			tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
+		reservation, out, _, err := cache.Reserve(t.Context(), tier.ReserveRequest{
+			Namespace: cache.nsID, Hashes: hashes[:1], Local: true, Deadline: time.Now().Add(time.Minute),
+		})
 		if err != nil || out[0] != paging.OutcomeGranted {
 			t.Fatalf("Reserve = %v, %v; want OutcomeGranted", out, err)
 		}
@@ -647,6 +659,7 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 			Hashes:        hashes,
 			Parts:         paging.PartsOf(0),
 			ExpectedParts: paging.PartsOf(0, 1),
+			Local:         true,
 			Deadline:      time.Now().Add(time.Minute),
 		})
 		if err != nil {

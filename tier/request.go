@@ -78,6 +78,7 @@ type ReserveRequest struct {
 	NUMANodes     []int              // as in FetchRequest
 	Durable       bool               // flush blocks that already exist, as a durable Commit would
 	Handover      bool               // another engine is about to read the blocks and Parent; see handover.go
+	Local         bool               // store the blocks even if a peer has them; implied by Durable and Handover
 	MaxRows       int                // further rows get OutcomeStagingFull; 0 means no limit
 	Deadline      time.Time          // when the reservation expires; required
 

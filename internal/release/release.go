@@ -27,6 +27,9 @@ const (
 // DrainByOffers is the version from which a drain moves sessions without their pages, and offers its blocks to peers.
 const DrainByOffers Version = 0x0003
 
+// SavesRelyOnPeers is the version from which an ordinary save skips the blocks that a peer keeps.
+const SavesRelyOnPeers Version = 0x0003
+
 // String returns the number of the release, such as "0.1".
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v>>8, v&0xff) }
 

@@ -196,6 +196,7 @@ func (node *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, firs
 		Hashes:     hashes,
 		FirstBlock: first,
 		Parts:      parts,
+		Local:      true,
 		Deadline:   time.Now().Add(time.Minute),
 	}
 	reservation, outcomes, _, err := tiers.Reserve(ctx, req)

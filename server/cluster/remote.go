@@ -187,6 +187,9 @@ func (StoreOnly) Locate(paging.NamespaceID, []paging.BlockHash, []paging.PartSet
 // HasUnreachableHolder implements tier.Peers.
 func (StoreOnly) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
 
+// AskToKeep implements tier.Peers.
+func (StoreOnly) AskToKeep(context.Context, tier.Offer) []paging.BlockHash { return nil }
+
 // FetchRemote implements tier.Peers.
 func (s StoreOnly) FetchRemote(
 	ctx context.Context,

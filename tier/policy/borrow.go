@@ -43,7 +43,7 @@ type Borrow struct {
 	Second    uint32 // Unix time
 	Position  uint32 // of the block in its chain
 	OtherRank bool   // TP rank 0 has not read the block
-	IsWanted  bool   // reading it again has failed, so a copy may lack pages
+	IsWanted  bool   // reading it has failed, so a copy may lack pages and a save must store it
 
 	repeats uint8 // requests so far that were no longer than the one before
 	at      int64 // BorrowHistory.clock

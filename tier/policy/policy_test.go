@@ -126,7 +126,7 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 				Weight:   rng.Int64N(9) + 1,
 				Position: rng.Int32N(30),
 				Length:   rng.Int32N(31),
-				Orphan:   rng.IntN(10) == 0,
+				Prefix:   Prefix(max(rng.IntN(10)-7, 0)),
 			}
 			access.Priority, access.Expires = randomRetention(id)
 			reference.weight[id] = access.Weight

@@ -31,6 +31,7 @@ DRAIN_TIMEOUT_SECONDS = 15 * 60
 DECISION_METRICS = (
     "kvtier_tier_evictions_total",
     "kvtier_tier_borrowed_blocks_total",
+    "kvtier_tier_skipped_blocks_total",
     "kvtier_tier_adopted_blocks_total",
     "kvtier_refetch_failures_total",
 )

@@ -161,7 +161,8 @@ const (
 	WriteOutcome_WRITE_OUTCOME_UNSPECIFIED WriteOutcome = 0
 	// Reserve: space is reserved.
 	WriteOutcome_WRITE_OUTCOME_GRANTED WriteOutcome = 1
-	// The block is stored already; nothing to do.
+	// The block is stored already; nothing to do. Unless the write is local, durable or a handover, the copy may be
+	// on a peer, which has just confirmed it.
 	WriteOutcome_WRITE_OUTCOME_EXISTS WriteOutcome = 2
 	// Another reservation is writing it.
 	WriteOutcome_WRITE_OUTCOME_IN_FLIGHT WriteOutcome = 3
@@ -2796,7 +2797,10 @@ type ReserveRequest struct {
 	// Another engine is about to read these blocks and their parent. For a minute, they rank above every
 	// priority, within half of the tenant's RAM. This includes the blocks that are stored already, and overrides
 	// Retention.low_value.
-	Handover      bool `protobuf:"varint,15,opt,name=handover,proto3" json:"handover,omitempty"`
+	Handover bool `protobuf:"varint,15,opt,name=handover,proto3" json:"handover,omitempty"`
+	// Store the blocks on this node even if a peer has them, because a grant or a priority relies on this copy.
+	// durable and handover imply it.
+	Local         bool `protobuf:"varint,16,opt,name=local,proto3" json:"local,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2925,6 +2929,13 @@ func (x *ReserveRequest) GetParentHash() []byte {
 func (x *ReserveRequest) GetHandover() bool {
 	if x != nil {
 		return x.Handover
+	}
+	return false
+}
+
+func (x *ReserveRequest) GetLocal() bool {
+	if x != nil {
+		return x.Local
 	}
 	return false
 }
@@ -4746,7 +4757,9 @@ type WritePagesHeader struct {
 	// As in ReserveRequest.
 	ParentHash []byte `protobuf:"bytes,8,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
 	// As in ReserveRequest.
-	Handover      bool `protobuf:"varint,9,opt,name=handover,proto3" json:"handover,omitempty"`
+	Handover bool `protobuf:"varint,9,opt,name=handover,proto3" json:"handover,omitempty"`
+	// As in ReserveRequest. A retention with a priority implies it.
+	Local         bool `protobuf:"varint,10,opt,name=local,proto3" json:"local,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4840,6 +4853,13 @@ func (x *WritePagesHeader) GetParentHash() []byte {
 func (x *WritePagesHeader) GetHandover() bool {
 	if x != nil {
 		return x.Handover
+	}
+	return false
+}
+
+func (x *WritePagesHeader) GetLocal() bool {
+	if x != nil {
+		return x.Local
 	}
 	return false
 }
@@ -5265,7 +5285,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x126\n" +
 	"\tlease_ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\")\n" +
 	"\rRenewResponse\x12\x18\n" +
-	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\x84\x04\n" +
+	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\x9a\x04\n" +
 	"\x0eReserveRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5286,7 +5306,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"beganAfter\x88\x01\x01\x12\x1f\n" +
 	"\vparent_hash\x18\x0e \x01(\fR\n" +
 	"parentHash\x12\x1a\n" +
-	"\bhandover\x18\x0f \x01(\bR\bhandoverB\x0e\n" +
+	"\bhandover\x18\x0f \x01(\bR\bhandover\x12\x14\n" +
+	"\x05local\x18\x10 \x01(\bR\x05localB\x0e\n" +
 	"\f_began_after\"\xdf\x01\n" +
 	"\x0fReserveResponse\x12 \n" +
 	"\vreservation\x18\x01 \x01(\fR\vreservation\x12\x1a\n" +
@@ -5413,7 +5434,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x11WritePagesRequest\x125\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.kvtier.v1.WritePagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
-	"\amessage\"\xd4\x02\n" +
+	"\amessage\"\xea\x02\n" +
 	"\x10WritePagesHeader\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1f\n" +
@@ -5426,7 +5447,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"beganAfter\x88\x01\x01\x12\x1f\n" +
 	"\vparent_hash\x18\b \x01(\fR\n" +
 	"parentHash\x12\x1a\n" +
-	"\bhandover\x18\t \x01(\bR\bhandoverB\x0e\n" +
+	"\bhandover\x18\t \x01(\bR\bhandover\x12\x14\n" +
+	"\x05local\x18\n" +
+	" \x01(\bR\x05localB\x0e\n" +
 	"\f_began_after\"0\n" +
 	"\x12WritePagesResponse\x12\x1a\n" +
 	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xb7\x01\n" +

@@ -122,6 +122,8 @@ var nodeSeries = []series[Snapshot]{
 var clusterSeries = []series[Snapshot]{
 	scalar("tier_borrowed_blocks_total", "Blocks requested from a peer that remains their owner.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.BorrowedBlocks) }),
+	scalar("tier_skipped_blocks_total", "Blocks of saves that were not stored, because a peer keeps them.",
+		func(m *Snapshot) float64 { return float64(m.Hierarchy.SkippedBlocks) }),
 	scalar(
 		"cluster_nodes_down",
 		"Nodes that gossip does not see or that are marked down, except drained, removed and absent never-voting ones.",

@@ -63,6 +63,8 @@ func (slowPeers) Locate(_ paging.NamespaceID, hashes []paging.BlockHash, parts [
 	}
 }
 
+func (slowPeers) AskToKeep(context.Context, tier.Offer) []paging.BlockHash { return nil }
+
 func (slowPeers) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
 
 func (p slowPeers) FetchRemote(

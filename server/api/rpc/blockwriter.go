@@ -32,6 +32,7 @@ type blockWriter struct {
 	parent     paging.BlockHash // of hashes[0]
 	beganAfter *uint64          // see tier.ReserveRequest
 	handover   bool             // see tier.ReserveRequest
+	local      bool             // likewise
 	options    tier.CommitOptions
 	outcomes   []byte // a paging.Outcome per block
 
@@ -67,6 +68,7 @@ func (p *pagesService) newBlockWriter(
 	w := &blockWriter{
 		hier: p.Hierarchy, counters: &p.counters, firstBlock: int(h.GetFirstBlock()),
 		tenant: caller.Tenant, batchMemory: p.batchMemory, handover: h.GetHandover(),
+		local:      h.GetLocal() || h.GetRetention().GetPriority() > 0,
 		beganAfter: cmp.Or(h.BeganAfter, new(p.Hierarchy.LatestPurge())),
 	}
 	w.options.Durable = h.GetDurable()
@@ -182,7 +184,7 @@ func (w *blockWriter) storeBatch(ctx context.Context) error {
 	deadline, _ := ctx.Deadline()
 	reservation, outcomes, _, err := w.hier.Reserve(ctx, tier.ReserveRequest{
 		Namespace: w.namespace, Hashes: w.hashes[first:end], FirstBlock: w.firstBlock + first,
-		Parent: paging.ParentOf(w.parent, w.hashes, first), Handover: w.handover,
+		Parent: paging.ParentOf(w.parent, w.hashes, first), Handover: w.handover, Local: w.local,
 		Parts: w.parts, Deadline: deadline, Durable: w.options.Durable, BeganAfter: w.beganAfter,
 	})
 	if err != nil {

@@ -225,7 +225,7 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	req := attach.ReserveRequest{Region: m.GetRegionId()}
 	req.FirstBlock = int(m.GetFirstBlock())
 	req.Durable = m.GetDurable()
-	req.Handover = m.GetHandover()
+	req.Handover, req.Local = m.GetHandover(), m.GetLocal()
 	req.BeganAfter = cmp.Or(m.BeganAfter, new(p.Hierarchy.LatestPurge()))
 	var err error
 	if req.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {

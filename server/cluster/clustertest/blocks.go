@@ -30,32 +30,20 @@ func Page(ns paging.NamespaceID, hash paging.BlockHash) []byte {
 }
 
 // Write stores consecutive blocks in the default namespace, starting at chain position first.
-// Blocks that exist or do not fit are skipped.
+// Blocks that exist on this node or do not fit are skipped.
 func (n *Node) Write(hashes []paging.BlockHash, first int, contents func(paging.NamespaceID, paging.BlockHash) []byte) {
 	n.env.T.Helper()
-	n.WriteAfter(paging.BlockHash{}, hashes, first, contents)
+	n.Save(tier.ReserveRequest{Hashes: hashes, FirstBlock: first, Local: true}, contents)
 }
 
-// WriteAfter is like Write, but names the parent of the first block, as adapters do.
-func (n *Node) WriteAfter(
-	parent paging.BlockHash,
-	hashes []paging.BlockHash,
-	first int,
-	contents func(paging.NamespaceID, paging.BlockHash) []byte,
-) {
+// Save is like Write, with the blocks and options of req.
+func (n *Node) Save(req tier.ReserveRequest, contents func(paging.NamespaceID, paging.BlockHash) []byte) {
 	n.env.T.Helper()
 	ctx := context.Background()
-	for chunk := range slices.Chunk(hashes, 256) {
-		req := tier.ReserveRequest{
-			Namespace:  n.env.NamespaceID,
-			Hashes:     chunk,
-			FirstBlock: first,
-			Parent:     parent,
-			Deadline:   time.Now().Add(time.Minute),
-		}
-
-		first, parent = first+len(chunk), paging.BlockHash{}
+	for chunk := range slices.Chunk(req.Hashes, 256) {
+		req.Namespace, req.Hashes, req.Deadline = n.env.NamespaceID, chunk, time.Now().Add(time.Minute)
 		reservation, outcomes, _, err := n.Tiers.Reserve(ctx, req)
+		req.FirstBlock, req.Parent = req.FirstBlock+len(chunk), paging.BlockHash{}
 		if err != nil {
 			n.env.T.Error(err)
 			return

@@ -69,6 +69,7 @@ func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResu
 			last = append(last, n[len(n)-1])
 		}
 		s.pool = newPool(*c.Pool, last, t, &res)
+		s.pool.inRAM = c.DiskCapacity == 0
 	}
 
 	for i := range t.Requests {
@@ -104,7 +105,7 @@ type clusterReplay struct {
 	// Scratch space for the current request.
 	load    []int64
 	holders []int // nodes that have the block being looked up
-	sources []int // source node of each prefix block
+	sources []int // source node of each block, or -1
 }
 
 // serve replays one request on the given node.
@@ -118,9 +119,10 @@ func (s *clusterReplay) serve(node int, request *Request) {
 	}
 
 	// Find a source for each block. Only the blocks before the first miss count as hits.
-	inPrefix, local := true, int64(0)
+	inPrefix, hits, local := true, int64(0), int64(0)
 	for _, block := range chain {
 		source := s.findSource(node, block)
+		s.sources = append(s.sources, source)
 		if source >= 0 {
 			s.res.CachedBlocks++
 		}
@@ -130,7 +132,7 @@ func (s *clusterReplay) serve(node int, request *Request) {
 			continue
 		}
 
-		s.sources = append(s.sources, source)
+		hits++
 		if s.nodes[source].tierOf(block) > 0 {
 			s.res.DiskHits++
 		}
@@ -141,17 +143,16 @@ func (s *clusterReplay) serve(node int, request *Request) {
 		}
 	}
 
-	hits := int64(len(s.sources))
 	s.res.addRequest(&s.trace, request, chain, hits)
 	s.res.LocalHits += local
 	s.res.RemoteHits += hits - local
 
-	// Record the hits on the source nodes, which remain the owners.
+	// Record the hits on the source nodes, which remain the owners. So do those of blocks that are computed again.
 	for i := range chain {
 		if !s.headFirst {
 			i = len(chain) - 1 - i
 		}
-		if i < len(s.sources) && s.sources[i] != node {
+		if s.sources[i] >= 0 && s.sources[i] != node {
 			for _, c := range s.nodes[s.sources[i]] {
 				if id, ok := c.ids[chain[i]]; ok {
 					c.hit(id, policy.Access{Position: int32(i)})
@@ -160,17 +161,18 @@ func (s *clusterReplay) serve(node int, request *Request) {
 		}
 	}
 
-	s.store(node, chain)
+	s.store(node, chain, int(hits))
 }
 
 // store makes the serving node borrow or access each block of the current request.
-func (s *clusterReplay) store(node int, chain []uint64) {
+func (s *clusterReplay) store(node int, chain []uint64, hits int) {
 	caches := s.nodes[node]
 	isBorrowed := make([]bool, len(chain))
 	var borrowed []uint64
-	for i, block := range chain[:len(s.sources)] {
-		if caches.tierOf(block) < 0 && !caches[0].adopts(block, len(chain)) {
-			isBorrowed[i], borrowed = true, append(borrowed, block)
+	for i, block := range chain {
+		isBorrowed[i] = s.sources[i] >= 0 && caches.tierOf(block) < 0 && !caches[0].adopts(block, len(chain))
+		if isBorrowed[i] && i < hits {
+			borrowed = append(borrowed, block)
 		}
 	}
 
@@ -188,8 +190,8 @@ func (s *clusterReplay) store(node int, chain []uint64) {
 		}
 
 		// The load precedes the request's writes, which then replace the borrowed copies.
-		if i == len(s.sources)-1 {
-			caches.borrow(borrowed, len(s.sources))
+		if i == hits-1 {
+			caches.borrow(borrowed, hits)
 		}
 	}
 }

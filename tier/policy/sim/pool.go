@@ -30,6 +30,7 @@ type pool struct {
 	members  []*poolMember
 	spilling []*poolMember // those with victims
 	now      time.Duration
+	inRAM    bool // the nodes have no disks
 	timed    bool // the trace has timestamps
 	requests int
 	nextPeer int
@@ -155,8 +156,8 @@ func (p *pool) spillVictims() {
 		// Victims come tail first. Each follows its child, and arrives before it.
 		takers := make([]*poolMember, len(victims))
 		for i, b := range victims {
-			if takers[i] = from.childTakers[b.key]; takers[i] == nil || !p.admits(takers[i], from) {
-				takers[i] = p.chooseTaker(from)
+			if takers[i] = from.childTakers[b.key]; takers[i] == nil || !p.admits(takers[i], from, b) {
+				takers[i] = p.chooseTaker(from, b)
 			}
 			delete(from.childTakers, b.key)
 			from.childTakers[b.parent] = takers[i]
@@ -188,18 +189,24 @@ func (m *poolMember) receive(b residentBlock) {
 	}
 }
 
-// admits reports whether m has free space, or colder space than from.
-func (p *pool) admits(m, from *poolMember) bool {
+// admits reports whether m has free space, or colder space than from, whose victim is b.
+func (p *pool) admits(m, from *poolMember, b residentBlock) bool {
+	if p.inRAM && m.policy.IsScattered() {
+		if id, ok := m.policy.Victim(0, nil); ok && policy.IsOlder(p.now-m.blocks[id].usedAt, p.now-b.usedAt) {
+			return true
+		}
+	}
+
 	// Borrowed blocks beyond the reserve count as free space, of which the daemon keeps another reserve.
 	hasRoom := m.room() > 0 || int64(len(m.borrowed.resident)) > 2*m.capacity/reserveDivisor
 	return hasRoom || policy.IsColder(p.horizonOf(m), p.now-m.servedAt, p.horizonOf(from))
 }
 
 // chooseTaker returns the next peer that admits a spill, or nil.
-func (p *pool) chooseTaker(from *poolMember) *poolMember {
+func (p *pool) chooseTaker(from *poolMember, b residentBlock) *poolMember {
 	for range min(len(p.members), maxTakersAsked) {
 		p.nextPeer++
-		if m := p.members[p.nextPeer%len(p.members)]; m != from && p.admits(m, from) {
+		if m := p.members[p.nextPeer%len(p.members)]; m != from && p.admits(m, from, b) {
 			return m
 		}
 	}

@@ -372,7 +372,11 @@ func (c *cache) access(chain []uint64, i int, followsBorrowed bool) {
 		return
 	}
 
-	a.Orphan = i > 0 && !c.has(parent) && !followsBorrowed
+	if followsBorrowed {
+		a.Prefix = policy.PrefixOnPeer
+	} else if i > 0 && !c.has(parent) {
+		a.Prefix = policy.PrefixLost
+	}
 	c.insert(residentBlock{key: key, parent: parent, position: a.Position, usedAt: c.now}, a)
 }
 

@@ -432,9 +432,11 @@ class _StreamSink:
         budget: Budget,
         began_after: int,
         handover: bool,
+        local: bool,
     ) -> None:
         self._began_after = began_after
         self._handover = handover
+        self._local = local
         self._conn = conn
         self._ns = ns
         self._hashes = hashes
@@ -496,6 +498,7 @@ class _StreamSink:
             retention=retention,
             began_after=self._began_after,
             handover=self._handover,
+            local=self._local,
         )
         conn = self._conn
         conn.begin_call()
@@ -561,6 +564,7 @@ def reserve(
     durable: bool,
     began_after: int,
     handover: bool,
+    local: bool,
     lookup: Callable[[], Prefix],
 ) -> Reservation:
     """Implement `Client.reserve` with buffers in process memory.
@@ -577,11 +581,11 @@ def reserve(
         # A lookup is conclusive only if every block has a page of every part, and it does not
         # report durability. In other cases the commit detects duplicates.
         for i, tier in enumerate(lookup().tiers):
-            if tier is not Tier.NONE:
+            if tier not in (Tier.NONE, Tier.REMOTE):  # only the node can tell whether a peer's copy is enough
                 outcomes[i] = WriteOutcome.EXISTS
 
     # Allocate buffers for the remaining blocks, in order, until the budget is exhausted.
-    sink = _StreamSink(conn, ns, hashes, first, parent, parts, budget, began_after, handover)
+    sink = _StreamSink(conn, ns, hashes, first, parent, parts, budget, began_after, handover, local)
     seen: set[bytes] = set()
     for i, block_hash in enumerate(hashes):
         if block_hash in seen:

@@ -802,6 +802,7 @@ class Client:
         call_timeout: float | None = None,
         began_after: int | None = None,
         handover: bool = False,
+        local: bool = False,
         after: PendingCommit | None = None,
     ) -> Reservation:
         """Reserve staging memory for as many leading blocks as fit.
@@ -821,6 +822,8 @@ class Client:
                 been purged since, the blocks are not stored and get PURGED. Defaults to now.
             handover: Another engine is about to read the blocks. They are evicted after the tenant's
                 others for a minute.
+            local: Store the blocks on this node even if a peer has them. Otherwise those get EXISTS. Set it
+                if a grant, or the priority of the commit, must apply to them. durable and handover imply it.
             after: Rows that a local client commits first, in the same call. Their staging memory is then
                 free for these blocks. The rules and errors of `Reservation.commit` apply.
 
@@ -847,6 +850,7 @@ class Client:
                 durable,
                 self.latest_purge(call_timeout) if began_after is None else began_after,
                 handover,
+                local,
                 lambda: self.lookup(ns, hashes, parts, call_timeout, mode=Mode.SET, counted=False),
             )
 
@@ -864,6 +868,7 @@ class Client:
             durable=durable,
             began_after=began_after,
             handover=handover,
+            local=local,
         )
 
         with conn.lock:

@@ -449,7 +449,7 @@ class RenewResponse(_message.Message):
     def __init__(self, unknown: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReserveRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "ttl", "timeout", "reservation", "region_id", "region_blocks", "durable", "began_after", "parent_hash", "handover")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "ttl", "timeout", "reservation", "region_id", "region_blocks", "durable", "began_after", "parent_hash", "handover", "local")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
@@ -464,6 +464,7 @@ class ReserveRequest(_message.Message):
     BEGAN_AFTER_FIELD_NUMBER: _ClassVar[int]
     PARENT_HASH_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
     block_hashes: bytes
@@ -478,7 +479,8 @@ class ReserveRequest(_message.Message):
     began_after: int
     parent_hash: bytes
     handover: bool
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ..., began_after: _Optional[int] = ..., parent_hash: _Optional[bytes] = ..., handover: bool = ...) -> None: ...
+    local: bool
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ..., began_after: _Optional[int] = ..., parent_hash: _Optional[bytes] = ..., handover: bool = ..., local: bool = ...) -> None: ...
 
 class ReserveResponse(_message.Message):
     __slots__ = ("reservation", "outcomes", "slots", "in_flight_for", "parts", "began_after")
@@ -752,7 +754,7 @@ class WritePagesRequest(_message.Message):
     def __init__(self, header: _Optional[_Union[WritePagesHeader, _Mapping]] = ..., chunk: _Optional[_Union[PageChunk, _Mapping]] = ...) -> None: ...
 
 class WritePagesHeader(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "first_block", "parts", "durable", "retention", "began_after", "parent_hash", "handover")
+    __slots__ = ("namespace_id", "block_hashes", "first_block", "parts", "durable", "retention", "began_after", "parent_hash", "handover", "local")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
@@ -762,6 +764,7 @@ class WritePagesHeader(_message.Message):
     BEGAN_AFTER_FIELD_NUMBER: _ClassVar[int]
     PARENT_HASH_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     first_block: int
@@ -771,7 +774,8 @@ class WritePagesHeader(_message.Message):
     began_after: int
     parent_hash: bytes
     handover: bool
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., began_after: _Optional[int] = ..., parent_hash: _Optional[bytes] = ..., handover: bool = ...) -> None: ...
+    local: bool
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., began_after: _Optional[int] = ..., parent_hash: _Optional[bytes] = ..., handover: bool = ..., local: bool = ...) -> None: ...
 
 class WritePagesResponse(_message.Message):
     __slots__ = ("outcomes",)
