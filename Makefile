@@ -89,7 +89,6 @@ bench: build ## Run the single-node benchmarks ("kvtier-bench --help" lists the 
 	bin/kvtier-bench local $(BENCHFLAGS)
 	bin/kvtier-bench commit $(BENCHFLAGS)
 	bin/kvtier-bench nvme $(BENCHFLAGS)
-	bin/kvtier-bench index $(BENCHFLAGS)
 
 # Each phase runs in its own process. SCALE=8 runs them at an eighth of the size.
 SCALE        ?= 1

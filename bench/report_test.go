@@ -20,24 +20,21 @@ var rewrite = flag.Bool("rewrite", false, "regenerate testdata/keys")
 // sampleReports returns one report of each type, with optional fields set.
 func sampleReports() map[string]report.Report {
 	return map[string]report.Report{
-		"policy":   &bench.PolicyReport{},
-		"simulate": &bench.SimulateReport{},
-		"replay":   &bench.ReplayReport{Kills: 1, FlippedBits: 1, FirstErrors: []string{"x"}},
-		"demo":     &demo.NodeReport{ReplayReport: bench.ReplayReport{FirstErrors: []string{"x"}}},
+		"policy": &bench.PolicyReport{},
+		"replay": &bench.ReplayReport{Kills: 1, FlippedBits: 1, FirstErrors: []string{"x"}},
+		"demo":   &demo.NodeReport{ReplayReport: bench.ReplayReport{FirstErrors: []string{"x"}}},
 		"demo-nodes": &demo.ClusterReport{
 			ReplayReport: bench.ReplayReport{FirstErrors: []string{"x"}},
 			Outages:      []bench.Outage{{}},
 			Session:      &bench.SessionReport{},
 		},
-		"local":     &bench.LocalReport{RedisGet64US: &report.Quantiles{}, RedisDepth: 1},
-		"nvme":      &bench.NVMeReport{},
-		"disk":      &bench.DiskReport{},
-		"commit":    &bench.CommitReport{},
-		"index":     &bench.IndexReport{},
-		"directory": &bench.DirectoryReport{},
-		"device":    &bench.DeviceReport{Copies: []bench.DeviceCopies{{PageBytes: 4096}}},
-		"transfer":  &bench.TransferReport{},
-		"migrate":   &bench.MigrateReport{},
+		"local":    &bench.LocalReport{},
+		"nvme":     &bench.NVMeReport{},
+		"disk":     &bench.DiskReport{},
+		"commit":   &bench.CommitReport{},
+		"device":   &bench.DeviceReport{Copies: []bench.DeviceCopies{{PageBytes: 4096}}},
+		"transfer": &bench.TransferReport{},
+		"migrate":  &bench.MigrateReport{},
 	}
 }
 
@@ -100,11 +97,10 @@ func TestDocumentedKeys(t *testing.T) {
 		"policy": "hit token_hit",
 		"replay": "requests blocks hit_blocks hit_by_tier token_hit wrong_pages " +
 			"failed_requests fetch_us commit_us bytes_by_path",
-		"local": "fetch64_us empty_call_us ratio release_us bytes_copied redis_get64_us",
+		"local": "fetch64_us empty_call_us ratio release_us bytes_copied",
 		"nvme": "write_bytes_per_s read_bytes_per_s raw_write_bytes_per_s raw_read_bytes_per_s write_ratio read_ratio " +
 			"write_amplification space_amplification read_under_write_us",
 		"commit":  "commit_bytes_per_s memcpy_checksum_bytes_per_s ratio",
-		"index":   "pages bytes_per_page load_s",
 		"device":  "driver device copies",
 		"migrate": "bytes seconds copy_seconds ratio_to_copy pause_ms bytes_sent bytes_lacking wrong_pages",
 		"demo-nodes": "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit " +

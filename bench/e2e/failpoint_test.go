@@ -10,7 +10,6 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/demo"
@@ -91,29 +90,6 @@ func TestFailpointCommitBeforeWrite(t *testing.T) {
 	t.Setenv("KVTIER_FAILPOINTS", "commit-before-write")
 	if countErrors(10) == 0 {
 		t.Error("no errors with the failpoint")
-	}
-}
-
-// The failpoint drops claim releases, and "kvtier-bench directory" must report the claims that remain.
-func TestFailpointDropClaimReleases(t *testing.T) {
-	t.Setenv("KVTIER_FAILPOINTS", "drop-claim-releases")
-	r, err := bench.Directory(
-		t.Context(),
-		bench.DirectoryConfig{
-			Claims:         3000,
-			ExtraClaims:    600,
-			ApplyTimeout:   20 * time.Second,
-			Program:        daemonBinary(t),
-			ReplicaProgram: benchBinary(t),
-			TempDir:        t.TempDir(),
-		},
-	)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	if r.Err() == nil || r.WrongClaims != 3*600 {
-		t.Errorf("%d wrong claims, want %d: three nodes keep 600 each", r.WrongClaims, 3*600)
 	}
 }
 

@@ -300,25 +300,13 @@ def latency_table(r: Results) -> str:
             f"{value_range('local', 'fetch64_us.p50')} µs",
             f"{value_range('local', 'empty_call_us.p50')} µs for an empty call",
         ),
-        (
-            "The same, copying every byte, p50",
-            f"{value_range('local', 'fetch_copy64_us.p50')} µs",
-            f"{value_range('local', 'redis_get64_us.p50')} µs for Redis",
-        ),
+        ("The same, copying every byte, p50", f"{value_range('local', 'fetch_copy64_us.p50')} µs", ""),
         (
             "Longest append gap in a migration, p99",
             f"{value_range('migrate', 'pause_ms')} ms",
             f"{value_range('migrate', 'calm_ms')} ms without one",
         ),
-        (
-            "Another node finds a new prompt, full directory, p50",
-            f"{value_range('directory', 'full_prompt_visible_ms.p50')} ms",
-            f"{value_range('directory', 'prompt_visible_ms.p50')} ms with room",
-        ),
-        ("Directory commits, with room", f"{value_range('directory', 'claims_per_s')} claims/s", ""),
-        ("Directory leader failover, worst of 3", f"{value_range('directory', 'failover_ms')} ms", ""),
         ("Write amplification, first fill, 32 KiB pages", value_range("disk", "write_amplification", 2), ""),
-        ("Index, live heap after garbage collection", f"{value_range('index', 'bytes_per_page')} B per page", ""),
     )
     return format_table(("Measurement", "Result", "Baseline"), rows)
 

@@ -30,12 +30,10 @@ TIMED_COMMANDS = (
     "disk",
     "disk --page-bytes 640KiB",
     "nvme",
-    "directory",
 )
 
 # These count hits or bytes, so one run is enough.
 UNTIMED_COMMANDS = (
-    "index",
     f"replay --trace {TRACE} --block-bytes 4KiB --ram 32MiB --nvme 0",
     *(
         f"policy --trace {TRACE} --policy {policy} --capacity {blocks}"

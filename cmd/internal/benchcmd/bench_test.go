@@ -39,12 +39,6 @@ func TestExitCodes(t *testing.T) {
 		{"trace --block-tokens -1", cli.ExitUsage, "--block-tokens"},
 		{"replay --ram lots", cli.ExitUsage, "lots"},
 		{"replay --kill-at 2", cli.ExitUsage, "--kill-at"},
-		{"replay --simulate --trace agent --requests 500 --nodes 3 -o json", cli.ExitOK, `"remote_hit_blocks"`},
-		{"replay --simulate --ram 1GiB", cli.ExitUsage, "--ram cannot be used"},
-		{"replay --nodes 3", cli.ExitUsage, "requires --simulate"},
-		{"replay --simulate --nodes 0", cli.ExitUsage, "--nodes"},
-		{"replay --simulate --route nearest", cli.ExitUsage, "want one of random"},
-		{"replay --simulate --policy lfru", cli.ExitUsage, "want one of"},
 		{"remote --page-bytes 1", cli.ExitUsage, "--page-bytes"},
 		{"replay --damage 3", cli.ExitUsage, "--kill-at"},
 		{"commit --page-bytes 1GiB", cli.ExitUsage, "--page-bytes"},
@@ -85,7 +79,6 @@ func TestBenchmarksUseRecordedBlockSize(t *testing.T) {
 
 	for _, test := range []commandCase{
 		{"policy -o json", cli.ExitOK, `"token_hit": 0.25`},
-		{"replay --simulate", cli.ExitOK, "blocks of 16 tokens"},
 		{"policy --block-tokens 512", cli.ExitUsage, "contradicts the trace"},
 		{"replay --block-tokens 512", cli.ExitUsage, "contradicts the trace"},
 	} {

@@ -31,13 +31,3 @@ func TestNVMeBenchmark(t *testing.T) {
 		t.Errorf("progress ended at %d of %d", done, total)
 	}
 }
-
-func TestIndexBenchmark(t *testing.T) {
-	r, err := Index(t.Context(), IndexConfig{Pages: 20_000, TempDir: t.TempDir()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if r.Pages != 20_000 || r.BytesPerPage <= 0 || r.LoadSeconds <= 0 {
-		t.Errorf("got %+v, want 20000 pages and positive measurements", r)
-	}
-}
