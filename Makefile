@@ -196,7 +196,7 @@ test-python: build $(PYENV)/ready
 # Packages that simulate clusters in fake time therefore run on one CPU.
 RACE_TEST      := $(WITH_STUB) CGO_ENABLED=1 $(GO_TEST) -race -tags pebblegozstd
 RACE_FLAGS     ?= -short -timeout 20m
-FAKE_TIME_PKGS := /server/(cluster(/(directory|member|peer|transport))?|sessions(/plans)?)$$
+FAKE_TIME_PKGS := /server/(cluster(/(directory|member|peer|transport))?|sessions(/drainrebalance)?)$$
 
 test-race: $(STUB_IF_AMD64) ## Run the Go unit tests with the race detector and invariant checks
 	$(GO) list $(PKGS) > bin/race-packages
@@ -219,7 +219,7 @@ test-failpoints:
 	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
 	$(GO) build $(FAILPOINT_FLAGS) -o bin/failpoints/ ./cmd/kvtier ./cmd/kvtier-bench
 	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -timeout 30m \
-		-run Failpoint $(TESTFLAGS) $$(find ./bench ./server ./tier -name failpoint_test.go -printf '%h\n')
+		-run Failpoint $(TESTFLAGS) $$(find ./internal ./server ./tier -name failpoint_test.go -printf '%h\n')
 
 # The programs are the recorded release, the working tree, and an overlay that imitates the release after the tree's.
 RELEASED      ?= $(shell grep -v '^[^0-9a-f]' internal/release/released-commit)
@@ -239,7 +239,7 @@ test-upgrade: $(PYENV)/ready ## Upgrade a loaded cluster from the previous relea
 	$(GO) run ./internal/check/failpoint/overlay -next $(UPGRADE)
 	$(GO) $(UPGRADE_BUILD) -overlay $(UPGRADE)/overlay.json -o $(UPGRADE)/next ./cmd/kvtier
 	KVTIER_BIN=$(UPGRADE)/current KVTIER_UPGRADE=$(UPGRADE) KVTIER_PYTHON=$(CURDIR)/$(PYENV)/bin/python \
-		$(GO_TEST) -tags e2e,upgrade -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./bench/e2e
+		$(GO_TEST) -tags e2e,upgrade -count=1 -timeout 20m -run '^TestUpgrade' $(TESTFLAGS) ./internal/e2e
 
 # Installs the client alone, and then the wheel with the command, in a clean environment with only their
 # declared dependencies.
@@ -370,11 +370,11 @@ guest-6.12-arm64-16k := trixie arm64 linux-image-arm64-16k
 test-platforms: $(GUEST_KERNELS:%=$(GUESTS)/%/ready) ## Test on other kernels, on arm64 and across a power cut, in qemu
 	for arch in amd64 arm64; do \
 		GOARCH=$$arch $(GO) build -ldflags '$(LDFLAGS)' -o $(GUESTS)/$$arch/kvtier ./cmd/kvtier && \
-		GOARCH=$$arch $(GO_TEST) -c -tags platforms -ldflags '-s -w' -o $(GUESTS)/$$arch/ ./bench/platforms || exit 1; done
+		GOARCH=$$arch $(GO_TEST) -c -tags platforms -ldflags '-s -w' -o $(GUESTS)/$$arch/ ./internal/platforms || exit 1; done
 	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
 	GOARCH=amd64 $(GO) build $(FAILPOINT_FLAGS) -ldflags '-s -w' -o $(GUESTS)/amd64/kvtier-failpoints ./cmd/kvtier
 	PATH="$$PATH:/usr/sbin" KVTIER_GUESTS=$(CURDIR)/$(GUESTS) \
-		$(GO_TEST) -tags platforms -count=1 -timeout 45m $(TESTFLAGS) ./bench/platforms
+		$(GO_TEST) -tags platforms -count=1 -timeout 45m $(TESTFLAGS) ./internal/platforms
 
 # Each published benchmark runs at a tiny size, on generated traces and a model with random weights. The figures
 # mean nothing. test-engine-examples runs the Python client's benchmark.
@@ -433,7 +433,7 @@ test-all: ## Run every suite that has not passed on these sources yet, and print
 SOAK ?= 20m
 
 soak: build ## Run a cluster under kills, pauses and partitions, and report its resource use over time
-	KVTIER_SOAK=$(SOAK) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 24h -v -run TestSoak ./bench/e2e
+	KVTIER_SOAK=$(SOAK) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 24h -v -run TestSoak ./internal/e2e
 
 SEED   ?= 0
 ROUNDS ?= 200
@@ -581,7 +581,7 @@ $(K8S_ROOTS)/ready: deploy/testdata/fetch-roots.sh client/python/pyproject.toml
 
 GUEST_DEBS := qemu-system-x86 qemu-system-arm cpio kmod xz-utils e2fsprogs xfsprogs debian-archive-keyring
 
-$(GUESTS)/%/ready: bench/platforms/testdata/fetch-guest.sh
+$(GUESTS)/%/ready: internal/platforms/testdata/fetch-guest.sh
 	.ci/need-packages $(GUEST_DEBS)
 	$< $(@D) $(guest-$*)
 	touch $@

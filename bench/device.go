@@ -8,9 +8,9 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
+	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/internal/units"
 )
 

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/internal/harness"
 )
 
 // Real nodes find each other's links, and a fetch misses nothing when one is cut.

@@ -6,9 +6,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvtier/kvtier/bench/harness"
-	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/paging"
 )
 

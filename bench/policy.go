@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 

@@ -4,9 +4,9 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/kvtier/kvtier/bench/report"
-	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/harness/report"
+	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )

@@ -11,8 +11,8 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/bench/demo"
-	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/internal/demo"
+	"github.com/kvtier/kvtier/internal/harness/report"
 )
 
 var rewrite = flag.Bool("rewrite", false, "regenerate testdata/keys")

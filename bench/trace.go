@@ -11,7 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 
-	"github.com/kvtier/kvtier/bench/workload"
+	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 

@@ -21,7 +21,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/testutil"
 )
 

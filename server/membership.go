@@ -19,7 +19,7 @@ import (
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/sessions"
-	"github.com/kvtier/kvtier/server/sessions/plans"
+	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 )
 
 // membership owns the components that only a cluster member has: the cluster node itself, the
@@ -36,7 +36,7 @@ type membership struct {
 	addresses    *dialback.Checker
 	sessions     *sessions.Service
 	sessionStore *sessions.Store
-	plans        *plans.Runner
+	plans        *drainrebalance.Runner
 	cluster      *cluster.Node // used only at startup and by close; other code goes through ref
 	connected    chan struct{} // closed once cluster can call its peers
 	failed       chan error    // receives the error of a start in the background, which is fatal
@@ -65,7 +65,7 @@ func (m *membership) open(j *joiner, tiers *tierSet) (err error) {
 			Logger:       j.log,
 		},
 	)
-	m.plans = plans.New(plans.Config{
+	m.plans = drainrebalance.New(drainrebalance.Config{
 		Self: j.identity.Node, Sessions: m.sessions, Tiers: tiers.usage, ObjectStore: tiers.store, Logger: j.log,
 	})
 	return nil

@@ -8,7 +8,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/loopback"
 )
 

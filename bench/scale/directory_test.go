@@ -21,8 +21,8 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/release"
 	"github.com/kvtier/kvtier/internal/testutil"

@@ -18,9 +18,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"

@@ -12,9 +12,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/bench/capacity"
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/atomicfile"
+	"github.com/kvtier/kvtier/internal/capacity"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/tier"

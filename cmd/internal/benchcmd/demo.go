@@ -9,10 +9,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/bench/demo"
-	"github.com/kvtier/kvtier/bench/harness"
-	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/internal/cli"
+	"github.com/kvtier/kvtier/internal/demo"
+	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/report"
 )
 
 // liveDemoNodes is the default of --nodes with --ui.

@@ -9,9 +9,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/bench/harness"
-	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/internal/cli"
+	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/node/config"
 )

@@ -11,7 +11,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/plans"
+	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 )
 
 // This file serves the calls for plans, and the audit log. A plan is the recorded steps and
@@ -25,7 +25,7 @@ const (
 )
 
 // planRunner returns the plan runner, or an error if the node is not in a cluster.
-func (s *Service) planRunner() (*plans.Runner, error) {
+func (s *Service) planRunner() (*drainrebalance.Runner, error) {
 	if _, err := s.Cluster.Require(); err != nil {
 		return nil, err
 	}
@@ -76,7 +76,7 @@ func (s *Service) drain(
 // streamPlanStatus sends a plan's status until it finishes.
 func streamPlanStatus(
 	ctx context.Context,
-	runner *plans.Runner,
+	runner *drainrebalance.Runner,
 	id []byte,
 	stream kvtierv1.AdminService_DrainNodeServer,
 ) error {

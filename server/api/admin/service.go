@@ -24,7 +24,7 @@ import (
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/node/purge"
 	"github.com/kvtier/kvtier/server/sessions"
-	"github.com/kvtier/kvtier/server/sessions/plans"
+	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -46,7 +46,7 @@ type Service struct {
 	// These are nil on a standalone node.
 	Cluster  *cluster.Ref
 	Sessions *sessions.Service
-	Plans    *plans.Runner
+	Plans    *drainrebalance.Runner
 
 	// CreateCluster implements InitCluster on a node that has not joined yet.
 	CreateCluster func(context.Context, *kvtierv1.InitClusterRequest) (*kvtierv1.InitClusterResponse, error)

@@ -28,7 +28,7 @@ import (
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/server/objectstore"
 	"github.com/kvtier/kvtier/server/sessions"
-	"github.com/kvtier/kvtier/server/sessions/plans"
+	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -64,7 +64,7 @@ type Monitor struct {
 	Cluster     *cluster.Ref
 	Addresses   *dialback.Checker
 	Sessions    *sessions.Service
-	Plans       *plans.Runner
+	Plans       *drainrebalance.Runner
 	ObjectStore *objectstore.Store
 
 	history trafficHistory

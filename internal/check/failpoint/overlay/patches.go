@@ -12,7 +12,7 @@ type patch struct {
 var patches = []patch{
 	{
 		// Attention reads one page in place of another.
-		file:        "bench/workload/decode.go",
+		file:        "internal/harness/workload/decode.go",
 		anchor:      "a.Q =",
 		replacement: `if failpoint.On("wrong-block-table") && rows > 1 { a.Table[0] = a.Table[1] }; $0`,
 	},
@@ -58,7 +58,7 @@ var patches = []patch{
 	},
 	{
 		// A drain reports success without copying any block.
-		file:   "server/sessions/plans/evacuate.go",
+		file:   "server/sessions/drainrebalance/evacuate.go",
 		anchor: "func (e *evacuation) run(ctx context.Context) {",
 		replacement: `$0
 			if failpoint.On("skip-drain-copy") {

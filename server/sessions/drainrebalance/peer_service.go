@@ -1,0 +1,84 @@
+package drainrebalance
+
+import (
+	"context"
+
+	"github.com/kvtier/kvtier/internal/ids"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// PeerService returns a server that handles the plan methods of the PeerService and leaves all
+// others to next.
+func (r *Runner) PeerService(next kvtierv1.PeerServiceServer) kvtierv1.PeerServiceServer {
+	return peerService{PeerServiceServer: next, runner: r}
+}
+
+// peerService serves the plan RPCs that nodes send to each other. The embedded server handles all
+// other methods.
+type peerService struct {
+	kvtierv1.PeerServiceServer
+	runner *Runner
+}
+
+func (p peerService) GetNodeUsage(
+	ctx context.Context,
+	req *kvtierv1.GetNodeUsageRequest,
+) (*kvtierv1.GetNodeUsageResponse, error) {
+	return p.runner.localUsage(ctx, req)
+}
+
+func (p peerService) Evacuate(ctx context.Context, req *kvtierv1.EvacuateRequest) (*kvtierv1.EvacuateResponse, error) {
+	return p.runner.evacuateLocal(ctx, req)
+}
+
+func (p peerService) GetPlanProgress(
+	_ context.Context,
+	req *kvtierv1.GetPlanProgressRequest,
+) (*kvtierv1.PlanProgress, error) {
+	return p.runner.localProgress(req)
+}
+
+// getNodeUsage returns the usage of node, which may be the local node.
+func (r *Runner) getNodeUsage(
+	ctx context.Context,
+	node ids.NodeID,
+	req *kvtierv1.GetNodeUsageRequest,
+) (*kvtierv1.GetNodeUsageResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, usageTimeout)
+	defer cancel()
+
+	if node == r.cfg.Self {
+		return r.localUsage(ctx, req)
+	}
+	return r.cluster.Peer(node).GetNodeUsage(ctx, req)
+}
+
+// requestEvacuation starts or polls the evacuation of node, which may be the local node.
+func (r *Runner) requestEvacuation(
+	ctx context.Context,
+	node ids.NodeID,
+	req *kvtierv1.EvacuateRequest,
+) (*kvtierv1.EvacuateResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+
+	if node == r.cfg.Self {
+		return r.evacuateLocal(ctx, req)
+	}
+	return r.cluster.Peer(node).Evacuate(ctx, req)
+}
+
+// getPlanProgress returns a plan's progress from node, which may be the local node.
+func (r *Runner) getPlanProgress(
+	ctx context.Context,
+	node ids.NodeID,
+	req *kvtierv1.GetPlanProgressRequest,
+) (*kvtierv1.PlanProgress, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+
+	if node == r.cfg.Self {
+		return r.localProgress(req)
+	}
+	return r.cluster.Peer(node).GetPlanProgress(ctx, req)
+}
