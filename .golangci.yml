@@ -116,6 +116,25 @@ linters:
           deny:
             - pkg: github.com/kvtier/kvtier/bench
               desc: only the bench commands import benchmarks
+        benchcmd:
+          files:
+            - "$all"
+            - "!$test"
+            - "!${base-path}/cmd/kvtier-bench/**"
+          deny:
+            - pkg: github.com/kvtier/kvtier/cmd/internal/benchcmd
+              desc: the daemon must not link the benchmarks
+        harness:
+          files:
+            - "$all"
+            - "!$test"
+            - "!${base-path}/bench/**"
+            - "!${base-path}/cmd/**"
+            - "!${base-path}/internal/demo/**"
+            - "!${base-path}/internal/harness/**"
+          deny:
+            - pkg: github.com/kvtier/kvtier/internal/harness
+              desc: the harness drives nodes from outside
         failpoints:
           files:
             - "$all"

@@ -46,10 +46,10 @@ func Disk(ctx context.Context, cfg TransferConfig) (_ *DiskReport, err error) {
 	node := cfg.Node
 	node.RAM = max(localRAM, 2*cfg.Bytes)
 	node.NVMe = 2*cfg.Bytes + 64<<20
-	if err := b.startDaemon(ctx, node, filepath.Join(work.Dir, "node"), []string{"--http-listen", "off"}); err != nil {
+	if err := b.StartDaemon(ctx, node, filepath.Join(work.Dir, "node"), []string{"--http-listen", "off"}); err != nil {
 		return nil, err
 	}
-	b.reader, err = workload.OpenClient(ctx, client.Config{Socket: b.daemons[0].Socket(), Engine: "bench"})
+	b.reader, err = workload.OpenClient(ctx, client.Config{Socket: b.Daemons[0].Socket(), Engine: "bench"})
 	if err != nil {
 		return nil, err
 	}
@@ -64,7 +64,7 @@ func Disk(ctx context.Context, cfg TransferConfig) (_ *DiskReport, err error) {
 	}
 	defer unix.Munmap(b.buffer) //nolint:errcheck // mapped above
 
-	b.content.Fill(b.buffer, paging.PageID{})
+	b.Content.Fill(b.buffer, paging.PageID{})
 	if b.raw, err = baseline.NewRawFile(filepath.Join(work.Dir, "raw"), dataBytes, b.buffer); err != nil {
 		return nil, err
 	}
@@ -95,14 +95,14 @@ func (b *diskBench) measure(ctx context.Context) (*DiskReport, error) {
 	}
 
 	// The data set was written once, so the node's total writes give the write amplification.
-	written, err := b.daemons[0].WrittenBytes()
+	written, err := b.Daemons[0].WrittenBytes()
 	r := &DiskReport{
 		PageBytes:          b.cfg.PageBytes,
 		Bytes:              int64(len(b.buffer)),
 		Rounds:             b.cfg.Rounds,
 		BytesPerSecond:     report.Median(rates),
 		WriteAmplification: float64(written) / float64(len(b.buffer)),
-		WrongPages:         b.wrongPages,
+		WrongPages:         b.WrongPages,
 	}
 
 	// The faster read size is the baseline.
@@ -117,13 +117,13 @@ func (b *diskBench) measure(ctx context.Context) (*DiskReport, error) {
 func (b *diskBench) fetchCold(ctx context.Context) error {
 	calls := slices.Collect(slices.Chunk(b.hashes, int(max(1, maxFetchBytes/b.cfg.PageBytes))))
 	for _, hashes := range calls {
-		if _, err := b.reader.Demote(ctx, b.ns, hashes, client.TierRAM); err != nil {
+		if _, err := b.reader.Demote(ctx, b.Namespace, hashes, client.TierRAM); err != nil {
 			return err
 		}
 	}
 
 	// Compare the node's disk counter before and after, to detect pages that were still in RAM.
-	socket := b.daemons[0].Socket()
+	socket := b.Daemons[0].Socket()
 	before, err := harness.SumCounters(ctx, socket, harness.LoadedCounter)
 	if err != nil {
 		return err

@@ -7,6 +7,5 @@
 // Benchmarks run daemons as child processes, and stop them and remove their files even if the
 // context is canceled. Types are not safe for concurrent use unless documented otherwise.
 //
-// Subpackages provide process management (harness), simulated engines (workload), reference
-// measurements (baseline) and output (report).
+// Package baseline has the reference measurements, and internal/harness runs the nodes and their load.
 package bench

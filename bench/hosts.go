@@ -21,7 +21,7 @@ func ServeRemote(ctx context.Context, cfg TransferConfig, host string, ready fun
 		if err := b.prepare(ctx); err != nil {
 			return err
 		}
-		ready(b.daemons[0].ReadyField("peers"))
+		ready(b.Daemons[0].ReadyField("peers"))
 		<-ctx.Done()
 		return ctx.Err()
 	})
@@ -32,7 +32,7 @@ func ServeRemote(ctx context.Context, cfg TransferConfig, host string, ready fun
 func FetchRemote(ctx context.Context, cfg TransferConfig, host, source string) (*HostsReport, error) {
 	r := &HostsReport{PageBytes: cfg.PageBytes, Bytes: cfg.Bytes, Rounds: cfg.Rounds}
 	return r, withHostNode(ctx, &cfg, host, source, func(b *transferBench) (err error) {
-		socket := b.daemons[0].Socket()
+		socket := b.Daemons[0].Socket()
 		if err := errors.Join(harness.AwaitRAMAllocated(ctx, socket), b.define(ctx, b.reader)); err != nil {
 			return err
 		}
@@ -68,7 +68,7 @@ func withHostNode(
 	if err := b.startMember(ctx, cfg.Node, work.Dir, host, source, args); err != nil {
 		return err
 	}
-	b.reader, err = workload.OpenClient(ctx, client.Config{Socket: b.daemons[0].Socket(), Engine: "bench"})
+	b.reader, err = workload.OpenClient(ctx, client.Config{Socket: b.Daemons[0].Socket(), Engine: "bench"})
 	if err != nil {
 		return err
 	}
@@ -94,8 +94,8 @@ func (b *transferBench) fetchRate(ctx context.Context) (float64, error) {
 	if err := b.fetch(ctx); err != nil {
 		return 0, err
 	}
-	if b.wrongPages > 0 {
-		return 0, fmt.Errorf("%d wrong pages", b.wrongPages)
+	if b.WrongPages > 0 {
+		return 0, fmt.Errorf("%d wrong pages", b.WrongPages)
 	}
 	return float64(len(b.hashes)) * float64(b.cfg.PageBytes) / b.elapsed.Seconds(), nil
 }

@@ -56,7 +56,7 @@ func TestFetchSurvivesACutLink(t *testing.T) {
 
 	cut := make(chan error, 1)
 	time.AfterFunc(cutDelay, func() { cut <- link.Cut(ctx, links-1) })
-	if err := errors.Join(b.fetch(ctx), <-cut); err != nil || b.wrongPages > 0 {
-		t.Errorf("%d wrong pages, error: %v", b.wrongPages, err)
+	if err := errors.Join(b.fetch(ctx), <-cut); err != nil || b.WrongPages > 0 {
+		t.Errorf("%d wrong pages, error: %v", b.WrongPages, err)
 	}
 }

@@ -4,19 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
 	"slices"
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/baseline"
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/harness"
 	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/node/config"
 )
 
@@ -32,22 +30,12 @@ type MigrateConfig struct {
 	Progress          report.Progress
 }
 
-// Timing of the engine that appends during a migration.
-const (
-	appendInterval = 5 * time.Millisecond
-	appendMargin   = 100 * time.Millisecond // time spent appending before and after the migration
-	migrateTimeout = 2 * time.Minute
-)
-
-// migrationBench holds the state of one Migrate run. Sessions migrate between two nodes; a third only
-// votes.
+// migrationBench holds the state of one Migrate run.
 type migrationBench struct {
-	transferBench // provides the daemons, baseline and page content
-	nodes         [2]*client.Client
-	nodeIDs       [2]string
-	admin         *admin.Client
-	cfg           *MigrateConfig
-	tier          client.Tier // destination tier; TierNone means RAM
+	workload.SessionCluster
+	cfg     *MigrateConfig
+	hashes  []paging.BlockHash // of the large session
+	tcpCopy *baseline.TCPCopy
 
 	// Durations of each round in seconds. Medians are reported to suppress noise.
 	migrateSeconds, copySeconds           []float64
@@ -68,8 +56,7 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 		return nil, err
 	}
 
-	copyCfg := &TransferConfig{PageBytes: cfg.PageBytes, Bytes: cfg.Bytes, Connections: config.DefaultPeerConnections()}
-	b := &migrationBench{cfg: &cfg, transferBench: transferBench{cfg: copyCfg}}
+	b := &migrationBench{cfg: &cfg}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
 	// RAM is large enough that storing the session does not start write-back.
@@ -77,7 +64,7 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 	node.RAM = ramWithoutWriteBack(cfg.Bytes)
 	node.NVMe = cfg.Bytes*5/4 + 64<<20
 	node.HBM = 0
-	if err := b.open(ctx, work.Dir, node, "migrate"); err != nil {
+	if err := b.Open(ctx, work.Dir, node, "migrate", cfg.PageBytes); err != nil {
 		return nil, err
 	}
 
@@ -101,156 +88,22 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 	return b.report(), nil
 }
 
-// open starts two nodes with the given configuration and a small third voter, and connects the
-// clients. model names the namespace that they register.
-func (b *migrationBench) open(ctx context.Context, dir string, node harness.NodeConfig, model string) error {
-	hasHBM := node.HBM > 0
-	seedAddr := ""
-	for i := range 3 {
-		// The third node only votes, so it gets small tiers.
-		if i == 2 {
-			node.RAM = localRAM / 4
-			node.NVMe = 64 << 20
-			node.HBM = 0
-		}
-
-		args := append([]string{"--http-listen", "off", "--flush-after", "24h"}, harness.MemberArgs(i, seedAddr)...)
-		if err := b.startDaemon(ctx, node, filepath.Join(dir, harness.NodeName(i)), args); err != nil {
-			return err
-		}
-		if i == 0 {
-			seedAddr = b.daemons[0].ReadyField("peers")
-		}
-	}
-
-	// Connect an engine to each of the two data nodes, and wait until their RAM is allocated so
-	// that allocation is not part of a measurement.
-	layout := workload.NewNamespace(model, 16, b.cfg.PageBytes)
-	for i := range b.nodes {
-		var err error
-		cfg := client.Config{
-			Socket:       b.daemons[i].Socket(),
-			Engine:       "bench",
-			StagingBytes: min(maxFetchBytes/2, node.RAM/8),
-			DevicePool:   hasHBM,
-		}
-		if b.nodes[i], err = workload.OpenClient(ctx, cfg); err != nil {
-			return err
-		}
-
-		if b.ns, err = b.nodes[i].RegisterNamespace(ctx, layout); err != nil {
-			return err
-		}
-		if err := harness.AwaitRAMAllocated(ctx, b.daemons[i].Socket()); err != nil {
-			return err
-		}
-	}
-
-	b.writer = b.nodes[0]
-	b.reader = b.nodes[1]
-	var err error
-	if b.admin, err = admin.Open(client.Config{Socket: b.daemons[2].Socket()}); err != nil {
-		return err
-	}
-	return b.awaitNodes(ctx)
-}
-
-// awaitNodes waits until all three nodes are up and voting.
-func (b *migrationBench) awaitNodes(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, convergeTimeout)
-	defer cancel()
-
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-
-	for {
-		// Errors are retried, because the cluster may still be forming. Record the node IDs on the
-		// way, since a session names its owner by ID.
-		nodes, err := b.admin.Nodes(ctx)
-		nodesUp := 0
-		for _, n := range nodes {
-			if n.State == "up" {
-				nodesUp++
-			}
-			for i := range b.nodeIDs {
-				if n.Name == harness.NodeName(i) {
-					b.nodeIDs[i] = string(n.Node)
-				}
-			}
-		}
-
-		status, statusErr := b.admin.Status(ctx)
-		if err == nil && statusErr == nil && nodesUp == 3 && status.Cluster.Voters == 3 {
-			return nil
-		}
-
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return fmt.Errorf("%d of 3 nodes are in the directory: %w", nodesUp, errors.Join(err, statusErr, ctx.Err()))
-		}
-	}
-}
-
 func (b *migrationBench) close(ctx context.Context) error {
-	var err error
-	if b.admin != nil {
-		err = b.admin.Close()
+	err := b.Close(ctx)
+	if b.tcpCopy != nil {
+		err = errors.Join(err, b.tcpCopy.Close())
 	}
-	return errors.Join(err, b.transferBench.close(ctx))
-}
-
-// writeBlocks stores blocks on a node. first is the position of hashes[0] in its chain.
-func (b *migrationBench) writeBlocks(ctx context.Context, node int, first int, hashes []paging.BlockHash) error {
-	outcomes, err := b.nodes[node].WriteBlocks(
-		ctx,
-		client.ReserveRequest{Namespace: b.ns, Hashes: hashes, FirstBlock: first, Timeout: workload.ReserveTimeout},
-		client.CommitOptions{},
-		func(row, part int, dst []byte) error {
-			b.content.Fill(dst, b.pageID(hashes[row], part))
-			return nil
-		},
-	)
-	if err != nil {
-		return err
-	}
-
-	for i, o := range outcomes {
-		if o != client.OutcomeCommitted && o != client.OutcomeExists {
-			return fmt.Errorf("block %d: %v: %w", first+i, o, paging.ErrNoSpace)
-		}
-	}
-	return nil
+	return err
 }
 
 // dropBlocks removes blocks from a node so that the next migration must copy them again.
 func (b *migrationBench) dropBlocks(ctx context.Context, node int, hashes []paging.BlockHash) error {
 	for batch := range slices.Chunk(hashes, 4096) {
-		if _, err := b.nodes[node].Drop(ctx, b.ns, batch); err != nil {
+		if _, err := b.Nodes[node].Drop(ctx, b.Namespace, batch); err != nil {
 			return err
 		}
 	}
 	return nil
-}
-
-// migrate migrates a session and waits for completion.
-func (b *migrationBench) migrate(ctx context.Context, session string, to int) (*kvtierv1.MigrationProgress, error) {
-	ctx, cancel := context.WithTimeout(ctx, migrateTimeout)
-	defer cancel()
-
-	progress, err := b.admin.MigrateSession(
-		ctx,
-		client.MigrateRequest{Session: session, To: harness.NodeName(to), Tier: b.tier},
-		func(*kvtierv1.MigrationPlan, *kvtierv1.MigrationProgress) {},
-	)
-	if err != nil {
-		return nil, err
-	}
-
-	if progress.GetState() != "done" {
-		return nil, fmt.Errorf("session %s did not migrate: %+v: %w", session, progress, paging.ErrUnavailable)
-	}
-	return progress, nil
 }
 
 // measureThroughput migrates one large session back and forth, alternating with the baseline.
@@ -260,11 +113,11 @@ func (b *migrationBench) measureThroughput(ctx context.Context, step func()) err
 		b.hashes = append(b.hashes, workload.TraceBlock(uint64(i)))
 	}
 
-	if err := b.writeBlocks(ctx, 0, 0, b.hashes); err != nil {
+	if err := b.WriteBlocks(ctx, 0, 0, b.hashes); err != nil {
 		return err
 	}
 
-	s, err := b.nodes[0].OpenSession(ctx, client.SessionOptions{Name: "large", Namespace: b.ns})
+	s, err := b.Nodes[0].OpenSession(ctx, client.SessionOptions{Name: "large", Namespace: b.Namespace})
 	if err != nil {
 		return err
 	}
@@ -276,7 +129,14 @@ func (b *migrationBench) measureThroughput(ctx context.Context, step func()) err
 	if err := s.Wait(ctx); err != nil {
 		return err
 	}
-	if err := b.openBaseline(ctx); err != nil {
+
+	b.tcpCopy, err = baseline.NewTCPCopy(ctx, baseline.TCPCopyConfig{
+		Content:     b.Content,
+		PageBytes:   b.PageBytes,
+		Bytes:       int64(len(b.hashes)) * b.PageBytes,
+		Connections: config.DefaultPeerConnections(),
+	})
+	if err != nil {
 		return err
 	}
 
@@ -294,19 +154,19 @@ func (b *migrationBench) measureThroughput(ctx context.Context, step func()) err
 
 		// Migrate the session to the other node, and measure the time and CPU that it takes.
 		to := 1 - round%2
-		before, err := b.totalCPU()
+		before, err := b.TotalCPU()
 		if err != nil {
 			return err
 		}
 
 		start := time.Now()
-		progress, err := b.migrate(ctx, "large", to)
+		progress, err := b.Migrate(ctx, "large", to)
 		if err != nil {
 			return err
 		}
 
 		b.migrateSeconds = append(b.migrateSeconds, time.Since(start).Seconds())
-		after, err := b.totalCPU()
+		after, err := b.TotalCPU()
 		if err != nil {
 			return err
 		}
@@ -320,7 +180,7 @@ func (b *migrationBench) measureThroughput(ctx context.Context, step func()) err
 
 		// A page's second hit triggers its write-back, and measureFirstFetch has fetched every page
 		// twice. Let write-back finish so that it does not disturb the next measurements.
-		if err := harness.AwaitOnDisk(ctx, b.daemons[to].Socket(), len(b.hashes)); err != nil {
+		if err := harness.AwaitOnDisk(ctx, b.Daemons[to].Socket(), len(b.hashes)); err != nil {
 			return err
 		}
 
@@ -338,20 +198,22 @@ func (b *migrationBench) measureThroughput(ctx context.Context, step func()) err
 		}
 		step()
 	}
-	return errors.Join(b.admin.CloseSession(ctx, "", "large"), b.dropBlocks(ctx, 0, b.hashes),
+	return errors.Join(b.Admin.CloseSession(ctx, "", "large"), b.dropBlocks(ctx, 0, b.hashes),
 		b.dropBlocks(ctx, 1, b.hashes))
 }
 
 // measureNewPages migrates a session that has just been written, as a drain does with an active one.
 func (b *migrationBench) measureNewPages(ctx context.Context, round int) error {
-	w := &sessionWriter{bench: b, name: fmt.Sprintf("new-%d", round), firstBlockID: uint64(round+1) << 48}
-	defer w.close()
-	if err := w.createSession(ctx, len(b.hashes)); err != nil {
+	w := &workload.SessionWriter{
+		Cluster: &b.SessionCluster, Name: fmt.Sprintf("new-%d", round), FirstBlockID: uint64(round+1) << 48,
+	}
+	defer w.Close()
+	if err := w.CreateSession(ctx, len(b.hashes)); err != nil {
 		return err
 	}
 
 	start := time.Now()
-	if _, err := b.migrate(ctx, w.name, 1); err != nil {
+	if _, err := b.Migrate(ctx, w.Name, 1); err != nil {
 		return err
 	}
 	b.newSeconds = append(b.newSeconds, time.Since(start).Seconds())
@@ -363,14 +225,14 @@ func (b *migrationBench) measureNewPages(ctx context.Context, round int) error {
 	b.newCopySeconds = append(b.newCopySeconds, time.Since(start).Seconds())
 
 	// The source's disk was empty, and the copy has given any write-back time to show.
-	written, err := harness.BytesOnDisk(ctx, b.daemons[0].Socket())
+	written, err := harness.BytesOnDisk(ctx, b.Daemons[0].Socket())
 	if err != nil {
 		return err
 	}
 	b.newBytesWritten += written
 
-	return errors.Join(b.admin.CloseSession(ctx, "", w.name), b.dropBlocks(ctx, 0, w.hashes),
-		b.dropBlocks(ctx, 1, w.hashes))
+	return errors.Join(b.Admin.CloseSession(ctx, "", w.Name), b.dropBlocks(ctx, 0, w.Hashes),
+		b.dropBlocks(ctx, 1, w.Hashes))
 }
 
 // measureFirstFetch times two consecutive fetches of the session from the target's RAM.
@@ -379,8 +241,8 @@ func (b *migrationBench) measureFirstFetch(ctx context.Context, node int) error 
 		sum := time.Duration(0)
 		for hashes := range slices.Chunk(b.hashes, int(max(1, maxFetchBytes/b.cfg.PageBytes))) {
 			start := time.Now()
-			lease, err := b.nodes[node].Fetch(ctx,
-				client.FetchRequest{Namespace: b.ns, Hashes: hashes, Mode: client.ModeSet})
+			lease, err := b.Nodes[node].Fetch(ctx,
+				client.FetchRequest{Namespace: b.Namespace, Hashes: hashes, Mode: client.ModeSet})
 			if err != nil {
 				return err
 			}
@@ -390,7 +252,7 @@ func (b *migrationBench) measureFirstFetch(ctx context.Context, node int) error 
 			if elapsed == &b.repeatFetchSeconds {
 				err = lease.Release(ctx)
 			} else {
-				err = b.verifyAndRelease(ctx, lease, hashes)
+				err = b.VerifyAndRelease(ctx, lease, hashes)
 			}
 			if err != nil {
 				return err
@@ -403,20 +265,23 @@ func (b *migrationBench) measureFirstFetch(ctx context.Context, node int) error 
 
 // measurePause migrates a small session during appends and records the longest gap between them.
 func (b *migrationBench) measurePause(ctx context.Context, number int) error {
-	ctx, cancel := context.WithTimeout(ctx, migrateTimeout)
+	ctx, cancel := context.WithTimeout(ctx, workload.MigrateTimeout)
 	defer cancel()
 
-	w := &sessionWriter{
-		bench: b, name: fmt.Sprintf("move-%d", number), node: number % 2, firstBlockID: uint64(number+1) << 32,
+	w := &workload.SessionWriter{
+		Cluster:      &b.SessionCluster,
+		Name:         fmt.Sprintf("move-%d", number),
+		Node:         number % 2,
+		FirstBlockID: uint64(number+1) << 32,
 	}
 	blocks := int(max(1, b.cfg.SmallSessionBytes/b.cfg.PageBytes))
-	if err := w.createSession(ctx, blocks); err != nil {
+	if err := w.CreateSession(ctx, blocks); err != nil {
 		return err
 	}
-	defer w.close()
+	defer w.Close()
 
 	// Measure the gap without a migration first, as the baseline.
-	baselineGap, err := w.appendUntil(ctx, nil)
+	baselineGap, err := w.AppendUntil(ctx, nil)
 	if err != nil {
 		return err
 	}
@@ -427,174 +292,41 @@ func (b *migrationBench) measurePause(ctx context.Context, number int) error {
 	var migrated atomic.Bool
 	done := make(chan error, 1)
 	go func() {
-		_, err := b.migrate(ctx, w.name, 1-w.source)
+		_, err := b.Migrate(ctx, w.Name, 1-w.Source)
 		migrated.Store(true)
 		done <- err
 	}()
 
-	longestGap, err := w.appendUntil(ctx, &migrated)
+	longestGap, err := w.AppendUntil(ctx, &migrated)
 	b.pauses.Add(longestGap)
 	if err = errors.Join(err, <-done); err != nil {
 		return err
 	}
-	return w.verify(ctx)
-}
-
-// sessionWriter appends to a session and follows it across migrations.
-type sessionWriter struct {
-	bench        *migrationBench
-	name         string
-	firstBlockID uint64 // the session's blocks have consecutive trace IDs from here
-	source, node int    // indexes of the original and current node
-	session      *client.Session
-	hashes       []paging.BlockHash
-}
-
-// createSession stores the given number of blocks on the current node and opens a session with
-// them.
-func (w *sessionWriter) createSession(ctx context.Context, blocks int) (err error) {
-	w.source = w.node
-	for i := range blocks {
-		w.hashes = append(w.hashes, workload.TraceBlock(w.firstBlockID+uint64(i)))
-	}
-
-	if err := w.bench.writeBlocks(ctx, w.node, 0, w.hashes); err != nil {
-		return err
-	}
-	if w.session, err = w.bench.nodes[w.node].OpenSession(ctx,
-		client.SessionOptions{Name: w.name, Namespace: w.bench.ns}); err != nil {
-		return err
-	}
-
-	if err := w.session.Append(0, w.hashes); err != nil {
-		return err
-	}
-	return w.session.Wait(ctx)
-}
-
-func (w *sessionWriter) close() {
-	if w.session != nil {
-		w.session.Close()
-	}
-}
-
-// appendUntil appends a block every appendInterval and returns the longest gap between appends. It
-// stops appendMargin after migrated becomes true, or after appendMargin if migrated is nil.
-func (w *sessionWriter) appendUntil(ctx context.Context, migrated *atomic.Bool) (longestGap time.Duration, err error) {
-	tick := time.NewTicker(appendInterval)
-	defer tick.Stop()
-
-	lastAppend := time.Now()
-	end := lastAppend.Add(appendMargin)
-	for waiting := migrated != nil; waiting || time.Now().Before(end); {
-		// Keep appending for a margin after the migration, so that the switch to the new owner is
-		// included in the gaps.
-		if waiting && migrated.Load() {
-			waiting = false
-			end = time.Now().Add(appendMargin)
-		}
-
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return longestGap, ctx.Err()
-		}
-
-		if err := w.appendBlock(ctx); err != nil {
-			return longestGap, err
-		}
-		longestGap = max(longestGap, time.Since(lastAppend))
-		lastAppend = time.Now()
-	}
-	return longestGap, nil
-}
-
-// appendBlock writes and appends one block, switching nodes if the session has migrated.
-func (w *sessionWriter) appendBlock(ctx context.Context) error {
-	position := len(w.hashes)
-	hash := workload.TraceBlock(w.firstBlockID + uint64(position))
-	w.hashes = append(w.hashes, hash)
-
-	// Store the block before appending it, as an engine does.
-	if err := w.bench.writeBlocks(ctx, w.node, position, w.hashes[position:]); err != nil {
-		return err
-	}
-
-	err := w.session.Append(uint64(position), w.hashes[position:])
-	if err == nil {
-		err = w.session.Wait(ctx)
-	}
-	if !errors.Is(err, paging.ErrMoved) {
-		return err
-	}
-
-	// Reopen the session on the new owner and resend the blocks that it lacks.
-	if w.node, err = w.awaitNewOwner(ctx); err != nil {
-		return err
-	}
-
-	w.session.Close()
-	if w.session, err = w.bench.nodes[w.node].OpenSession(ctx,
-		client.SessionOptions{Name: w.name, Namespace: w.bench.ns}); err != nil {
-		return err
-	}
-
-	// The new owner may already have every block, including the one that was just appended.
-	from := int(w.session.Info().Blocks)
-	if from > position {
-		return nil
-	}
-	if err := w.bench.writeBlocks(ctx, w.node, from, w.hashes[from:]); err != nil {
-		return err
-	}
-	if err := w.session.Append(uint64(from), w.hashes[from:]); err != nil {
-		return err
-	}
-	return w.session.Wait(ctx)
-}
-
-// awaitNewOwner polls the session until another node owns it, and returns that node.
-func (w *sessionWriter) awaitNewOwner(ctx context.Context) (int, error) {
-	for {
-		sessions, _, err := w.bench.nodes[w.node].Sessions(ctx, client.SessionFilter{})
-		if err != nil {
-			return 0, fmt.Errorf("wait for the new owner of session %s: %w", w.name, err)
-		}
-		for _, s := range sessions {
-			if owner := slices.Index(
-				w.bench.nodeIDs[:],
-				string(s.Owner),
-			); s.Session == w.name && owner >= 0 &&
-				owner != w.node {
-				return owner, nil
-			}
-		}
-		time.Sleep(time.Millisecond)
-	}
+	return b.verify(ctx, w)
 }
 
 // verify checks the session's pages on its new node. It then closes the session and drops its blocks
 // from both nodes.
-func (w *sessionWriter) verify(ctx context.Context) error {
-	if w.node == w.source {
-		return fmt.Errorf("the engine did not observe the migration of session %s: %w", w.name, paging.ErrUnavailable)
+func (b *migrationBench) verify(ctx context.Context, w *workload.SessionWriter) error {
+	if w.Node == w.Source {
+		return fmt.Errorf("the engine did not observe the migration of session %s: %w", w.Name, paging.ErrUnavailable)
 	}
 
-	lease, err := w.bench.nodes[w.node].Fetch(ctx, client.FetchRequest{Namespace: w.bench.ns, Hashes: w.hashes})
+	lease, err := b.Nodes[w.Node].Fetch(ctx, client.FetchRequest{Namespace: b.Namespace, Hashes: w.Hashes})
 	if err != nil {
 		return err
 	}
-	if lease.Rows != len(w.hashes) {
-		w.bench.absentBlocks += int64(len(w.hashes) - lease.Rows)
+	if lease.Rows != len(w.Hashes) {
+		b.absentBlocks += int64(len(w.Hashes) - lease.Rows)
 	}
-	if err := w.bench.verifyAndRelease(ctx, lease, w.hashes[:lease.Rows]); err != nil {
+	if err := b.VerifyAndRelease(ctx, lease, w.Hashes[:lease.Rows]); err != nil {
 		return err
 	}
 
-	if err := w.bench.admin.CloseSession(ctx, "", w.name); err != nil {
+	if err := b.Admin.CloseSession(ctx, "", w.Name); err != nil {
 		return err
 	}
-	return errors.Join(w.bench.dropBlocks(ctx, 0, w.hashes), w.bench.dropBlocks(ctx, 1, w.hashes))
+	return errors.Join(b.dropBlocks(ctx, 0, w.Hashes), b.dropBlocks(ctx, 1, w.Hashes))
 }
 
 // MigrateReport is the result of "kvtier-bench migrate".
@@ -635,7 +367,7 @@ func (b *migrationBench) report() *MigrateReport {
 		BytesSent:       b.sentBytes,
 		BytesMissing:    b.missingBytes,
 		AbsentBlocks:    b.absentBlocks,
-		WrongPages:      b.wrongPages,
+		WrongPages:      b.WrongPages,
 	}
 
 	r.RatioToCopy = r.Seconds / r.CopySeconds
@@ -653,7 +385,7 @@ func (r *MigrateReport) Rows() []report.Row {
 			"workload",
 			units.FormatBytes(r.Bytes),
 			fmt.Sprintf("%d large migrations, %d small ones with appends every %v; %s pages, three nodes",
-				r.Rounds, r.SmallMigrations, appendInterval, units.FormatBytes(r.PageBytes)),
+				r.Rounds, r.SmallMigrations, workload.AppendInterval, units.FormatBytes(r.PageBytes)),
 		),
 		report.NewRow(
 			"network",

@@ -4,22 +4,23 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
 // PolicyConfig configures "kvtier-bench policy".
 type PolicyConfig struct {
-	Trace       string // as for OpenTrace
+	Trace       string // as for replay.OpenTrace
 	Seed        uint64 // of a generated workload
 	Policy      string
 	Capacity    int64 // blocks
-	BlockTokens int64 // as for Trace.ResolveBlockTokens
+	BlockTokens int64 // as for replay.Trace.ResolveBlockTokens
 }
 
 // Policy simulates an eviction policy on a trace.
 func Policy(cfg PolicyConfig, warnings io.Writer) (*PolicyReport, error) {
-	trace, err := OpenTrace(cfg.Trace, cfg.Seed, cfg.BlockTokens)
+	trace, err := replay.OpenTrace(cfg.Trace, cfg.Seed, cfg.BlockTokens)
 	if err != nil {
 		return nil, err
 	}

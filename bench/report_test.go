@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/internal/demo"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/report"
 )
 
@@ -21,12 +22,12 @@ var rewrite = flag.Bool("rewrite", false, "regenerate testdata/keys")
 func sampleReports() map[string]report.Report {
 	return map[string]report.Report{
 		"policy": &bench.PolicyReport{},
-		"replay": &bench.ReplayReport{Kills: 1, FlippedBits: 1, FirstErrors: []string{"x"}},
-		"demo":   &demo.NodeReport{ReplayReport: bench.ReplayReport{FirstErrors: []string{"x"}}},
+		"replay": &replay.Report{Kills: 1, FlippedBits: 1, FirstErrors: []string{"x"}},
+		"demo":   &demo.NodeReport{Report: replay.Report{FirstErrors: []string{"x"}}},
 		"demo-nodes": &demo.ClusterReport{
-			ReplayReport: bench.ReplayReport{FirstErrors: []string{"x"}},
-			Outages:      []bench.Outage{{}},
-			Session:      &bench.SessionReport{},
+			Report:  replay.Report{FirstErrors: []string{"x"}},
+			Outages: []replay.Outage{{}},
+			Session: &demo.SessionReport{},
 		},
 		"local":    &bench.LocalReport{},
 		"nvme":     &bench.NVMeReport{},
@@ -139,30 +140,30 @@ func TestDocumentedKeys(t *testing.T) {
 }
 
 func TestReplayReportErr(t *testing.T) {
-	valid := bench.ReplayReport{
+	valid := replay.Report{
 		Requests:            10,
 		ServedRequests:      9,
 		UnavailableRequests: 1,
 		HitBlocks:           3,
-		HitsByTier:          bench.TierHits{RAM: 1, NVMe: 2},
+		HitsByTier:          replay.TierHits{RAM: 1, NVMe: 2},
 	}
 
 	if err := valid.Err(); err != nil {
 		t.Fatalf("valid report: %v", err)
 	}
 
-	for name, mutate := range map[string]func(*bench.ReplayReport){
-		"requests do not add up":   func(r *bench.ReplayReport) { r.ServedRequests-- },
-		"hits do not add up":       func(r *bench.ReplayReport) { r.HitsByTier.RAM++ },
-		"wrong page":               func(r *bench.ReplayReport) { r.WrongPages = 1 },
-		"page reused while leased": func(r *bench.ReplayReport) { r.LeaseViolations = 1 },
-		"uncommitted block served": func(r *bench.ReplayReport) { r.PhantomBlocks = 1 },
-		"durable block lost":       func(r *bench.ReplayReport) { r.LostDurableBlocks = 1 },
-		"failed request": func(r *bench.ReplayReport) {
+	for name, mutate := range map[string]func(*replay.Report){
+		"requests do not add up":   func(r *replay.Report) { r.ServedRequests-- },
+		"hits do not add up":       func(r *replay.Report) { r.HitsByTier.RAM++ },
+		"wrong page":               func(r *replay.Report) { r.WrongPages = 1 },
+		"page reused while leased": func(r *replay.Report) { r.LeaseViolations = 1 },
+		"uncommitted block served": func(r *replay.Report) { r.PhantomBlocks = 1 },
+		"durable block lost":       func(r *replay.Report) { r.LostDurableBlocks = 1 },
+		"failed request": func(r *replay.Report) {
 			r.FailedRequests = 1
 			r.ServedRequests = 8
 		},
-		"corrupt page without bit flips": func(r *bench.ReplayReport) { r.CorruptPages = 1 },
+		"corrupt page without bit flips": func(r *replay.Report) { r.CorruptPages = 1 },
 	} {
 		r := valid
 		mutate(&r)

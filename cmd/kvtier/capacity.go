@@ -1,4 +1,4 @@
-package benchcmd
+package main
 
 import (
 	"errors"
@@ -11,10 +11,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/internal/capacity"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/tier"
@@ -64,9 +64,9 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 				return &cli.UsageError{Err: err}
 			}
 
-			bar := newProgressBar(stderr, "capacity")
-			report, err := capacity.Sweep(cmd.Context(), f.cfg, bar.update)
-			bar.close()
+			bar := cli.NewProgressBar(stderr, "capacity")
+			report, err := capacity.Sweep(cmd.Context(), f.cfg, bar.Update)
+			bar.Close()
 			if err != nil {
 				return err
 			}
@@ -75,8 +75,8 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 	}
 
 	flags := cmd.Flags()
-	flags.StringVar(&f.trace, "trace", "", traceUsage)
-	flags.Int64Var(&f.cfg.BlockTokens, "block-tokens", 0, blockTokensUsage)
+	flags.StringVar(&f.trace, "trace", "", replay.TraceUsage)
+	flags.Int64Var(&f.cfg.BlockTokens, "block-tokens", 0, replay.BlockTokensUsage)
 	flags.DurationVar(&f.timeUnit, "time-unit", time.Millisecond, "unit of the trace's timestamps, such as 1s")
 	flags.StringVar(&f.modelConfig, "model-config", "", "the model's config.json `file`, instead of --bytes-per-token")
 	flags.StringVar(&f.kvDType, "kv-dtype", "", "data `type` of the KV cache, such as fp8 (default: the model's)")
@@ -113,7 +113,7 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 	switch {
 	case f.trace == "":
 		return fmt.Errorf("--trace is required; record one with kvtier trace record, or use %s or %s",
-			bench.AgentWorkload, bench.ChatWorkload)
+			replay.AgentWorkload, replay.ChatWorkload)
 	case f.modelConfig != "" && cmd.Flags().Changed("bytes-per-token"):
 		return errors.New("--model-config and --bytes-per-token are mutually exclusive")
 	case f.modelConfig == "" && f.kvDType != "":
@@ -171,7 +171,7 @@ func sameFile(a, b string) bool {
 
 // loadTrace reads the trace into f.cfg and determines its block size.
 func (f *capacityFlags) loadTrace(hasTimeUnit bool, stderr io.Writer) error {
-	trace, err := bench.OpenTrace(f.trace, 1 /* seed */, f.cfg.BlockTokens)
+	trace, err := replay.OpenTrace(f.trace, 1 /* seed */, f.cfg.BlockTokens)
 	if err != nil {
 		return err
 	}

@@ -1,4 +1,4 @@
-package benchcmd
+package main
 
 import (
 	"context"
@@ -8,10 +8,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/internal/demo"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/report"
 )
 
@@ -46,7 +46,7 @@ of disk space, and then removes its files.`,
 
 	cmd.Flags().StringVar(&tempDir, "temp-dir", "", "parent `directory` for temporary files (default: $TMPDIR or /tmp)")
 	cmd.Flags().IntVar(&nodes, "nodes", 1, fmt.Sprintf("`number` of nodes, up to %d", demo.MaxNodes))
-	cmd.Flags().StringVar(&trace, "trace", bench.AgentWorkload, traceUsage)
+	cmd.Flags().StringVar(&trace, "trace", replay.AgentWorkload, replay.TraceUsage)
 	cmd.Flags().BoolVar(&ui, "ui", false, "keep a cluster under load and print the URL of its web console")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if nodes < 1 || nodes > demo.MaxNodes {
@@ -69,13 +69,13 @@ of disk space, and then removes its files.`,
 			return &cli.UsageError{Err: err}
 		}
 
-		bar := newProgressBar(stderr, "requests")
-		rep, err := runDemo(cmd.Context(), input, nodes, tempDir, bar.update)
-		bar.close()
+		bar := cli.NewProgressBar(stderr, "requests")
+		rep, err := runDemo(cmd.Context(), input, nodes, tempDir, bar.Update)
+		bar.Close()
 		if err != nil {
 			return err
 		}
-		return printReport(out, rep)
+		return out.Report(rep)
 	}
 	return cmd
 }

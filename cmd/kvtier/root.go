@@ -7,7 +7,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvtier/kvtier/cmd/internal/benchcmd"
 	"github.com/kvtier/kvtier/cmd/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/admincmd"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
@@ -36,11 +35,12 @@ same machine read them without copying, and the nodes of a cluster share them.
 		runcmd.Command(out, stderr),
 		doctor.Command(out),
 		newCluster(out, stderr),
+		newDemo(out, stderr),
+		newCapacity(out, stderr),
 		cli.ContextCommand(out),
 		newVersion(out),
 	)
 	root.AddCommand(admincmd.Commands(out, stderr)...)
-	root.AddCommand(benchcmd.Commands(out, stderr)...)
 	groupCommands(root)
 	return root
 }

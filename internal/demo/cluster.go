@@ -7,8 +7,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/report"
 )
 
@@ -44,8 +44,8 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 	cfg.Node.Args = append([]string{"--http-listen", "off"}, cfg.Node.Args...)
 
 	// One progress bar covers both replays and the session scenario.
-	step := report.Stepper(cfg.Progress, int64(2*n+bench.ScenarioSteps))
-	run := bench.ClusterConfig{
+	step := report.Stepper(cfg.Progress, int64(2*n+ScenarioSteps))
+	run := replay.ClusterConfig{
 		Trace:        cfg.Trace,
 		Requests:     n,
 		BlockBytes:   demoBlockBytes,
@@ -60,7 +60,7 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 	}
 
 	start := time.Now()
-	standalone, err := bench.ReplayCluster(ctx, &run)
+	standalone, err := replay.RunCluster(ctx, &run)
 	if err != nil {
 		return nil, fmt.Errorf("standalone baseline: %w", err)
 	}
@@ -68,14 +68,14 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 	// Replay the same requests with the same seed, so that the two hit rates are comparable.
 	run.Standalone = false
 	run.Kills = true
-	clustered, err := bench.ReplayCluster(ctx, &run)
+	clustered, err := replay.RunCluster(ctx, &run)
 	if err != nil {
 		return nil, err
 	}
 
 	// The session scenario starts its own nodes, and takes only the program and its environment
 	// from cfg.
-	session, err := bench.RunSessionScenario(ctx, harness.NodeConfig{Program: cfg.Node.Program, Env: cfg.Node.Env},
+	session, err := runSessionScenario(ctx, harness.NodeConfig{Program: cfg.Node.Program, Env: cfg.Node.Env},
 		cfg.TempDir, step)
 	if err != nil {
 		return nil, fmt.Errorf("session migration: %w", err)
@@ -88,21 +88,21 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 
 // ClusterReport is the result of "demo --nodes".
 type ClusterReport struct {
-	bench.ReplayReport
-	Nodes                   int                  `json:"nodes"`
-	RemoteHitBlocks         int64                `json:"remote_hit_blocks"`     // hits served by a peer
-	HitRateWithoutDirectory float64              `json:"hit_without_directory"` // standalone baseline
-	ServedDuringOutage      int64                `json:"served_meanwhile"`      // requests served during outages
-	RecoveryMS              float64              `json:"recovery_ms"`           // slowest recovery
-	Outages                 []bench.Outage       `json:"outages"`
-	Session                 *bench.SessionReport `json:"session"`
+	replay.Report
+	Nodes                   int             `json:"nodes"`
+	RemoteHitBlocks         int64           `json:"remote_hit_blocks"`     // hits served by a peer
+	HitRateWithoutDirectory float64         `json:"hit_without_directory"` // standalone baseline
+	ServedDuringOutage      int64           `json:"served_meanwhile"`      // requests served during outages
+	RecoveryMS              float64         `json:"recovery_ms"`           // slowest recovery
+	Outages                 []replay.Outage `json:"outages"`
+	Session                 *SessionReport  `json:"session"`
 
-	standalone *bench.ReplayReport
+	standalone *replay.Report
 }
 
-func newClusterReport(standalone, clustered *bench.ClusterRun, elapsed time.Duration) *ClusterReport {
+func newClusterReport(standalone, clustered *replay.ClusterRun, elapsed time.Duration) *ClusterReport {
 	r := &ClusterReport{
-		ReplayReport:       *clustered.Report(elapsed),
+		Report:             *clustered.Report(elapsed),
 		Nodes:              clustered.Config.Nodes,
 		ServedDuringOutage: clustered.ServedDuringOutage.Load(),
 		Outages:            clustered.Outages,
@@ -119,7 +119,7 @@ func newClusterReport(standalone, clustered *bench.ClusterRun, elapsed time.Dura
 
 // Rows implements Report.
 func (r *ClusterReport) Rows() []report.Row {
-	replayRows := r.ReplayReport.Rows()
+	replayRows := r.Report.Rows()
 	rows := append(r.HeadlineRows(),
 		report.NewRow("nodes", fmt.Sprint(r.Nodes), "local cluster with random request routing"),
 		report.NewRow(
@@ -185,7 +185,7 @@ func (r *ClusterReport) Rows() []report.Row {
 // Err implements Report.
 func (r *ClusterReport) Err() error {
 	if err := r.standalone.Err(); err != nil {
-		return errors.Join(r.ReplayReport.Err(), fmt.Errorf("standalone baseline: %w", err))
+		return errors.Join(r.Report.Err(), fmt.Errorf("standalone baseline: %w", err))
 	}
-	return errors.Join(r.ReplayReport.Err(), r.Session.Err())
+	return errors.Join(r.Report.Err(), r.Session.Err())
 }

@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
@@ -26,14 +26,14 @@ const (
 
 // Input is the traffic that a demo replays.
 type Input struct {
-	Trace       *bench.Trace
+	Trace       *replay.Trace
 	BlockTokens int
 }
 
-// OpenInput returns the start of a trace, named as for bench.OpenTrace. It ends before the demo's
+// OpenInput returns the start of a trace, named as for replay.OpenTrace. It ends before the demo's
 // disk would be full, because the demo could not tell an evicted block from one lost in a crash.
 func OpenInput(name string) (Input, error) {
-	trace, err := bench.OpenTrace(name, 1 /* seed */, bench.DefaultBlockTokens)
+	trace, err := replay.OpenTrace(name, 1 /* seed */, replay.DefaultBlockTokens)
 	if err != nil {
 		return Input{}, err
 	}
@@ -44,7 +44,7 @@ func OpenInput(name string) (Input, error) {
 		return Input{}, fmt.Errorf("trace %s: the first prompt exceeds the demo's %d blocks; use kvtier-bench replay",
 			name, demoMaxBlocks)
 	}
-	if name == bench.AgentWorkload || name == bench.ChatWorkload {
+	if name == replay.AgentWorkload || name == replay.ChatWorkload {
 		n = min(n, generatedRequests)
 	} else if n < total {
 		trace.Name += fmt.Sprintf(", as far as it fits the demo's disk (%d of %d requests)", n, total)
@@ -90,7 +90,7 @@ func Run(
 		node.HBM = demoHBM
 	}
 
-	rep, err := bench.Replay(ctx, bench.ReplayConfig{
+	rep, err := replay.Run(ctx, replay.Config{
 		Trace:        in.Trace,
 		BlockBytes:   demoBlockBytes,
 		BlockTokens:  in.BlockTokens,
@@ -106,10 +106,10 @@ func Run(
 	if err != nil {
 		return nil, err
 	}
-	return &NodeReport{ReplayReport: *rep}, nil
+	return &NodeReport{Report: *rep}, nil
 }
 
 // NodeReport is the result of the single-node demo.
 type NodeReport struct {
-	bench.ReplayReport
+	replay.Report
 }

@@ -1,4 +1,4 @@
-package bench
+package demo
 
 import (
 	"context"
@@ -31,11 +31,11 @@ const (
 	scenarioDrainTimeout = time.Minute
 )
 
-// SessionReport is the result of RunSessionScenario.
+// SessionReport is the result of runSessionScenario.
 type SessionReport struct {
 	Bytes            uint64  `json:"bytes"`        // session size after migration
 	BytesCopied      uint64  `json:"bytes_copied"` // sent to the target
-	Seconds          float64 `json:"seconds"`      // migrationBench time
+	Seconds          float64 `json:"seconds"`      // migration time
 	PauseMS          float64 `json:"pause_ms"`     // longest gap between appends
 	Decodes          int64   `json:"decodes"`      // in-place attention runs on both nodes
 	RelErr           float64 `json:"relerr"`       // maximum error against float64
@@ -49,17 +49,17 @@ type SessionReport struct {
 	AbsentBlocks  int64   `json:"absent_blocks"` // missing after the drained node stopped
 }
 
-// sessionScenario holds the state of one RunSessionScenario call.
+// sessionScenario holds the state of one runSessionScenario call.
 type sessionScenario struct {
-	migrationBench
+	workload.SessionCluster
 	result   SessionReport
 	decoders [2]*workload.Decoder
 }
 
-// RunSessionScenario starts a cluster, decodes a session on one node, migrates it during appends
+// runSessionScenario starts a cluster, decodes a session on one node, migrates it during appends
 // and resumes it on the target. It then drains the source under load. It calls step ScenarioSteps
 // times.
-func RunSessionScenario(
+func runSessionScenario(
 	ctx context.Context,
 	node harness.NodeConfig,
 	tempDir string,
@@ -70,23 +70,14 @@ func RunSessionScenario(
 		return nil, err
 	}
 
-	cfg := &MigrateConfig{PageBytes: workload.DecodeLayout().PageStride, SmallSessionBytes: ScenarioBytes}
-	s := &sessionScenario{
-		migrationBench: migrationBench{
-			cfg:  cfg,
-			tier: client.TierHBM,
-			transferBench: transferBench{
-				cfg:     &TransferConfig{PageBytes: cfg.PageBytes},
-				content: workload.Content{Seed: 1, KV: true},
-			},
-		},
-	}
+	s := new(sessionScenario)
+	s.Tier, s.Content = client.TierHBM, workload.Content{Seed: 1, KV: true}
 	defer func() { err = errors.Join(err, s.close(ctx), work.Close()) }()
 
 	node.RAM = scenarioRAM
 	node.HBM = scenarioHBM
 	node.NVMe = scenarioNVMe
-	if err := s.open(ctx, work.Dir, node, "agent"); err != nil {
+	if err := s.Open(ctx, work.Dir, node, "agent", workload.DecodeLayout().PageStride); err != nil {
 		return nil, err
 	}
 
@@ -99,10 +90,10 @@ func RunSessionScenario(
 	step()
 
 	// Create the session on the first node, and decode it there before it migrates.
-	writer := &sessionWriter{bench: &s.migrationBench, name: "agent", firstBlockID: 1 << 40}
-	defer writer.close()
+	writer := &workload.SessionWriter{Cluster: &s.SessionCluster, Name: "agent", FirstBlockID: 1 << 40}
+	defer writer.Close()
 
-	if err := writer.createSession(ctx, int(cfg.SmallSessionBytes/cfg.PageBytes)); err != nil {
+	if err := writer.CreateSession(ctx, int(ScenarioBytes/s.PageBytes)); err != nil {
 		return nil, err
 	}
 	if err := s.decode(ctx, writer); err != nil {
@@ -127,7 +118,7 @@ func RunSessionScenario(
 	}
 
 	step()
-	s.result.WrongPages += s.wrongPages
+	s.result.WrongPages += s.WrongPages
 	return &s.result, nil
 }
 
@@ -138,19 +129,19 @@ func (s *sessionScenario) close(ctx context.Context) error {
 			errs = append(errs, d.Close())
 		}
 	}
-	return errors.Join(errors.Join(errs...), s.migrationBench.close(ctx))
+	return errors.Join(errors.Join(errs...), s.Close(ctx))
 }
 
 // decode runs attention in place over the session's first and last blocks on its current node.
-func (s *sessionScenario) decode(ctx context.Context, writer *sessionWriter) error {
-	c := s.nodes[writer.node]
-	firstBlocks := writer.hashes[:workload.MaxDecodeBlocks]
-	lastBlocks := writer.hashes[len(writer.hashes)-workload.MaxDecodeBlocks:]
+func (s *sessionScenario) decode(ctx context.Context, writer *workload.SessionWriter) error {
+	c := s.Nodes[writer.Node]
+	firstBlocks := writer.Hashes[:workload.MaxDecodeBlocks]
+	lastBlocks := writer.Hashes[len(writer.Hashes)-workload.MaxDecodeBlocks:]
 	for _, hashes := range [][]paging.BlockHash{firstBlocks, lastBlocks} {
 		lease, err := c.Fetch(
 			ctx,
 			client.FetchRequest{
-				Namespace:  s.ns,
+				Namespace:  s.Namespace,
 				Hashes:     hashes,
 				Mode:       client.ModeSet,
 				TargetTier: client.TierHBM,
@@ -175,8 +166,8 @@ func (s *sessionScenario) decode(ctx context.Context, writer *sessionWriter) err
 		}
 
 		// The decoder regenerates each page's expected contents to compute its reference result.
-		relErr, err := s.decoders[writer.node].Decode(ctx, pool, lease, len(hashes),
-			func(row int, page []byte) { s.content.Fill(page, s.pageID(hashes[row], 0)) })
+		relErr, err := s.decoders[writer.Node].Decode(ctx, pool, lease, len(hashes),
+			func(row int, page []byte) { s.Content.Fill(page, s.PageID(hashes[row], 0)) })
 		if err = errors.Join(err, lease.Release(ctx)); err != nil {
 			return err
 		}
@@ -194,8 +185,8 @@ func (s *sessionScenario) decode(ctx context.Context, writer *sessionWriter) err
 
 // migrateDuringAppends migrates the session to the second node while the writer keeps appending,
 // and records the longest gap between appends.
-func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *sessionWriter) error {
-	ctx, cancel := context.WithTimeout(ctx, migrateTimeout)
+func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *workload.SessionWriter) error {
+	ctx, cancel := context.WithTimeout(ctx, workload.MigrateTimeout)
 	defer cancel()
 
 	// Migrate in the background. The writer follows the session to its new owner.
@@ -205,18 +196,18 @@ func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *sess
 	start := time.Now()
 	go func() {
 		var err error
-		progress, err = s.migrate(ctx, writer.name, 1)
+		progress, err = s.Migrate(ctx, writer.Name, 1)
 		s.result.Seconds = time.Since(start).Seconds()
 		migrated.Store(true)
 		done <- err
 	}()
 
 	// Receiving from done also makes the goroutine's writes to progress and s.result visible.
-	longest, err := writer.appendUntil(ctx, &migrated)
+	longest, err := writer.AppendUntil(ctx, &migrated)
 	if err = errors.Join(err, <-done); err != nil {
 		return err
 	}
-	if writer.node != 1 {
+	if writer.Node != 1 {
 		return fmt.Errorf("the engine did not observe the migration: %w", paging.ErrUnavailable)
 	}
 
@@ -227,21 +218,21 @@ func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *sess
 
 // resumeOnTarget verifies that the whole session is local to the target, then appends and decodes
 // there.
-func (s *sessionScenario) resumeOnTarget(ctx context.Context, writer *sessionWriter) error {
-	s.result.Bytes = uint64(len(writer.hashes)) * uint64(s.cfg.PageBytes)
-	if err := s.checkOnDevice(ctx, writer.hashes[:len(writer.hashes)/2]); err != nil {
+func (s *sessionScenario) resumeOnTarget(ctx context.Context, writer *workload.SessionWriter) error {
+	s.result.Bytes = uint64(len(writer.Hashes)) * uint64(s.PageBytes)
+	if err := s.checkOnDevice(ctx, writer.Hashes[:len(writer.Hashes)/2]); err != nil {
 		return err
 	}
 
 	// Fetch the whole session on the target. An engine would have to recompute any block that
 	// misses.
 	const batchBlocks = 1024
-	for first := 0; first < len(writer.hashes); first += batchBlocks {
-		hashes := writer.hashes[first:min(first+batchBlocks, len(writer.hashes))]
-		lease, err := s.nodes[1].Fetch(
+	for first := 0; first < len(writer.Hashes); first += batchBlocks {
+		hashes := writer.Hashes[first:min(first+batchBlocks, len(writer.Hashes))]
+		lease, err := s.Nodes[1].Fetch(
 			ctx,
 			client.FetchRequest{
-				Namespace:  s.ns,
+				Namespace:  s.Namespace,
 				Hashes:     hashes,
 				FirstBlock: first,
 				Mode:       client.ModeSet,
@@ -267,13 +258,13 @@ func (s *sessionScenario) resumeOnTarget(ctx context.Context, writer *sessionWri
 			}
 			continue
 		}
-		if err := s.verifyAndRelease(ctx, lease, hashes); err != nil {
+		if err := s.VerifyAndRelease(ctx, lease, hashes); err != nil {
 			return err
 		}
 	}
 
 	// The session must also be usable on the target: append to it and decode from it.
-	if _, err := writer.appendUntil(ctx, nil); err != nil {
+	if _, err := writer.AppendUntil(ctx, nil); err != nil {
 		return err
 	}
 	return s.decode(ctx, writer)
@@ -283,13 +274,13 @@ func (s *sessionScenario) resumeOnTarget(ctx context.Context, writer *sessionWri
 // never arrived are counted by the caller.
 func (s *sessionScenario) checkOnDevice(ctx context.Context, hashes []paging.BlockHash) error {
 	// Without a timeout, the fetch cannot promote blocks itself.
-	lease, err := s.nodes[1].Fetch(ctx,
-		client.FetchRequest{Namespace: s.ns, Hashes: hashes, Mode: client.ModeSet, TargetTier: client.TierHBM})
+	lease, err := s.Nodes[1].Fetch(ctx,
+		client.FetchRequest{Namespace: s.Namespace, Hashes: hashes, Mode: client.ModeSet, TargetTier: client.TierHBM})
 	if err != nil {
 		return err
 	}
 
-	located, err := s.nodes[1].Lookup(ctx, s.ns, hashes, paging.PartSet{})
+	located, err := s.Nodes[1].Lookup(ctx, s.Namespace, hashes, paging.PartSet{})
 	allArrived := err == nil &&
 		!slices.Contains(located.Tiers, client.TierNone) && !slices.Contains(located.Tiers, client.TierRemote)
 	if allArrived && lease.UsableBlocks < len(hashes) {
@@ -308,11 +299,11 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 	// Store blocks that only the first node holds. The load fetches a quarter of them, so the drain
 	// must copy the rest.
 	var uniqueBlocks []paging.BlockHash
-	for i := range scenarioUniqueBytes / s.cfg.PageBytes {
+	for i := range scenarioUniqueBytes / s.PageBytes {
 		uniqueBlocks = append(uniqueBlocks, workload.TraceBlock(2<<40+uint64(i)))
 	}
 
-	if err := s.writeBlocks(ctx, 0, 0, uniqueBlocks); err != nil {
+	if err := s.WriteBlocks(ctx, 0, 0, uniqueBlocks); err != nil {
 		return err
 	}
 	if err := s.awaitVisible(ctx, uniqueBlocks[:len(uniqueBlocks)/4]); err != nil {
@@ -326,7 +317,7 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 	loadDone := make(chan error, 1)
 	go func() { loadDone <- s.fetchUntilCanceled(ctx, loadCtx, uniqueBlocks[:len(uniqueBlocks)/4]) }()
 	start := time.Now()
-	finalStatus, err := s.admin.Drain(
+	finalStatus, err := s.Admin.Drain(
 		ctx,
 		harness.NodeName(0),
 		admin.PlanOptions{Timeout: scenarioDrainTimeout},
@@ -345,16 +336,16 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 	}
 
 	s.result.DrainedBytes = admin.CopiedBytes(finalStatus)
-	if err := errors.Join(s.nodes[0].Close(), s.daemons[0].Stop(ctx)); err != nil {
+	if err := errors.Join(s.Nodes[0].Close(), s.Daemons[0].Stop(ctx)); err != nil {
 		return err
 	}
 
 	// With the first node stopped, every block must come from a copy.
-	s.nodes[0], s.writer = nil, nil
+	s.Nodes[0] = nil
 	for hashes := range slices.Chunk(uniqueBlocks, scenarioFetchBlocks) {
-		lease, err := s.nodes[1].Fetch(
+		lease, err := s.Nodes[1].Fetch(
 			ctx,
-			client.FetchRequest{Namespace: s.ns, Hashes: hashes, Mode: client.ModeSet, Timeout: workload.FetchTimeout},
+			client.FetchRequest{Namespace: s.Namespace, Hashes: hashes, Mode: client.ModeSet, Timeout: workload.FetchTimeout},
 		)
 		if err != nil {
 			return err
@@ -374,7 +365,7 @@ func (s *sessionScenario) awaitVisible(ctx context.Context, hashes []paging.Bloc
 	defer tick.Stop()
 
 	for {
-		located, err := s.nodes[1].Lookup(ctx, s.ns, hashes, paging.PartSet{})
+		located, err := s.Nodes[1].Lookup(ctx, s.Namespace, hashes, paging.PartSet{})
 		if err != nil || located.UsableBlocks == len(hashes) {
 			return err
 		}
@@ -393,8 +384,8 @@ func (s *sessionScenario) awaitVisible(ctx context.Context, hashes []paging.Bloc
 func (s *sessionScenario) fetchUntilCanceled(ctx, loadCtx context.Context, hashes []paging.BlockHash) error {
 	for first := 0; loadCtx.Err() == nil; first = (first + scenarioFetchBlocks) % len(hashes) {
 		batch := hashes[first:min(first+scenarioFetchBlocks, len(hashes))]
-		lease, err := s.nodes[1].Fetch(ctx,
-			client.FetchRequest{Namespace: s.ns, Hashes: batch, Mode: client.ModeSet, Timeout: workload.FetchTimeout})
+		lease, err := s.Nodes[1].Fetch(ctx,
+			client.FetchRequest{Namespace: s.Namespace, Hashes: batch, Mode: client.ModeSet, Timeout: workload.FetchTimeout})
 		if err != nil {
 			return err
 		}
@@ -417,7 +408,7 @@ func (s *sessionScenario) verifyGranted(ctx context.Context, lease *client.Lease
 		if !ok {
 			continue
 		}
-		if s.content.Check(v.Bytes(), s.pageID(hashes[row], 0)) >= 0 {
+		if s.Content.Check(v.Bytes(), s.PageID(hashes[row], 0)) >= 0 {
 			s.result.WrongPages++
 		}
 		if err := v.Close(); err != nil {

@@ -7,8 +7,8 @@ import (
 	"math"
 	"testing"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/internal/capacity"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
@@ -17,7 +17,7 @@ import (
 // The capacity planner's predicted hit rate matches that of a real node replaying the same trace.
 func TestCapacityPredictsReplay(t *testing.T) {
 	testutil.SkipIfShort(t)
-	trace, err := bench.OpenTrace(bench.ChatWorkload, 1 /* seed */, bench.DefaultBlockTokens)
+	trace, err := replay.OpenTrace(replay.ChatWorkload, 1 /* seed */, replay.DefaultBlockTokens)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -35,8 +35,8 @@ func TestCapacityPredictsReplay(t *testing.T) {
 				RAM:      []int64{size.ram},
 				NVMe:     []int64{size.nvme},
 				Assumptions: capacity.Assumptions{
-					BytesPerToken: cfg.BlockBytes / bench.DefaultBlockTokens,
-					BlockTokens:   bench.DefaultBlockTokens,
+					BytesPerToken: cfg.BlockBytes / replay.DefaultBlockTokens,
+					BlockTokens:   replay.DefaultBlockTokens,
 					Nodes:         1,
 					Route:         sim.RoutePrefix,
 					Policy:        policy.Default,

@@ -8,9 +8,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/internal/demo"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/report"
 )
 
@@ -28,7 +28,7 @@ func clusterTempDir(t testing.TB) string {
 // The cluster demo beats standalone nodes, survives both kills, completes its migration and drain,
 // and removes its files.
 func TestDemoCluster(t *testing.T) {
-	input, err := demo.OpenInput(bench.AgentWorkload)
+	input, err := demo.OpenInput(replay.AgentWorkload)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -63,12 +63,12 @@ func TestDemoCluster(t *testing.T) {
 		t.Errorf("outages = %+v, want the leader and then a follower", r.Outages)
 	}
 
-	if last != total || total != 2*r.Requests+bench.ScenarioSteps {
+	if last != total || total != 2*r.Requests+demo.ScenarioSteps {
 		t.Errorf("progress ended at %d of %d", last, total)
 	}
 
 	s := r.Session
-	migrated := s != nil && s.BytesCopied >= bench.ScenarioBytes && s.Bytes >= s.BytesCopied && s.PauseMS > 0
+	migrated := s != nil && s.BytesCopied >= demo.ScenarioBytes && s.Bytes >= s.BytesCopied && s.PauseMS > 0
 	drained := s != nil && s.DrainedBytes != 0 && s.Fetches != 0
 	if !migrated || !drained || s.Decodes != 4 {
 		t.Errorf("session scenario = %+v, want a full migration, 4 decodes and a drain under load", s)

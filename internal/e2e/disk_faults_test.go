@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 )
 
 // testDiskBytes is just enough for a node's NVMe tier and Raft log.
@@ -59,7 +59,7 @@ func (c *faultCluster) dataDir(i int) string {
 }
 
 // fillDisk temporarily uses up all free space on a node's disk.
-func (c *faultCluster) fillDisk(role bench.OutageTarget) (failover, recovery time.Duration) {
+func (c *faultCluster) fillDisk(role replay.OutageTarget) (failover, recovery time.Duration) {
 	outage, err := c.PrepareOutage(c.t.Context(), role)
 	c.must(err)
 	filler := filepath.Join(c.dataDir(outage.Victim), "filler")
@@ -74,7 +74,7 @@ func (c *faultCluster) fillDisk(role bench.OutageTarget) (failover, recovery tim
 
 // freezeDisk temporarily blocks all writes to the leader's disk.
 func (c *faultCluster) freezeDisk() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), replay.TargetLeader)
 	c.must(err)
 	mountPoint := c.dataDir(outage.Victim)
 	c.must(exec.Command("fsfreeze", "--freeze", mountPoint).Run())
@@ -104,11 +104,11 @@ func TestClusterSurvivesDiskFaults(t *testing.T) {
 	startFaultCluster(t, func(cfg *harness.NodeConfig) { mountDisk(t, cfg.Dir) }).runFaults([]fault{
 		{
 			name:   "disk of a follower full",
-			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.TargetFollower) },
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(replay.TargetFollower) },
 		},
 		{
 			name:   "disk of the leader full",
-			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.TargetLeader) },
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(replay.TargetLeader) },
 		},
 		{name: "log disk of the leader hangs", inject: (*faultCluster).freezeDisk},
 	})

@@ -10,10 +10,10 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -62,7 +62,7 @@ func (c *faultCluster) drainWithFault(
 	sessionNumber, node int,
 	f migrationFault,
 ) (attempts int, recovery time.Duration) {
-	ctx, cancel := context.WithTimeout(c.t.Context(), 3*bench.RecoveryTimeout)
+	ctx, cancel := context.WithTimeout(c.t.Context(), 3*replay.RecoveryTimeout)
 	defer cancel()
 
 	// Give the node a session and blocks that no other node holds.

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/internal/demo"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 )
 
 // smallReplayArgs runs a scaled-down replay with 4 KiB pages.
@@ -46,25 +46,25 @@ func runWithFailpoint(t *testing.T, failpoints, args string, report any) int {
 
 // Each injected bug must show up in the report and the exit code.
 func TestFailpointsAreDetected(t *testing.T) {
-	wrongPages := func(r *bench.ReplayReport) int64 { return r.WrongPages }
+	wrongPages := func(r *replay.Report) int64 { return r.WrongPages }
 	for _, c := range []struct {
 		name, failpoints, args string
-		countErrors            func(r *bench.ReplayReport) int64 // the errors that the bug should cause
+		countErrors            func(r *replay.Report) int64 // the errors that the bug should cause
 	}{
 		{"skip-disk-checksum", "skip-disk-checksum",
 			smallReplayArgs + " --kill-at 0.5 --durable-every 1 --damage 400", wrongPages},
 		{"read-adjacent-slot", "read-adjacent-slot", smallReplayArgs, wrongPages},
 		{"read-adjacent-slot in the demo", "read-adjacent-slot", "demo -o json", wrongPages},
 		{"wrong-block-table", "wrong-block-table", "demo -o json",
-			func(r *bench.ReplayReport) int64 { return r.WrongDecodes }},
+			func(r *replay.Report) int64 { return r.WrongDecodes }},
 		{"skip-device-copy", "skip-device-copy", "demo -o json", wrongPages},
 		{"read-adjacent-slot in the cluster demo", "read-adjacent-slot", "demo --nodes 3 -o json", wrongPages},
 		{"reuse-leased-slot", "reuse-leased-slot",
 			"replay -o json --trace agent --requests 200 --block-bytes 4KiB --ram 2MiB --nvme 64MiB --clients 4",
-			func(r *bench.ReplayReport) int64 { return r.WrongPages + r.LeaseViolations }},
+			func(r *replay.Report) int64 { return r.WrongPages + r.LeaseViolations }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			var r, control bench.ReplayReport
+			var r, control replay.Report
 			code := runWithFailpoint(t, c.failpoints, c.args, &r)
 			if n := c.countErrors(&r); n == 0 || code != 1 {
 				t.Errorf("%d errors, exit %d; want errors and exit 1\n%+v", n, code, r)

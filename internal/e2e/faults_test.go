@@ -17,8 +17,8 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/paging"
 )
@@ -27,7 +27,7 @@ import (
 // into it and check that no request fails and no page is wrong. Where possible, each node runs in
 // its own network namespace, so that its link can be impaired.
 type faultCluster struct {
-	*bench.ClusterRun
+	*replay.ClusterRun
 	t    *testing.T
 	net  *testNet // nil if namespaces are unavailable and the nodes use loopback
 	stop atomic.Bool
@@ -43,21 +43,21 @@ const requestInterval = 20 * time.Millisecond
 // configuration first, once its directory exists.
 func startFaultCluster(t *testing.T, prepare func(*harness.NodeConfig)) *faultCluster {
 	t.Helper()
-	trace, err := bench.OpenTrace(bench.ChatWorkload, 1 /* seed */, bench.DefaultBlockTokens)
+	trace, err := replay.OpenTrace(replay.ChatWorkload, 1 /* seed */, replay.DefaultBlockTokens)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	c := &faultCluster{
 		t: t,
-		ClusterRun: &bench.ClusterRun{
+		ClusterRun: &replay.ClusterRun{
 			Ledger: workload.NewLedger(),
 			Fleet:  &harness.Fleet{},
-			Config: &bench.ClusterConfig{
+			Config: &replay.ClusterConfig{
 				Trace:       trace,
 				Requests:    500,
 				BlockBytes:  16 << 10,
-				BlockTokens: bench.DefaultBlockTokens,
+				BlockTokens: replay.DefaultBlockTokens,
 				Nodes:       faultClusterNodes,
 				Seed:        1,
 				Node: harness.NodeConfig{
@@ -197,11 +197,11 @@ func faults() []fault {
 	return []fault{
 		{
 			name: "SIGKILL of the leader", runsByDefault: true, takesNodeDown: true,
-			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.TargetLeader) },
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(replay.TargetLeader) },
 		},
 		{
 			name: "SIGKILL of a follower", takesNodeDown: true,
-			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.TargetFollower) },
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(replay.TargetFollower) },
 		},
 		{name: "follower down until declared dead", takesNodeDown: true, inject: (*faultCluster).killUntilDetected},
 		{name: "rolling restart", runsByDefault: true, takesNodeDown: true, inject: (*faultCluster).rollingRestart},
@@ -262,7 +262,7 @@ func (c *faultCluster) must(err error) {
 func fromMillis(f float64) time.Duration { return time.Duration(f * float64(time.Millisecond)) }
 
 // kill sends SIGKILL to the chosen node and restarts it.
-func (c *faultCluster) kill(target bench.OutageTarget) (failover, recovery time.Duration) {
+func (c *faultCluster) kill(target replay.OutageTarget) (failover, recovery time.Duration) {
 	outage, err := c.PrepareOutage(c.t.Context(), target)
 	c.must(err)
 	c.Fleet.Nodes[outage.Victim].BeginOutage()
@@ -274,7 +274,7 @@ func (c *faultCluster) kill(target bench.OutageTarget) (failover, recovery time.
 // timeFailover returns the time until the surviving nodes can update the directory.
 func (c *faultCluster) timeFailover(victim int) time.Duration {
 	start := time.Now()
-	ctx, cancel := context.WithTimeout(c.t.Context(), bench.RecoveryTimeout)
+	ctx, cancel := context.WithTimeout(c.t.Context(), replay.RecoveryTimeout)
 	defer cancel()
 	c.must(c.AwaitPropagation(ctx, (victim+1)%faultClusterNodes, (victim+2)%faultClusterNodes))
 	return time.Since(start)
@@ -282,9 +282,9 @@ func (c *faultCluster) timeFailover(victim int) time.Duration {
 
 // timeRejoin returns the time until peers can fetch both the probe blocks that the victim stored
 // before the outage and blocks that it stores now.
-func (c *faultCluster) timeRejoin(victim int, outage *bench.PlannedOutage) time.Duration {
+func (c *faultCluster) timeRejoin(victim int, outage *replay.PlannedOutage) time.Duration {
 	start := time.Now()
-	ctx, cancel := context.WithTimeout(c.t.Context(), bench.RecoveryTimeout)
+	ctx, cancel := context.WithTimeout(c.t.Context(), replay.RecoveryTimeout)
 	defer cancel()
 	c.must(c.AwaitFetch(ctx, (victim+1)%faultClusterNodes, outage.Probes))
 	c.must(c.AwaitPropagation(ctx, victim, (victim+2)%faultClusterNodes))
@@ -306,7 +306,7 @@ const detectionTimeout = 10 * time.Second
 
 // killUntilDetected kills a follower and restarts it once both peers have declared it dead.
 func (c *faultCluster) killUntilDetected() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetFollower)
+	outage, err := c.PrepareOutage(c.t.Context(), replay.TargetFollower)
 	c.must(err)
 	n := c.Fleet.Nodes[outage.Victim]
 	n.BeginOutage()
@@ -343,7 +343,7 @@ func (c *faultCluster) rollingRestart() (failover, recovery time.Duration) {
 	ctx := c.t.Context()
 	var durable []paging.BlockHash
 	for i := range c.Fleet.Nodes {
-		hashes, err := c.StoreProbes(ctx, i, bench.ProbeBlocks, true)
+		hashes, err := c.StoreProbes(ctx, i, replay.ProbeBlocks, true)
 		c.must(err)
 		durable = append(durable, hashes...)
 	}
@@ -364,8 +364,8 @@ func (c *faultCluster) rollingRestart() (failover, recovery time.Duration) {
 		start := time.Now()
 		c.must(workload.AwaitReattach(ctx, c.Engines[i], c.Namespace()))
 		for j := range c.Engines {
-			for first := 0; first < len(durable); first += bench.ProbeBlocks {
-				c.must(c.AwaitFetch(ctx, j, durable[first:first+bench.ProbeBlocks]))
+			for first := 0; first < len(durable); first += replay.ProbeBlocks {
+				c.must(c.AwaitFetch(ctx, j, durable[first:first+replay.ProbeBlocks]))
 			}
 		}
 		n.EndOutage()
@@ -381,7 +381,7 @@ const (
 
 // freezeLeader stops the leader with SIGSTOP for freezeDuration and then resumes it.
 func (c *faultCluster) freezeLeader() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), replay.TargetLeader)
 	c.must(err)
 	n := c.Fleet.Nodes[outage.Victim]
 	n.BeginOutage()
@@ -401,7 +401,7 @@ func (c *faultCluster) freezeLeader() (failover, recovery time.Duration) {
 // partitionLeader calls disrupt to impair the leader's link and, after faultDuration, heal to
 // restore it. All nodes stay up, so no request may be refused.
 func (c *faultCluster) partitionLeader(disrupt, heal func()) (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), replay.TargetLeader)
 	c.must(err)
 	disrupt()
 	failover = c.timeFailover(outage.Victim)
@@ -412,7 +412,7 @@ func (c *faultCluster) partitionLeader(disrupt, heal func()) (failover, recovery
 
 // changeAddress restarts a follower with a new IP address.
 func (c *faultCluster) changeAddress() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetFollower)
+	outage, err := c.PrepareOutage(c.t.Context(), replay.TargetFollower)
 	c.must(err)
 	victim := outage.Victim
 	n := c.Fleet.Nodes[victim]
@@ -435,7 +435,7 @@ func (c *faultCluster) changeAddress() (failover, recovery time.Duration) {
 
 // sendGarbage sends random bytes to every peer and gossip port.
 func (c *faultCluster) sendGarbage() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), replay.TargetLeader)
 	c.must(err)
 	for _, n := range c.Fleet.Nodes {
 		for _, listener := range []string{"peers", "gossip"} {
@@ -455,7 +455,7 @@ func (c *faultCluster) sendGarbage() (failover, recovery time.Duration) {
 
 // joinForeignNode creates a separate cluster and then tries to join its node to this one.
 func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), replay.TargetLeader)
 	c.must(err)
 	cfg := c.Config.Node
 	cfg.Dir = clusterTempDir(c.t)

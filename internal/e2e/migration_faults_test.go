@@ -10,10 +10,10 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -91,7 +91,7 @@ func (c *faultCluster) killAndRestart(victim int) {
 // and injects f during the copy. It returns the migration's outcome and the time from the end of
 // the fault until the session is usable.
 func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (state string, recovery time.Duration) {
-	ctx, cancel := context.WithTimeout(c.t.Context(), 2*bench.RecoveryTimeout)
+	ctx, cancel := context.WithTimeout(c.t.Context(), 2*replay.RecoveryTimeout)
 	defer cancel()
 
 	// Create the session on the source. The migration is requested through the third node.

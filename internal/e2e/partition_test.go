@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/testutil"
 )
 
@@ -95,7 +95,7 @@ func startDroppingCluster(t *testing.T) *faultCluster {
 func TestPartialPartitionOfTheLeader(t *testing.T) {
 	c := startDroppingCluster(t)
 	for i, f := range partialFaults[1:] { // to TCP, a one-way link is the same as a cut one
-		ctx, cancel := context.WithTimeout(t.Context(), 3*bench.RecoveryTimeout)
+		ctx, cancel := context.WithTimeout(t.Context(), 3*replay.RecoveryTimeout)
 		defer cancel()
 		c.awaitHealthy(ctx)
 
@@ -144,7 +144,7 @@ func TestBlockedGossipPort(t *testing.T) {
 	link := fmt.Sprintf("%s cannot reach %s at %s:%d", harness.NodeName(0), harness.NodeName(1),
 		c.net.address(1), gossipPort)
 	for _, protocol := range []string{"UDP", "TCP"} {
-		ctx, cancel := context.WithTimeout(t.Context(), 3*bench.RecoveryTimeout)
+		ctx, cancel := context.WithTimeout(t.Context(), 3*replay.RecoveryTimeout)
 		defer cancel()
 		c.awaitHealthy(ctx)
 
@@ -163,7 +163,7 @@ func TestBlockedGossipPort(t *testing.T) {
 // code is a verdict.
 func TestCommandsOnACutOffNode(t *testing.T) {
 	c := startDroppingCluster(t)
-	ctx, cancel := context.WithTimeout(t.Context(), 3*bench.RecoveryTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), 3*replay.RecoveryTimeout)
 	defer cancel()
 
 	// The victim's replica will say that one node is drained.

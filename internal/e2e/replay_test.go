@@ -12,22 +12,23 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/paging"
 )
 
 // smallReplay returns a scaled-down replay with 4 KiB pages.
-func smallReplay(t *testing.T) bench.ReplayConfig {
+func smallReplay(t *testing.T) replay.Config {
 	t.Helper()
-	trace, err := bench.OpenTrace(bench.ChatWorkload, 1 /* seed */, bench.DefaultBlockTokens)
+	trace, err := replay.OpenTrace(replay.ChatWorkload, 1 /* seed */, replay.DefaultBlockTokens)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	return bench.ReplayConfig{
+	return replay.Config{
 		Trace:       trace,
 		Requests:    200,
 		BlockBytes:  4 << 10,
-		BlockTokens: bench.DefaultBlockTokens,
+		BlockTokens: replay.DefaultBlockTokens,
 		Clients:     1,
 		Seed:        1,
 		Node: harness.NodeConfig{
@@ -41,9 +42,9 @@ func smallReplay(t *testing.T) bench.ReplayConfig {
 }
 
 // mustReplay runs a replay and fails the test on any correctness error or leftover file.
-func mustReplay(t *testing.T, cfg bench.ReplayConfig) *bench.ReplayReport {
+func mustReplay(t *testing.T, cfg replay.Config) *replay.Report {
 	t.Helper()
-	r, err := bench.Replay(t.Context(), cfg)
+	r, err := replay.Run(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -158,7 +159,7 @@ func TestReplayStopsOnCancel(t *testing.T) {
 		}
 	}
 
-	if _, err := bench.Replay(ctx, cfg); err == nil {
+	if _, err := replay.Run(ctx, cfg); err == nil {
 		t.Error("canceled replay succeeded")
 	}
 	if left, err := os.ReadDir(cfg.TempDir); err != nil || len(left) > 0 {
@@ -223,7 +224,7 @@ func TestCommitBenchmark(t *testing.T) {
 func TestReplayChecksFreeSpace(t *testing.T) {
 	cfg := smallReplay(t)
 	cfg.Node.NVMe = 1 << 60
-	_, err := bench.Replay(t.Context(), cfg)
+	_, err := replay.Run(t.Context(), cfg)
 	if !errors.Is(err, paging.ErrNoSpace) ||
 		!strings.Contains(err.Error(), "--temp-dir") {
 		t.Errorf("got %v, want ErrNoSpace mentioning --temp-dir", err)

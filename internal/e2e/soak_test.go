@@ -16,10 +16,10 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/harness"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/internal/testutil"
 )
@@ -133,7 +133,7 @@ func (l *tenantLoad) drain(node int) string {
 // soakRound appends to a new session, injects a fault, and checks that the session survived. In
 // every third round, a purge runs during the fault.
 func (c *faultCluster) soakRound(random *rand.Rand, round int, tenants *tenantLoad) (fault string) {
-	ctx, cancel := context.WithTimeout(c.t.Context(), 6*bench.RecoveryTimeout)
+	ctx, cancel := context.WithTimeout(c.t.Context(), 6*replay.RecoveryTimeout)
 	defer cancel()
 
 	owner, victim := random.IntN(faultClusterNodes), random.IntN(faultClusterNodes)
@@ -144,7 +144,7 @@ func (c *faultCluster) soakRound(random *rand.Rand, round int, tenants *tenantLo
 	if owner == disklessNode {
 		holder = survivorNode
 	}
-	hashes, err := c.StoreProbes(ctx, holder, bench.ProbeBlocks, true)
+	hashes, err := c.StoreProbes(ctx, holder, replay.ProbeBlocks, true)
 	c.must(err)
 	e := c.Engines[owner]
 	s, err := e.Client.OpenSession(ctx, client.SessionOptions{Name: name, Namespace: e.Namespace})

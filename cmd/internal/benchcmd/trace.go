@@ -6,8 +6,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/cmd/internal/cli"
+	"github.com/kvtier/kvtier/internal/harness/replay"
 )
 
 // newTrace returns the hidden command from which "make bench-cluster" reads its requests.
@@ -18,11 +18,11 @@ func newTrace(stdout, stderr io.Writer) *cobra.Command {
 		Hidden: true,
 		Args:   cli.NoArgs,
 	}
-	name := cmd.Flags().String("trace", bench.ChatWorkload, traceUsage)
-	blockTokens := cmd.Flags().Uint32("block-tokens", 0, blockTokensUsage)
+	name := cmd.Flags().String("trace", replay.ChatWorkload, replay.TraceUsage)
+	blockTokens := cmd.Flags().Uint32("block-tokens", 0, replay.BlockTokensUsage)
 
 	cmd.RunE = func(*cobra.Command, []string) error {
-		trace, err := bench.OpenTrace(*name, 1, int64(*blockTokens))
+		trace, err := replay.OpenTrace(*name, 1, int64(*blockTokens))
 		if err != nil {
 			return &cli.UsageError{Err: err}
 		}

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"sigs.k8s.io/yaml"
 
+	"github.com/kvtier/kvtier/internal/harness/report"
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
@@ -135,4 +136,16 @@ func EscapeUnprintable(s string) string {
 func IsTerminal(f *os.File) bool {
 	_, err := unix.IoctlGetTermios(int(f.Fd()), unix.TCGETS)
 	return err == nil
+}
+
+// Report prints the results of a benchmark or a demo, and returns its correctness error, if any.
+func (o *Output) Report(r report.Report) error {
+	write := func() error { return report.WriteTable(o.W, r) }
+	if o.IsJSON() {
+		write = func() error { return o.JSON(r) }
+	}
+	if err := write(); err != nil {
+		return err
+	}
+	return r.Err()
 }

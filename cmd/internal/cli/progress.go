@@ -1,4 +1,4 @@
-package benchcmd
+package cli
 
 import (
 	"io"
@@ -6,29 +6,27 @@ import (
 
 	"github.com/vbauerster/mpb/v8"
 	"github.com/vbauerster/mpb/v8/decor"
-
-	"github.com/kvtier/kvtier/cmd/internal/cli"
 )
 
-// progressBar is a progress bar that is shown only on a terminal.
-type progressBar struct {
+// ProgressBar is a progress bar that is shown only on a terminal.
+type ProgressBar struct {
 	name      string
 	container *mpb.Progress // nil without a terminal
 	bar       *mpb.Bar
 	total     int64
 }
 
-// newProgressBar draws on w if it is a terminal.
-func newProgressBar(w io.Writer, name string) *progressBar {
-	p := &progressBar{name: name}
-	if f, ok := w.(*os.File); ok && cli.IsTerminal(f) {
+// NewProgressBar draws on w if it is a terminal.
+func NewProgressBar(w io.Writer, name string) *ProgressBar {
+	p := &ProgressBar{name: name}
+	if f, ok := w.(*os.File); ok && IsTerminal(f) {
 		p.container = mpb.New(mpb.WithOutput(w), mpb.WithWidth(48))
 	}
 	return p
 }
 
-// update sets the bar's position. It is not safe for concurrent use.
-func (p *progressBar) update(done, total int64) {
+// Update sets the bar's position. It is not safe for concurrent use.
+func (p *ProgressBar) Update(done, total int64) {
 	if p.container == nil {
 		return
 	}
@@ -42,8 +40,8 @@ func (p *progressBar) update(done, total int64) {
 	p.bar.SetCurrent(done)
 }
 
-// close removes the bar.
-func (p *progressBar) close() {
+// Close removes the bar.
+func (p *ProgressBar) Close() {
 	if p.container == nil {
 		return
 	}

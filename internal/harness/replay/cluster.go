@@ -1,4 +1,4 @@
-package bench
+package replay
 
 import (
 	"context"
@@ -52,8 +52,8 @@ type ClusterRun struct {
 	LostDurableBlocks int64 // durable blocks that were missing after a restart
 }
 
-// ReplayCluster replays the trace, sending each request to a random node that is up.
-func ReplayCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err error) {
+// RunCluster replays the trace, sending each request to a random node that is up.
+func RunCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, int64(cfg.Nodes)*cfg.Node.NVMe)
 	if err != nil {
 		return nil, err
@@ -284,8 +284,8 @@ func (r *ClusterRun) audit(ctx context.Context) error {
 }
 
 // Report returns the results of the run.
-func (r *ClusterRun) Report(elapsed time.Duration) *ReplayReport {
-	rep := newReplayReport(r.Config.Trace, &r.Stats, int64(r.Config.Requests), r.best, r.diskReadBytes)
+func (r *ClusterRun) Report(elapsed time.Duration) *Report {
+	rep := newReport(r.Config.Trace, &r.Stats, int64(r.Config.Requests), r.best, r.diskReadBytes)
 	rep.LostDurableBlocks = r.LostDurableBlocks
 	rep.RecoveredPages = r.recovered
 	rep.AuditedPages = r.audited

@@ -1,4 +1,4 @@
-package bench
+package replay
 
 import (
 	"context"
@@ -17,8 +17,8 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// ReplayConfig configures "kvtier-bench replay".
-type ReplayConfig struct {
+// Config configures "kvtier-bench replay".
+type Config struct {
 	Trace *Trace
 	// Requests is the number of requests to replay. Zero means all.
 	Requests int
@@ -49,9 +49,9 @@ type ReplayConfig struct {
 	Progress report.Progress
 }
 
-// Replay replays the trace through a daemon. It returns an error only if the run could not finish;
+// Run replays the trace through a daemon. It returns an error only if the run could not finish;
 // the report's Err method covers correctness failures.
-func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) {
+func Run(ctx context.Context, cfg Config) (_ *Report, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, cfg.Node.NVMe)
 	if err != nil {
 		return nil, err
@@ -92,9 +92,9 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 	return r.report(time.Since(start)), nil
 }
 
-// replay holds the state of one Replay run.
+// replay holds the state of one call of Run.
 type replay struct {
-	cfg     *ReplayConfig
+	cfg     *Config
 	node    *harness.Node
 	ledger  *workload.Ledger
 	stats   workload.Stats
@@ -314,8 +314,8 @@ func (r *replay) runOutage(ctx context.Context) error {
 	return nil
 }
 
-func (r *replay) report(elapsed time.Duration) *ReplayReport {
-	rep := newReplayReport(r.cfg.Trace, &r.stats, int64(r.requestCount()), r.best, r.diskReadBytes)
+func (r *replay) report(elapsed time.Duration) *Report {
+	rep := newReport(r.cfg.Trace, &r.stats, int64(r.requestCount()), r.best, r.diskReadBytes)
 	rep.LostDurableBlocks = r.lostDurableBlocks
 	rep.RecoveredPages = r.recoveredBlocks
 	rep.AuditedPages = r.auditedBlocks

@@ -1,4 +1,4 @@
-package bench
+package replay
 
 import (
 	"errors"
@@ -31,8 +31,8 @@ type BytesByPath struct {
 	NVMeRead   int64 `json:"nvme_read"`   // read from disk to serve requests
 }
 
-// ReplayReport is the result of "kvtier-bench replay".
-type ReplayReport struct {
+// Report is the result of "kvtier-bench replay".
+type Report struct {
 	Trace               string           `json:"trace"`
 	Requests            int64            `json:"requests"`
 	ServedRequests      int64            `json:"served_requests"`
@@ -71,7 +71,7 @@ type ReplayReport struct {
 }
 
 // HeadlineRows returns the rows that lead the table: what the cache saved, and on which traffic.
-func (r *ReplayReport) HeadlineRows() []report.Row {
+func (r *Report) HeadlineRows() []report.Row {
 	return []report.Row{
 		report.NewRow("prefill tokens saved", fmt.Sprint(r.HitTokens),
 			fmt.Sprintf("%s of %d prompt tokens", report.FormatPercent(r.HitTokens, r.Tokens), r.Tokens)),
@@ -79,8 +79,8 @@ func (r *ReplayReport) HeadlineRows() []report.Row {
 	}
 }
 
-// Rows implements Report.
-func (r *ReplayReport) Rows() []report.Row {
+// Rows implements report.Report.
+func (r *Report) Rows() []report.Row {
 	rows := append(r.HeadlineRows(),
 		report.NewRow(
 			"requests",
@@ -155,8 +155,8 @@ func (r *ReplayReport) Rows() []report.Row {
 	return rows
 }
 
-// Err implements Report.
-func (r *ReplayReport) Err() error {
+// Err implements report.Report.
+func (r *Report) Err() error {
 	// Check that the benchmark's own counts add up, and then that every failure count is zero.
 	var errs []error
 	if r.Requests != r.ServedRequests+r.UnavailableRequests+r.FailedRequests {
@@ -192,23 +192,23 @@ func (r *ReplayReport) Err() error {
 
 // unexpectedCorruption returns the corrupt page count unless corruption was injected. SIGKILL does
 // not lose completed writes, so it must never corrupt a page.
-func (r *ReplayReport) unexpectedCorruption() int64 {
+func (r *Report) unexpectedCorruption() int64 {
 	if r.FlippedBits > 0 {
 		return 0
 	}
 	return r.CorruptPages
 }
 
-// newReplayReport builds a report from the engines' statistics. best is the result with an
+// newReport builds a report from the engines' statistics. best is the result with an
 // unlimited cache, and diskReadBytes is how much the nodes read from disk.
-func newReplayReport(
+func newReport(
 	trace *Trace,
 	stats *workload.Stats,
 	requests int64,
 	best sim.Result,
 	diskReadBytes int64,
-) *ReplayReport {
-	return &ReplayReport{
+) *Report {
+	return &Report{
 		Trace:               trace.Name,
 		Requests:            requests,
 		ServedRequests:      stats.ServedRequests.Load(),

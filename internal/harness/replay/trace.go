@@ -1,4 +1,4 @@
-package bench
+package replay
 
 import (
 	"cmp"
@@ -22,6 +22,13 @@ const DefaultBlockTokens = sim.PublicBlockTokens
 const (
 	AgentWorkload = "agent"
 	ChatWorkload  = "chat"
+)
+
+// Help texts of the flags that select a trace.
+const (
+	TraceUsage = "JSON Lines trace `file` (plain or gzip), or " +
+		AgentWorkload + " or " + ChatWorkload + " for a generated workload"
+	BlockTokensUsage = "tokens per block of the trace (default: as recorded, or inferred from the prompts)"
 )
 
 var workloads = map[string]sim.Workload{AgentWorkload: sim.Agent(), ChatWorkload: sim.Chat()}
