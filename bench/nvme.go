@@ -16,8 +16,8 @@ import (
 	"github.com/kvtier/kvtier/internal/harness/workload"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // NVMeConfig configures "kvtier-bench nvme".
@@ -97,8 +97,8 @@ type tierFixture struct {
 	content   workload.Content
 	config    nvme.Config
 	pageBytes int
-	pages     []tier.Page
-	refs      []tier.Ref // parallel to pages; 0 if not stored
+	pages     []storage.Page
+	refs      []storage.Ref // parallel to pages; 0 if not stored
 }
 
 // newTierFixture opens a tier in the subdirectory name, sized for a data set of the given bytes in
@@ -114,10 +114,10 @@ func (b *nvmeBench) newTierFixture(ctx context.Context, name string, pageBytes i
 	s.config = nvme.Config{Dir: filepath.Join(b.dir, name), BudgetBytes: budget, PreallocateBytes: budget}
 	for i := range int(bytes) / pageBytes {
 		id := paging.PageID{BlockID: paging.BlockID{Namespace: s.id, Hash: workload.TraceBlock(uint64(i))}}
-		s.pages = append(s.pages, tier.Page{ID: id, Key: paging.StorageKey(s.id, id.Hash, 0), Bytes: uint32(pageBytes)})
+		s.pages = append(s.pages, storage.Page{ID: id, Key: paging.StorageKey(s.id, id.Hash, 0), Bytes: uint32(pageBytes)})
 	}
 
-	s.refs = make([]tier.Ref, len(s.pages))
+	s.refs = make([]storage.Ref, len(s.pages))
 	if err := s.open(ctx); err != nil {
 		return nil, err
 	}
@@ -139,7 +139,7 @@ func (s *tierFixture) open(ctx context.Context) (err error) {
 	}
 
 	clear(s.refs)
-	err = s.tier.Recover(ctx, func(r tier.Record) (uint32, bool) {
+	err = s.tier.Recover(ctx, func(r storage.Record) (uint32, bool) {
 		i, ok := byKey[r.Key]
 		if ok {
 			s.refs[i], s.pages[i] = r.Ref, r.Page

@@ -19,7 +19,7 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // tpEngine is a tensor-parallel engine on a node with one emulated GPU per rank. The ranks use the
@@ -182,10 +182,10 @@ type failingHBM struct {
 	failed *atomic.Bool
 }
 
-func (d failingHBM) Usage() tier.Usage {
+func (d failingHBM) Usage() storage.Usage {
 	u := d.HBM.Usage()
 	if d.failed.Load() {
-		u.State, u.Reason = tier.Bypass, "fell off the bus"
+		u.State, u.Reason = storage.Bypass, "fell off the bus"
 	}
 	return u
 }
@@ -243,7 +243,7 @@ type numaRecorder struct {
 	nodes []int
 }
 
-func (r *numaRecorder) Alloc(tenant string, bytes, owner uint32, node int) (tier.Ref, error) {
+func (r *numaRecorder) Alloc(tenant string, bytes, owner uint32, node int) (storage.Ref, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.nodes = append(r.nodes, node)

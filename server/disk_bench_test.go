@@ -12,8 +12,8 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/server/servertest"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // diskRun is the result of writing one prompt to new disks and reading it back.
@@ -96,12 +96,12 @@ const throttledBytesPerSecond = 16 << 20
 
 // throttledDisk limits the read rate of a disk.
 type throttledDisk struct {
-	tier.Durable
+	storage.Durable
 	mu        sync.Mutex
 	busyUntil time.Time
 }
 
-func (d *throttledDisk) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+func (d *throttledDisk) LoadAll(ctx context.Context, pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error) {
 	d.mu.Lock()
 	wait := max(time.Until(d.busyUntil), 0)
 	for _, p := range pages {
@@ -116,7 +116,7 @@ func (d *throttledDisk) LoadAll(ctx context.Context, pages []tier.Page, refs []t
 
 // BenchmarkDiskScaling compares four equally throttled disks with one.
 func BenchmarkDiskScaling(b *testing.B) {
-	open := func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+	open := func(ctx context.Context, cfg nvme.Config) (storage.Durable, error) {
 		cfg.WriteBytesPerSecond = throttledBytesPerSecond
 		d, err := disks.OpenNVMe(ctx, cfg)
 		return &throttledDisk{Durable: d}, err

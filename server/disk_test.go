@@ -24,8 +24,8 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -35,7 +35,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	var disk *tiertest.Faulty
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (storage.Durable, error) {
 		d, err := openDisk(ctx, cfg)
 		disk = &tiertest.Faulty{Durable: d}
 		return disk, err
@@ -46,7 +46,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	ns, hashes := writeAndFlush(t, n, c, 300)
 	demoteBlocks(t, c, ns, hashes)
 	unblock := make(chan struct{})
-	disk.SetLoad(func(context.Context, tier.Page) error { <-unblock; return nil })
+	disk.SetLoad(func(context.Context, storage.Page) error { <-unblock; return nil })
 	defer close(unblock)
 
 	ticket, err := c.Prefetch(t.Context(),
@@ -96,10 +96,10 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 	var disk *tiertest.Faulty
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (storage.Durable, error) {
 		realDisk, err := openDisk(ctx, cfg)
 		disk = &tiertest.Faulty{Durable: realDisk}
-		disk.SetStore(func(context.Context, []tier.Page) error { <-unblock; return nil })
+		disk.SetStore(func(context.Context, []storage.Page) error { <-unblock; return nil })
 		return disk, err
 	}
 
@@ -276,10 +276,10 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	var writeIsHung atomic.Bool
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (storage.Durable, error) {
 		d, err := openDisk(ctx, cfg)
 		disk := &tiertest.Faulty{Durable: d}
-		disk.SetStore(func(context.Context, []tier.Page) error {
+		disk.SetStore(func(context.Context, []storage.Page) error {
 			writeIsHung.Store(true)
 			<-unblock
 			return nil
@@ -342,9 +342,9 @@ func TestDriverOpenFailure(t *testing.T) {
 }
 
 // hungDisk fails to load its index with the I/O error that a hung disk would cause.
-type hungDisk struct{ tier.Durable }
+type hungDisk struct{ storage.Durable }
 
-func (hungDisk) Recover(context.Context, func(tier.Record) (uint32, bool), func(done, about int64)) error {
+func (hungDisk) Recover(context.Context, func(storage.Record) (uint32, bool), func(done, about int64)) error {
 	return paging.ErrIO
 }
 
@@ -353,13 +353,13 @@ func TestStartWithHungDisk(t *testing.T) {
 	t.Parallel()
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (storage.Durable, error) {
 		d, err := openDisk(ctx, cfg)
 		return hungDisk{d}, err
 	}
 
 	n := testNode{servertest.Start(t, ramAndDiskConfig(t), drivers)}
-	if m := n.Metrics(); m.NVMe.State != tier.Bypass || !strings.Contains(m.NVMe.Reason, "RAM only") {
+	if m := n.Metrics(); m.NVMe.State != storage.Bypass || !strings.Contains(m.NVMe.Reason, "RAM only") {
 		t.Errorf("NVMe usage with a hung disk: got %+v, want the tier bypassed", m.NVMe)
 	}
 	c := n.client(t, client.Config{})
@@ -411,7 +411,7 @@ func TestStartWithACorruptIndex(t *testing.T) {
 			node = startNode(t, cfg)
 			engine = node.client(t, client.Config{})
 			stats := node.Metrics()
-			if stats.NVMe.State != tier.Ready || stats.NVMe.Resets != 1 || stats.Hierarchy.Blocks != 0 {
+			if stats.NVMe.State != storage.Ready || stats.NVMe.Resets != 1 || stats.Hierarchy.Blocks != 0 {
 				t.Errorf("disk tier %+v, %d resets, %d blocks; want ready, 1 and 0",
 					stats.NVMe, stats.NVMe.Resets, stats.Hierarchy.Blocks)
 			}

@@ -21,6 +21,7 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // awaitProblem waits until the node's status names a problem.
@@ -78,13 +79,13 @@ func TestInvalidDiskPathsAreRejected(t *testing.T) {
 
 // hookedDisk runs a hook before it loads its index.
 type hookedDisk struct {
-	tier.Durable
+	storage.Durable
 	beforeRecover func(ctx context.Context) error
 }
 
 func (d hookedDisk) Recover(
 	ctx context.Context,
-	keep func(tier.Record) (uint32, bool),
+	keep func(storage.Record) (uint32, bool),
 	progress func(_, _ int64),
 ) error {
 	if err := d.beforeRecover(ctx); err != nil {
@@ -108,7 +109,7 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 	defer endStall()
 	var attempts atomic.Int32
 	drivers := servertest.Drivers()
-	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (storage.Durable, error) {
 		d, err := disks.OpenNVMe(ctx, cfg)
 		if attempts.Add(1) > 1 {
 			return d, err
@@ -136,7 +137,7 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 	checkHits(newBlocks)
 
 	endStall()
-	testutil.Eventually(t, "the disk is retried", func() bool { return n.Metrics().NVMe.State == tier.Ready })
+	testutil.Eventually(t, "the disk is retried", func() bool { return n.Metrics().NVMe.State == storage.Ready })
 	checkHits(oldBlocks)
 	if d := n.Metrics().Disks[0]; d.Failures != 1 || d.Resets != 0 {
 		t.Errorf("%d failures and %d resets, want 1 and 0", d.Failures, d.Resets)

@@ -28,7 +28,7 @@ import (
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // The process tests run engines and nodes as child processes, so that they can be killed or
@@ -476,7 +476,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 	// The node starts, bypasses the disk and serves new blocks from RAM.
 	node = startNode(t, cfg)
 	stats := node.Metrics()
-	if stats.NVMe.State != tier.Bypass ||
+	if stats.NVMe.State != storage.Bypass ||
 		!strings.Contains(stats.Disks[0].Reason, "file system of "+cfg.DiskPaths()[0]+" is full") {
 		t.Errorf("got disks %+v, want the disk bypassed because it is full", stats.Disks)
 	}

@@ -30,6 +30,7 @@ import (
 	"github.com/kvtier/kvtier/server/presence"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Drivers holds the functions that open the storage tiers. The server closes what they return.
@@ -159,7 +160,7 @@ func (t *tierSet) open(ctx context.Context, peers *deferredPeers, extentsChanged
 
 // openDevices opens the HBM tier on every device. It leaves out devices that fail, even if all do,
 // because the other tiers are still useful. Invalid settings are an error.
-func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant string)) (opened []tier.Device, _ error) {
+func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant string)) (opened []storage.Device, _ error) {
 	if t.cfg.HBMBytes == 0 {
 		return nil, nil
 	}

@@ -141,7 +141,7 @@ func (h *Hierarchy) expireBlocksLocked() {
 		h.followClockLocked(secondsOf(step))
 	}
 
-	for len(schedule.due)*walkBlocks < int(c.index.blocks.last) {
+	for len(schedule.due)*walkBlocks < int(c.index.blocks.Last) {
 		schedule.due = append(schedule.due, 0)
 	}
 	seconds, visited := uint32(now.Unix()), 0

@@ -3,6 +3,8 @@ package tier
 import (
 	"cmp"
 	"time"
+
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file erases the free space of RAM and the disks in batches, while a tenant has Limits. That covers the
@@ -73,7 +75,7 @@ func (h *Hierarchy) startErasuresLocked(now time.Time) {
 		if c.expiry.disksChanged {
 			d.erasure.pendingSince = cmp.Or(d.erasure.pendingSince, now)
 		}
-		if driver := d.driver; d.state == Ready && d.erasure.isDue(pause) {
+		if driver := d.driver; d.state == storage.Ready && d.erasure.isDue(pause) {
 			h.startEraseLocked(&d.erasure, func() error { return driver.Erase(h.lifecycle.requestCtx) })
 		}
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -172,7 +173,7 @@ func TestRAMOnlyBlocksReachNoDisk(t *testing.T) {
 		cache.Grant(cache.nsID, before, time.Hour)
 		cache.putDurable(before)
 		cache.setLimits(tier.Quota{RAMOnly: true})
-		disk.SetStore(func(context.Context, []tier.Page) error {
+		disk.SetStore(func(context.Context, []storage.Page) error {
 			t.Error("a page was written")
 			return nil
 		})

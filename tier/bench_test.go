@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -61,7 +62,7 @@ func BenchmarkFetch64(b *testing.B) {
 func BenchmarkDeviceFetch64(b *testing.B) {
 	const blocks = 1 << 14
 	device := openDevice(b, 2*blocks*4096+4<<20)
-	cache := openCache(b, singlePartNamespace(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []tier.Device{device}})
+	cache := openCache(b, singlePartNamespace(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []storage.Device{device}})
 	reqs := make([]tier.FetchRequest, blocks/64)
 	for c := range reqs {
 		reqs[c] = tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(c, 64), Target: paging.TierHBM}
@@ -131,19 +132,19 @@ type indexOnlyDisk struct {
 	pages int
 }
 
-func (d *indexOnlyDisk) Namespaces() []tier.StoredNamespace {
-	return []tier.StoredNamespace{{Namespace: d.ns}}
+func (d *indexOnlyDisk) Namespaces() []storage.StoredNamespace {
+	return []storage.StoredNamespace{{Namespace: d.ns}}
 }
 
 func (d *indexOnlyDisk) Recover(
 	ctx context.Context,
-	keep func(tier.Record) (uint32, bool),
+	keep func(storage.Record) (uint32, bool),
 	_ func(done, total int64),
 ) error {
 	id := d.ns.ID()
 	rng := rand.New(rand.NewPCG(1, 1))
 	for i := range d.pages {
-		r := tier.Record{Ref: tier.Ref(i + 1)}
+		r := storage.Record{Ref: storage.Ref(i + 1)}
 		r.ID.Namespace = id
 		for j := range 4 {
 			binary.LittleEndian.PutUint64(r.ID.Hash[8*j:], rng.Uint64())

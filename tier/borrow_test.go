@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -25,7 +26,7 @@ func withBorrower(
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		peer := &fakePeer{testCache: openCache(t, singlePartNamespace(4096), 16*mib, tier.Config{})}
-		var disks []tier.Durable
+		var disks []storage.Durable
 		if hasDisk {
 			disks = append(disks, tiertest.NewMap(paging.TierNVMe, 4*mib))
 		}

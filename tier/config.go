@@ -8,16 +8,17 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Config configures a Hierarchy. The caller keeps ownership of the tiers and closes them after the
 // Hierarchy.
 type Config struct {
-	Arena   Arena    // RAM; required
-	Disks   []Disk   // optional; at most MaxDisks
-	Devices []Device // HBM; optional; at most MaxDevices
-	Peers   Peers    // other nodes; optional
-	Store   Store    // optional; needs Peers
+	Arena   storage.Arena    // RAM; required
+	Disks   []Disk           // optional; at most MaxDisks
+	Devices []storage.Device // HBM; optional; at most MaxDevices
+	Peers   Peers            // other nodes; optional
+	Store   Store            // optional; needs Peers
 	// TrackChanges enables the change feed; see Changes.
 	TrackChanges bool
 	// Uploads selects the blocks that TakeUploads returns.

@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/hbm"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -65,11 +66,11 @@ func runWithDevice(
 	t *testing.T,
 	cfg tier.Config,
 	f func(t *testing.T, cache *testCache, device *hbm.Arena),
-	disks ...tier.Durable,
+	disks ...storage.Durable,
 ) {
 	synctest.Test(t, func(t *testing.T) {
 		device := openDevice(t, deviceBudget)
-		cfg.Devices = []tier.Device{device}
+		cfg.Devices = []storage.Device{device}
 		cache := openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg, disks...)
 		f(t, cache, device)
 		synctest.Wait()

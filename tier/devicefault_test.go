@@ -9,6 +9,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/hbm"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // These tests cover slow, failing and corrupt devices. Most of them first make a block HBM-only by
@@ -21,7 +22,7 @@ type gatedDevice struct {
 	onLoad func()        // called by LoadAll, if set
 }
 
-func (d *gatedDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+func (d *gatedDevice) LoadAll(pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error) {
 	if d.gate != nil {
 		<-d.gate
 	}
@@ -47,9 +48,9 @@ func (cache *testCache) evictUntilHBMOnly(hashes []paging.BlockHash) paging.Bloc
 
 // openCacheOnDevice opens a cache on device and stores a prompt in HBM. It then fills RAM with
 // prompt 99, and returns a list of one block that is now only in HBM.
-func openCacheOnDevice(t *testing.T, device tier.Device) (cache *testCache, hbmOnly []paging.BlockHash) {
+func openCacheOnDevice(t *testing.T, device storage.Device) (cache *testCache, hbmOnly []paging.BlockHash) {
 	t.Helper()
-	cfg := tier.Config{Devices: []tier.Device{device}}
+	cfg := tier.Config{Devices: []storage.Device{device}}
 	cache = openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg)
 	hashes := promptHashes(1, 8)
 	cache.putPrefix(hashes)
@@ -80,7 +81,7 @@ func TestDemoteDuringOffload(t *testing.T) {
 func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &gatedDevice{Arena: openDevice(t, deviceBudget)}
-		cfg := tier.Config{Devices: []tier.Device{device}}
+		cfg := tier.Config{Devices: []storage.Device{device}}
 		cache := openCache(t, testNamespaces()["ranks"], deviceTestRAMBytes, cfg)
 		hashes := promptHashes(1, 1)
 		cache.putPrefix(hashes)
@@ -145,14 +146,14 @@ type failingDevice struct {
 	failed bool
 }
 
-func (d *failingDevice) Alloc(tenant string, bytes, owner uint32, numaNode int) (tier.Ref, error) {
+func (d *failingDevice) Alloc(tenant string, bytes, owner uint32, numaNode int) (storage.Ref, error) {
 	if d.failed {
 		return 0, paging.ErrNoSpace
 	}
 	return d.Arena.Alloc(tenant, bytes, owner, numaNode)
 }
 
-func (d *failingDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+func (d *failingDevice) LoadAll(pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error) {
 	if !d.failed {
 		d.Arena.LoadAll(pages, refs, dst, errs)
 		return
@@ -171,7 +172,7 @@ type pendingLoadDevice struct {
 	pendingBuffers [][]byte // buffers that it may still write
 }
 
-func (d *pendingLoadDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+func (d *pendingLoadDevice) LoadAll(pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error) {
 	if !d.fail {
 		d.Arena.LoadAll(pages, refs, dst, errs)
 		return

@@ -8,14 +8,16 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/speed"
+	"github.com/kvtier/kvtier/tier/storage"
+	"github.com/kvtier/kvtier/tier/writebudget"
 )
 
 // Disk configures one disk of a Hierarchy. Its driver is supplied later, by AttachDisk.
 type Disk struct {
 	Name        string // for logs and status
 	BudgetBytes int64
-	ReadDepth   int          // concurrent reads (default: DefaultReadDepth)
-	WriteBudget *WriteBudget // nil means unlimited
+	ReadDepth   int                 // concurrent reads (default: DefaultReadDepth)
+	WriteBudget *writebudget.Budget // nil means unlimited
 }
 
 // DiskStatus is the Hierarchy's view of one disk.
@@ -23,7 +25,7 @@ type DiskStatus struct {
 	Name string
 	// State is Loading until AttachDisk returns, Bypass while the disk rejects writes, and Closed
 	// while it is detached.
-	State              State
+	State              storage.State
 	QueuedPages        int64   // waiting to be read
 	ReadBytesPerSecond float64 // throughput while saturated; 0 if the disk has not been saturated recently
 	SpeedProblem       string  // why the disk is too slow, if it is
@@ -33,8 +35,8 @@ type DiskStatus struct {
 type disk struct {
 	Disk
 	num        int
-	driver     Durable // nil while detached
-	state      State
+	driver     storage.Durable // nil while detached
+	state      storage.State
 	unreadable bool // the last read returned paging.ErrUnavailable
 
 	speed    *speed.Meter // replaced with the driver
@@ -71,22 +73,22 @@ const diskRefShift = 56
 func newDiskSet(configs []Disk) (disks diskSet) {
 	for i, cfg := range configs {
 		cfg.ReadDepth = cmp.Or(cfg.ReadDepth, DefaultReadDepth)
-		disks = append(disks, &disk{Disk: cfg, num: i, state: Loading, speed: new(speed.Meter)})
+		disks = append(disks, &disk{Disk: cfg, num: i, state: storage.Loading, speed: new(speed.Meter)})
 	}
 	return disks
 }
 
 // levelRef converts a ref of the disk's driver to a ref of the level.
-func (d *disk) levelRef(ref Ref) Ref { return ref | Ref(d.num)<<diskRefShift }
+func (d *disk) levelRef(ref storage.Ref) storage.Ref { return ref | storage.Ref(d.num)<<diskRefShift }
 
 // driverRef is the inverse of levelRef.
-func driverRef(ref Ref) Ref { return ref & (1<<diskRefShift - 1) }
+func driverRef(ref storage.Ref) storage.Ref { return ref & (1<<diskRefShift - 1) }
 
 // diskOf returns the disk that holds a page.
-func (s diskSet) diskOf(ref Ref) *disk { return s[ref>>diskRefShift] }
+func (s diskSet) diskOf(ref storage.Ref) *disk { return s[ref>>diskRefShift] }
 
 // free releases pages on their disks. It skips disks that are detached.
-func (s diskSet) free(refs ...Ref) {
+func (s diskSet) free(refs ...storage.Ref) {
 	for _, ref := range refs {
 		if d := s.diskOf(ref); d.driver != nil {
 			d.driver.Free(driverRef(ref))
@@ -95,7 +97,7 @@ func (s diskSet) free(refs ...Ref) {
 }
 
 // anyInState reports whether any disk is in the given state.
-func (s diskSet) anyInState(state State) bool {
+func (s diskSet) anyInState(state storage.State) bool {
 	for _, d := range s {
 		if d.state == state {
 			return true
@@ -114,7 +116,9 @@ func (s diskSet) avoids(d *disk, now time.Time) bool {
 func (d *disk) isReadable() bool { return !d.unreadable && !d.excluded }
 
 // writable reports whether the disk accepts writes now, regardless of its write budget.
-func (d *disk) writable(now time.Time) bool { return d.state == Ready && !now.Before(d.pauseUntil) }
+func (d *disk) writable(now time.Time) bool {
+	return d.state == storage.Ready && !now.Before(d.pauseUntil)
+}
 
 // withinBudget reports whether the write budget allows one more write of the given size and urgency.
 func (d *disk) withinBudget(now time.Time, t *tenant, bytes int64, u urgency) bool {
@@ -133,7 +137,7 @@ func (s diskSet) shareWriteBudgets(quotas map[string]Quota) {
 }
 
 // freeBytes returns a driver's free space, including freed slots that it cannot reuse yet.
-func freeBytes(driver Durable) int64 {
+func freeBytes(driver storage.Durable) int64 {
 	u := driver.Usage()
 	return u.BudgetBytes - u.UsedBytes + u.DeadBytes
 }

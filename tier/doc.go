@@ -1,5 +1,5 @@
-// Package tier combines HBM, RAM, NVMe and peers into one cache, the Hierarchy, and defines the
-// interfaces of the storage drivers (Tier, Arena, Durable, Device).
+// Package tier combines HBM, RAM, NVMe and peers into one cache, the Hierarchy. Package storage defines
+// the interfaces of its drivers, which are in the packages ram, nvme and hbm.
 //
 // # Data flow
 //
@@ -51,6 +51,9 @@
 // Requests combine these components. A fetch decides which blocks it can return and pins them, its
 // loader transfers the missing pages once the loadQueue has admitted it, and a Reservation writes
 // new blocks.
+//
+// The parts that need no index are packages of their own: policy, writebudget, waittime and speed, and
+// under internal the containers, the read buffers and the table of prompts.
 //
 // # Ownership
 //

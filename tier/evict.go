@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // evictor allocates slots in RAM and HBM, evicting blocks to make space.
@@ -86,12 +87,12 @@ func writebackDeadline(ctx context.Context, now time.Time) time.Time {
 // none, and never waits. The caller has pinned b's copy in l, and passes each slot to
 // catalog.publish or catalog.freeReserved.
 func (e *evictor) allocLocked(
-	refs []Ref,
+	refs []storage.Ref,
 	l *level,
 	b *block,
 	parts paging.PartSet,
 	opt allocOptions,
-) ([]Ref, allocFailure) {
+) ([]storage.Ref, allocFailure) {
 	n := e.catalog.index.namespaceOf(b)
 	start := len(refs)
 	for _, part := range parts.All() {
@@ -111,10 +112,10 @@ func (e *evictor) allocLocked(
 
 // allocSlotLocked allocates the slot for one page of b. It alternates between trying the arena and
 // evicting, until it succeeds, runs out of victims, or finds that the caller should wait.
-func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions) (Ref, allocFailure) {
+func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions) (storage.Ref, allocFailure) {
 	n := e.catalog.index.namespaceOf(b)
 	share := l.shareOf(b)
-	numaNode := AnyNUMANode
+	numaNode := storage.AnyNUMANode
 	if l == e.catalog.ram && part < len(opt.numaNodes) {
 		numaNode = opt.numaNodes[part]
 	}
@@ -132,17 +133,17 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 			return 0, allocFailure{reason: paging.ReasonIO}
 		case errors.Is(err, paging.ErrOverQuota):
 			failure.reason = paging.ReasonOverQuota
-		case errors.Is(err, ErrPageTooLarge):
+		case errors.Is(err, storage.ErrPageTooLarge):
 			return 0, failure
 		// New memory will be ready soon. A caller that can wait does so instead of evicting.
-		case errors.Is(err, ErrGrowing):
+		case errors.Is(err, storage.ErrGrowing):
 			e.evictRecalledLocked(l)
 			failure.retryAfter = growthPollInterval
 			if time.Now().Before(opt.waitUntil) {
 				return 0, failure
 			}
 		// Memory is on its way from another tenant, but slowly, so evict in the meantime.
-		case errors.Is(err, ErrRecalling):
+		case errors.Is(err, storage.ErrRecalling):
 			e.evictRecalledLocked(l)
 			if time.Now().Before(opt.waitUntil) {
 				failure.retryAfter = growthPollInterval
@@ -332,7 +333,7 @@ func (e *evictor) loadLocked(
 
 	// Allocate all slots before joining or submitting any transfer, so that a failure leaves
 	// nothing to undo.
-	var buffer [8]Ref
+	var buffer [8]storage.Ref
 	newParts := parts.Minus(e.scheduler.arrivingPartsLocked(to, b))
 	refs, failure := e.allocLocked(buffer[:0], to, b, newParts, opt)
 	if failure.failed() {

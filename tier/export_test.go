@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file gives the external tests access to the Hierarchy's internals. Most of it is
@@ -21,19 +22,19 @@ func (h *Hierarchy) CheckInvariants() {
 	for from := blockID(1); from != 0; {
 		from = c.index.walk(from, func(b *block) { blocks = append(blocks, b) })
 	}
-	assertf(len(blocks) == c.index.blocks.len(), "index: %d blocks, counted %d", c.index.blocks.len(), len(blocks))
+	assertf(len(blocks) == c.index.blocks.Len(), "index: %d blocks, counted %d", c.index.blocks.Len(), len(blocks))
 
 	for _, t := range h.namespaces.tenants {
-		for id := range t.uploadHolds.entries {
+		for id := range t.uploadHolds.All() {
 			b := c.index.at(id)
-			_, isHandedOver := t.handovers.entries[id]
+			isHandedOver := t.handovers.Has(id)
 			assertf(b.has(inHandover) && !b.has(dropped) && !isHandedOver, "block %d left in an upload hold", id)
 		}
-		for id := range t.mirrorHolds.entries {
+		for id := range t.mirrorHolds.All() {
 			b := c.index.at(id)
 			assertf(b.has(mirrorHeld) && b.id == id && !b.has(dropped), "block %d left in a mirror's hold", id)
 		}
-		for id := range t.handovers.entries {
+		for id := range t.handovers.All() {
 			b := c.index.at(id)
 			assertf(
 				b.has(inHandover) && b.id == id && !b.has(dropped) && c.index.namespaceOf(b).tenant == t,
@@ -71,13 +72,13 @@ func (h *Hierarchy) CheckInvariants() {
 		charged += c.index.bytesPerBlock(n)
 		h.checkBlock(b)
 		if cp := c.ram.copyOf(b); cp != nil && cp.dirty != notDirty && !cp.has(flushing) {
-			assertf(hasKey(c.dirty.queue(n.tenant, cp.dirty).entries, b.id), "block %d is dirty but not queued", b.id)
+			assertf(c.dirty.queue(n.tenant, cp.dirty).Has(b.id), "block %d is dirty but not queued", b.id)
 			queued++
 		}
 	}
 
 	for _, q := range c.dirty.all() {
-		queued -= len(q.entries)
+		queued -= q.Len()
 	}
 	assertf(queued == 0, "%d clean blocks are queued", -queued)
 	assertf(charged == c.index.chargedBytes, "index: %d bytes charged, counted %d", c.index.chargedBytes, charged)
@@ -157,10 +158,10 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 			share.reserved += ns.slotBytesOf(catalog.index.reserved[b.id].parts)
 			pages += int64(catalog.index.reserved[b.id].parts.Len())
 		}
-		if hasKey(lvl.shareOf(b).spareWindows.entries, b.id) {
+		if lvl.shareOf(b).spareWindows.Has(b.id) {
 			assertf(blockCopy != nil && b.has(interior), "block %d is listed as spare in %v", b.id, lvl.kind)
 		}
-		if hasKey(lvl.shareOf(b).lowValue.entries, b.id) {
+		if lvl.shareOf(b).lowValue.Has(b.id) {
 			assertf(
 				blockCopy != nil && (b.has(lowValue) || lvl.isOutgoing(b) || lvl.isStaged(b)),
 				"block %d is listed as low-value in %v",
@@ -191,8 +192,8 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 			assertf(blockCopy.units > 0 && arriving.IsEmpty() && !blockCopy.has(hidden) && !b.has(dropped),
 				"%s is unpinned, but is empty, loading, hidden or dropped", label)
 			assertf(
-				blockCopy.has(inPolicy) || hasKey(lvl.shareOf(b).lowValue.entries, b.id) ||
-					h.recovery.hasUnorderedBlocks || h.catalog.disks.anyInState(Loading),
+				blockCopy.has(inPolicy) || lvl.shareOf(b).lowValue.Has(b.id) ||
+					h.recovery.hasUnorderedBlocks || h.catalog.disks.anyInState(storage.Loading),
 				"%s is unpinned but not in the policy",
 				label,
 			)
@@ -234,7 +235,7 @@ func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
 			writing -= d.writingBytes
 		}
 		assertf(writing == 0, "the tenants and the disks disagree on %d bytes being written", writing)
-	} else if u := lvl.arena.Usage(); u.State == Ready {
+	} else if u := lvl.arena.Usage(); u.State == storage.Ready {
 		assertf(u.Pages == pages, "%v: the arena has %d pages, the index %d", lvl.kind, u.Pages, pages)
 	}
 }
@@ -350,7 +351,7 @@ func (h *Hierarchy) HeldBlocks() (count int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, t := range h.namespaces.tenants {
-		count += len(t.mirrorHolds.entries)
+		count += t.mirrorHolds.Len()
 	}
 	return count
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -26,7 +27,7 @@ func runWithLongPrefix(
 		disk := newFakeDisk(8 * mib)
 		t.Cleanup(func() { disk.Close() })
 		device := openDevice(t, 2*hbmPages*devicePageBytes)
-		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{Devices: []tier.Device{device}}, disk)
+		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{Devices: []storage.Device{device}}, disk)
 		hashes := promptHashes(1, 150)
 		for first := 0; first < len(hashes); first += 30 {
 			cache.putAndDemoteAt(hashes[first:first+30], first)

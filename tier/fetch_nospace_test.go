@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/hbm"
 	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -23,7 +24,7 @@ type countingRAM struct {
 	searches int
 }
 
-func (a *countingRAM) Alloc(tenant string, bytes, owner uint32, node int) (tier.Ref, error) {
+func (a *countingRAM) Alloc(tenant string, bytes, owner uint32, node int) (storage.Ref, error) {
 	a.searches++
 	return a.Arena.Alloc(tenant, bytes, owner, node)
 }
@@ -43,7 +44,7 @@ func (a *countingHBM) Reclaim(tenant string, bytes uint32, evictable func(uint32
 // times, even if all the hashes are the same.
 func TestSetFetchIntoFullHBM(t *testing.T) {
 	device := &countingHBM{Arena: openDevice(t, mib)}
-	cache := openCache(t, singlePartNamespace(4096), mib, tier.Config{Devices: []tier.Device{device}})
+	cache := openCache(t, singlePartNamespace(4096), mib, tier.Config{Devices: []storage.Device{device}})
 	hashes := promptHashes(1, 130)
 	cache.putPrefix(hashes)
 
@@ -73,7 +74,7 @@ func TestSetFetchToHBMLargerThanRAM(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
 		defer disk.Close()
-		cfg := tier.Config{Devices: []tier.Device{openDevice(t, mib)}}
+		cfg := tier.Config{Devices: []storage.Device{openDevice(t, mib)}}
 		cache := openCache(t, singlePartNamespace(4096), mib, cfg, disk)
 		hashes := promptHashes(1, 400)
 		cache.putOnDiskOnly(hashes[:200])
@@ -114,7 +115,7 @@ func TestLargeRequestOverQuota(t *testing.T) {
 		tenantB.start(
 			tier.Config{
 				Arena:   counter,
-				Devices: []tier.Device{openDevice(t, mib)},
+				Devices: []storage.Device{openDevice(t, mib)},
 				Quotas:  map[string]tier.Quota{"a": {RAMBytes: 20 * 4096, DiskBytes: 1}},
 			}, disk,
 		)

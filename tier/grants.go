@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file keeps the promises that grants_admit.go makes. A granted block stays for a lifetime after its last
@@ -223,7 +224,7 @@ func (idx *index) outdatesGrant(b *block, usedAt uint32) bool {
 }
 
 // recordedGrantEnd returns a time by which the grant in a page's record has ended, or 0 if it has none.
-func recordedGrantEnd(p *Page) uint32 {
+func recordedGrantEnd(p *storage.Page) uint32 {
 	if p.GrantSeconds == 0 {
 		return 0
 	}
@@ -231,7 +232,7 @@ func recordedGrantEnd(p *Page) uint32 {
 }
 
 // recoverGrant restores the grant in the record of a page of b.
-func (c *catalog) recoverGrant(b *block, p *Page) {
+func (c *catalog) recoverGrant(b *block, p *storage.Page) {
 	if until := recordedGrantEnd(p); until != 0 && until > nowSeconds() {
 		if n := c.index.namespaceOf(b); !b.has(granted) {
 			n.tenant.grants.recoveredTokens += int64(n.spec.Layout.BlockTokens)
@@ -343,7 +344,7 @@ func (h *Hierarchy) reviewGrantsLocked(now uint32) {
 		h.mu.maybeYield(lookupCost)
 	}
 
-	if !c.disks.anyInState(Loading) {
+	if !c.disks.anyInState(storage.Loading) {
 		h.countGrantsLostInRestartLocked(now)
 	}
 }

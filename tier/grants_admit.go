@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file decides whether a prompt gets a lifetime. A node promises only what no later load can take away:
@@ -211,7 +212,7 @@ func (h *Hierarchy) refusalLocked(n *namespace, cost grantCost, salt SaltHash) R
 
 	// A disk that is loading may hold grants that are not counted yet.
 	onDisk := c.lastLevelOf(t) == c.disk
-	if onDisk && (c.disks.anyInState(Loading) || !c.disks.anyInState(Ready)) {
+	if onDisk && (c.disks.anyInState(storage.Loading) || !c.disks.anyInState(storage.Ready)) {
 		return RefusedDisks
 	}
 
@@ -221,7 +222,9 @@ func (h *Hierarchy) refusalLocked(n *namespace, cost grantCost, salt SaltHash) R
 		fitsIndex := h.cfg.MaxIndexBytes == 0 || float64(held.indexBytes+cost.indexBytes) <= share*float64(indexLimit)
 		return fitsIndex && float64(held.bytes+cost.bytes) <= share*float64(limit)
 	}
-	hasBudget := func(d *disk) bool { return d.state == Ready && d.withinBudget(now, t, cost.unwrittenBytes, flushNow) }
+	hasBudget := func(d *disk) bool {
+		return d.state == storage.Ready && d.withinBudget(now, t, cost.unwrittenBytes, flushNow)
+	}
 	switch {
 	case !fits(grantCost{bytes: t.grants.Bytes, indexBytes: t.grants.indexBytes}, 1):
 		return RefusedSpace
@@ -233,7 +236,7 @@ func (h *Hierarchy) refusalLocked(n *namespace, cost grantCost, salt SaltHash) R
 		return NotRefused
 	case !slices.ContainsFunc(c.disks, hasBudget):
 		return RefusedWriteBudget
-	case c.dirty.queue(t, flushGranted).bytes > h.grantLimitLocked(c.ram, t):
+	case c.dirty.queue(t, flushGranted).Bytes > h.grantLimitLocked(c.ram, t):
 		return RefusedDisks
 	}
 	return NotRefused
@@ -254,14 +257,14 @@ func (h *Hierarchy) grantLimitLocked(l *level, t *tenant) int64 {
 
 		guaranteed = unassigned / int64(max(1, sharers))
 		if l.arena != nil && sharers > 1 {
-			guaranteed /= GuaranteeDivisor
+			guaranteed /= storage.GuaranteeDivisor
 		}
 	}
 
 	// Disks that are out of service reduce every tenant's space alike.
 	usable := l.budget
 	for _, d := range h.catalog.disks {
-		if l.arena == nil && d.state != Ready {
+		if l.arena == nil && d.state != storage.Ready {
 			usable -= d.BudgetBytes
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file deals with granted pages that are so scattered that no eviction leaves a gap for a larger page. On a
@@ -59,7 +60,7 @@ func (f *flusher) displace(batch *flushBatch) (pinned []*block, hasGap bool) {
 	defer f.mu.Unlock()
 
 	c, d, next := f.catalog, batch.disk, slices.Index(batch.refs, 0)
-	isUsable := func() bool { return d.driver == batch.driver && d.state == Ready && !f.lifecycle.closed }
+	isUsable := func() bool { return d.driver == batch.driver && d.state == storage.Ready && !f.lifecycle.closed }
 	if !isUsable() || !c.index.at(batch.owners[next]).has(granted) {
 		return nil, false
 	}

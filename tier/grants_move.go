@@ -79,7 +79,7 @@ func (h *Hierarchy) takeGrants(q *uploadQueue, tenant string, limit int) (blocks
 
 	idx := h.catalog.index
 	for i, t := range h.namespaces.tenants {
-		for t.name == tenant && len(blocks) < limit && q.byTenant[i].len() > 0 {
+		for t.name == tenant && len(blocks) < limit && q.byTenant[i].Len() > 0 {
 			b := q.pop(idx, i)
 			if b != nil && idx.grants[b.id].arrived && idx.isVisible(b) && !h.catalog.storedParts(b).IsEmpty() {
 				blocks = append(blocks, paging.BlockID{Namespace: idx.namespaceOf(b).id, Hash: b.hash})

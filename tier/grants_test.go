@@ -11,7 +11,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
+	"github.com/kvtier/kvtier/tier/writebudget"
 )
 
 // openForGrants opens a cache whose RAM holds 63 blocks, with a disk of diskBlocks unless that is 0.
@@ -68,7 +70,7 @@ func (cache *testCache) overload(firstPrompt, blocks int) {
 }
 
 func (cache *testCache) delayWrites(d time.Duration) {
-	cache.disk.SetStore(func(context.Context, []tier.Page) error {
+	cache.disk.SetStore(func(context.Context, []storage.Page) error {
 		time.Sleep(d)
 		return nil
 	})
@@ -192,7 +194,7 @@ func TestGrantsOutlastAStepOfTheClock(t *testing.T) {
 func TestGrantsReserveTheWriteBudget(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		budget := tier.NewWriteBudget(40 * pageBytes)
+		budget := writebudget.New(40 * pageBytes)
 		disks := []tier.Disk{{BudgetBytes: 400 * pageBytes, WriteBudget: budget}}
 		cache := openForGrants(t, 400, tier.Config{Disks: disks})
 		cache.ask(promptHashes(1, 30), tier.NotRefused)
@@ -237,7 +239,7 @@ func TestHowGrantsEndEarly(t *testing.T) {
 	hashes := promptHashes(1, 10)
 	failWrites := func(err error) func(*testCache) {
 		return func(c *testCache) {
-			c.disk.SetStore(func(context.Context, []tier.Page) error { return err })
+			c.disk.SetStore(func(context.Context, []storage.Page) error { return err })
 			c.putPrefix(hashes)
 		}
 	}
@@ -279,7 +281,7 @@ func TestHowGrantsEndEarly(t *testing.T) {
 				cache.ask(hashes, tier.NotRefused)
 				c.after(cache)
 				time.Sleep(time.Minute)
-				cache.disk.SetStore(func(context.Context, []tier.Page) error { return nil })
+				cache.disk.SetStore(func(context.Context, []storage.Page) error { return nil })
 				cache.expectGrants(15*time.Minute, c.held, c.broken)
 				if pinned := cache.Metrics().LeasedBytes; pinned != 0 {
 					t.Errorf("%d bytes of RAM are still pinned", pinned)

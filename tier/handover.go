@@ -31,14 +31,14 @@ func (c *catalog) startHandover(b *block) {
 	c.endUploadHold(b)
 	n, share := c.index.namespaceOf(b), c.ram.shareOf(b)
 	list := &n.tenant.handovers
-	list.remove(b.id)
-	list.pushBack(b.id, n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)))
+	list.Remove(b.id)
+	list.PushBack(b.id, n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)))
 	c.setHandover(b, true)
 	c.keep(b, adoptHandover)
 	c.restore(b)
 
-	for i := 0; i < maxHoldCost && list.bytes > cmp.Or(share.capacity, share.limit)/handoverDivisor; i++ {
-		c.endHandover(c.index.at(list.front))
+	for i := 0; i < maxHoldCost && list.Bytes > cmp.Or(share.capacity, share.limit)/handoverDivisor; i++ {
+		c.endHandover(c.index.at(list.Front))
 	}
 }
 
@@ -46,8 +46,8 @@ func (c *catalog) startHandover(b *block) {
 func (c *catalog) endHandover(b *block) {
 	if b.has(inHandover) {
 		t := c.index.namespaceOf(b).tenant
-		t.handovers.remove(b.id)
-		t.uploadHolds.remove(b.id)
+		t.handovers.Remove(b.id)
+		t.uploadHolds.Remove(b.id)
 		c.setHandover(b, false)
 	}
 }
@@ -57,9 +57,9 @@ func (c *catalog) endHandover(b *block) {
 func (c *catalog) startUploadHold(b *block) {
 	n, share := c.index.namespaceOf(b), c.ram.shareOf(b)
 	t, bytes := n.tenant, n.slotBytesOf(n.pagesAt(int(b.position), n.allParts))
-	hasRoom := t.uploadHolds.bytes+t.handovers.bytes+bytes <= cmp.Or(share.capacity, share.limit)/handoverDivisor
+	hasRoom := t.uploadHolds.Bytes+t.handovers.Bytes+bytes <= cmp.Or(share.capacity, share.limit)/handoverDivisor
 	if hasRoom && !t.uploadsLag && c.index.rank(b).rank == 0 {
-		t.uploadHolds.pushBack(b.id, bytes)
+		t.uploadHolds.PushBack(b.id, bytes)
 		c.setHandover(b, true)
 	}
 }
@@ -71,11 +71,8 @@ func (c *catalog) endUploadHold(b *block) {
 	}
 }
 
-func (idx *index) hasUploadHold(b *block) (isHeld bool) {
-	if b.has(inHandover) {
-		_, isHeld = idx.namespaceOf(b).tenant.uploadHolds.entries[b.id]
-	}
-	return isHeld
+func (idx *index) hasUploadHold(b *block) bool {
+	return b.has(inHandover) && idx.namespaceOf(b).tenant.uploadHolds.Has(b.id)
 }
 
 // setHandover changes b's flag and tells the levels.
@@ -93,12 +90,12 @@ func (c *catalog) setHandover(b *block, on bool) {
 
 // expireHandovers ends a tenant's handovers that are due. It calls yield between blocks.
 func (c *catalog) expireHandovers(t *tenant, now time.Time, yield func()) {
-	for t.handovers.front != 0 && t.handovers.frontAge(now) >= handoverTimeout {
-		c.endHandover(c.index.at(t.handovers.front))
+	for t.handovers.Front != 0 && t.handovers.FrontAge(now) >= handoverTimeout {
+		c.endHandover(c.index.at(t.handovers.Front))
 		yield()
 	}
-	for t.uploadHolds.front != 0 && t.uploadHolds.frontAge(now) >= handoverTimeout {
-		c.endHandover(c.index.at(t.uploadHolds.front))
+	for t.uploadHolds.Front != 0 && t.uploadHolds.FrontAge(now) >= handoverTimeout {
+		c.endHandover(c.index.at(t.uploadHolds.Front))
 		t.uploadsLag = true
 		yield()
 	}

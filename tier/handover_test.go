@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // fillWithPriority fills 2 MiB of RAM, and disks of up to 8 MiB, with blocks that outrank any new prompt.
@@ -50,7 +51,7 @@ func TestHandoverOutlivesItsWrite(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				var disks []tier.Durable
+				var disks []storage.Durable
 				if c.diskBytes > 0 {
 					disks = append(disks, newFakeDisk(c.diskBytes))
 				}

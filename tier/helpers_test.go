@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -43,7 +44,7 @@ func singlePartNamespace(pageBytes uint64) *paging.Namespace {
 
 // openCache opens a Hierarchy with budget bytes of RAM. It is closed, and its
 // invariants are checked, when the test ends.
-func openCache(t testing.TB, ns *paging.Namespace, budget int64, cfg tier.Config, disks ...tier.Durable) *testCache {
+func openCache(t testing.TB, ns *paging.Namespace, budget int64, cfg tier.Config, disks ...storage.Durable) *testCache {
 	t.Helper()
 	cache := &testCache{t: t, ns: ns, ram: openRAM(t, budget, ram.Config{})}
 	cfg.Arena = cache.ram
@@ -68,7 +69,7 @@ func openRAM(t testing.TB, budget int64, cfg ram.Config) *ram.Arena {
 
 // start opens the testCache's Hierarchy, registers its namespace, and arranges the cleanup that
 // openCache describes.
-func (cache *testCache) start(cfg tier.Config, disks ...tier.Durable) {
+func (cache *testCache) start(cfg tier.Config, disks ...storage.Durable) {
 	cache.t.Helper()
 	h, err := tier.OpenWithDisks(cache.t.Context(), cfg, disks...)
 	if err != nil {

@@ -10,7 +10,9 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/internal/prompts"
 	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Hierarchy is a node's tiered KV cache. It stores blocks in levels (RAM, the HBM of each device,
@@ -43,7 +45,7 @@ type Hierarchy struct {
 	purger       *purger
 	ramErasure   eraseSchedule
 	windows      windowTracker
-	prompts      promptTable
+	prompts      prompts.Table[blockRef]
 	lookupMisses missTable
 	firstPages   firstPageTable
 	reservations reservationSet
@@ -238,7 +240,7 @@ func (h *Hierarchy) Close(ctx context.Context) error {
 // disk. It uses at most a quarter of ctx's remaining time, leaving the rest for write-back.
 func (h *Hierarchy) offloadDevicesLocked(ctx context.Context) {
 	c := h.catalog
-	if !c.disks.anyInState(Ready) {
+	if !c.disks.anyInState(storage.Ready) {
 		return // no disk can take the blocks
 	}
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -81,7 +82,7 @@ func TestConcurrentFetchesShareALoad(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		hashes := promptHashes(1, 4)
 		cache.putOnDiskOnly(hashes)
-		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		disk.SetLoad(func(context.Context, storage.Page) error { time.Sleep(time.Second); return nil })
 		before := disk.Loads.Load()
 		var wg sync.WaitGroup
 		for range 16 {
@@ -108,7 +109,7 @@ func TestFetchDeadline(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		hashes := promptHashes(1, 20)
 		cache.putOnDiskOnly(hashes)
-		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(30 * time.Second); return nil })
+		disk.SetLoad(func(context.Context, storage.Page) error { time.Sleep(30 * time.Second); return nil })
 
 		// Each load takes 30s, so the fetch returns empty at its 2s deadline.
 		start := time.Now()
@@ -302,7 +303,7 @@ func TestFailedLoads(t *testing.T) {
 		runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 			hashes := promptHashes(1, 10)
 			cache.putOnDiskOnly(hashes)
-			disk.SetLoad(func(_ context.Context, p tier.Page) error {
+			disk.SetLoad(func(_ context.Context, p storage.Page) error {
 				if p.ID.Hash == hashes[6] {
 					return test.err
 				}
@@ -625,7 +626,7 @@ func TestTPRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 		disk := newFakeDisk(4 * mib)
 		defer disk.Close()
 
-		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })
+		disk.SetStore(func(context.Context, []storage.Page) error { time.Sleep(time.Second); return nil })
 		cache := openCache(t, testNamespaces()["ranks"], mib, tier.Config{}, disk)
 		hashes := promptHashes(1, ramPages+20)
 		for rank := range 2 {
@@ -693,7 +694,7 @@ func TestHungReadsDoNotBlockOthers(t *testing.T) {
 
 		// Only reads of the first prompt hang.
 		diskRecovered := make(chan struct{})
-		disk.SetLoad(func(_ context.Context, p tier.Page) error {
+		disk.SetLoad(func(_ context.Context, p storage.Page) error {
 			if blockNumber(p.ID.Hash)>>32 != blockNumber(hung[0])>>32 {
 				return nil
 			}

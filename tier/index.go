@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/internal/container"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // blockID identifies a block record; 0 means none. Drivers see it as a page's owner id. Ids are
@@ -95,12 +97,12 @@ const (
 type index struct {
 	seed            maphash.Seed
 	shards          [shardCount]shard
-	blocks          table[block]
-	sums            [paging.MaxParts + 1]table[uint64] // indexed by the layout's part count
-	namespaces      []*namespace                       // indexed by number; nil for expired entries
-	chargedBytes    int64                              // bytesPerBlock of all blocks, plus ChargeIndex
-	extraBytes      int64                              // Config.ExtraBytesPerBlock
-	chargedByTenant []int64                            // that sum for each tenant number
+	blocks          container.Table[block]
+	sums            [paging.MaxParts + 1]container.Table[uint64] // indexed by the layout's part count
+	namespaces      []*namespace                                 // indexed by number; nil for expired entries
+	chargedBytes    int64                                        // bytesPerBlock of all blocks, plus ChargeIndex
+	extraBytes      int64                                        // Config.ExtraBytesPerBlock
+	chargedByTenant []int64                                      // that sum for each tenant number
 
 	// Attributes that few blocks have.
 	ttls     map[blockID]priorityTTL
@@ -164,7 +166,7 @@ func (idx *index) hash(ns uint32, hash *paging.BlockHash) uint64 {
 }
 
 // at returns the record with the given id.
-func (idx *index) at(id blockID) *block { return idx.blocks.at(id) }
+func (idx *index) at(id blockID) *block { return idx.blocks.At(id) }
 
 func (idx *index) namespaceOf(b *block) *namespace { return idx.namespaces[b.ns] }
 
@@ -206,9 +208,9 @@ func (idx *index) find(n *namespace, hash *paging.BlockHash) *block {
 
 // insert adds a block that is not in the index.
 func (idx *index) insert(n *namespace, hash *paging.BlockHash) *block {
-	id := idx.blocks.alloc(1)
+	id := idx.blocks.Alloc(1)
 	b := idx.at(id)
-	*b = block{hash: *hash, id: id, version: b.version, ns: n.num, sums: idx.sums[n.numParts].alloc(n.numParts)}
+	*b = block{hash: *hash, id: id, version: b.version, ns: n.num, sums: idx.sums[n.numParts].Alloc(n.numParts)}
 	n.blocks++
 	idx.charge(n.tenant, idx.bytesPerBlock(n))
 
@@ -294,27 +296,27 @@ func (idx *index) remove(b *block) {
 	n := idx.namespaceOf(b)
 	n.blocks--
 	idx.charge(n.tenant, -idx.bytesPerBlock(n))
-	idx.sums[n.numParts].release(b.sums)
-	idx.blocks.release(b.id)
+	idx.sums[n.numParts].Release(b.sums)
+	idx.blocks.Release(b.id)
 	*b = block{version: b.version + 1}
 }
 
 // sumsOf returns a block's page checksums by part. The entries for absent pages are arbitrary.
 func (idx *index) sumsOf(b *block) []uint64 {
 	parts := idx.namespaceOf(b).numParts
-	return idx.sums[parts].row(b.sums, parts)
+	return idx.sums[parts].Row(b.sums, parts)
 }
 
 // describePage returns the Page by which a driver identifies a stored page. It leaves out the key,
 // which is too slow to compute under the lock; see setStorageKeys.
-func (idx *index) describePage(b *block, part int) Page {
+func (idx *index) describePage(b *block, part int) storage.Page {
 	n := idx.namespaceOf(b)
 	var parent uint64
 	if p := idx.resolve(b.parent); p != nil {
 		parent = fingerprint(&p.hash)
 	}
 
-	return Page{
+	return storage.Page{
 		ID:       paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: part},
 		Bytes:    n.pageBytes[part],
 		Checksum: idx.sumsOf(b)[part],
@@ -327,7 +329,7 @@ func (idx *index) describePage(b *block, part int) Page {
 }
 
 // setStorageKeys computes the Key of each page. Call it without the lock.
-func setStorageKeys(pages []Page) {
+func setStorageKeys(pages []storage.Page) {
 	for i := range pages {
 		id := &pages[i].ID
 		pages[i].Key = paging.StorageKey(id.Namespace, id.Hash, id.Part)
@@ -348,12 +350,12 @@ func (idx *index) setPriority(b *block, priority uint8, ttl priorityTTL) {
 
 // memoryBytes returns the memory use of the index's tables.
 func (idx *index) memoryBytes() int64 {
-	bytes := idx.blocks.bytes()
+	bytes := idx.blocks.Bytes()
 	for i := range idx.shards {
 		bytes += int64(len(idx.shards[i].entries)) * 8
 	}
 	for i := range idx.sums {
-		bytes += idx.sums[i].bytes()
+		bytes += idx.sums[i].Bytes()
 	}
 	return bytes
 }
@@ -362,12 +364,12 @@ func (idx *index) memoryBytes() int64 {
 // block and release the lock. walk returns the id to resume from, or 0 at the end.
 func (idx *index) walk(from blockID, visit func(b *block)) blockID {
 	id := from
-	for ; id <= idx.blocks.last && id < from+walkBlocks; id++ {
+	for ; id <= idx.blocks.Last && id < from+walkBlocks; id++ {
 		if b := idx.at(id); b.id != 0 {
 			visit(b)
 		}
 	}
-	if id > idx.blocks.last {
+	if id > idx.blocks.Last {
 		return 0
 	}
 	return id

@@ -64,37 +64,8 @@ func TestIndexAgainstMap(t *testing.T) {
 			}
 		})
 	}
-	if seen != len(model) || idx.blocks.len() != len(model) {
-		t.Errorf("walked over %d of %d blocks, want %d", seen, idx.blocks.len(), len(model))
-	}
-}
-
-// A blockList behaves like a slice under random appends, removals and moves to the front.
-func TestBlockListAgainstSlice(t *testing.T) {
-	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
-	var list blockList
-	var model []blockID
-	for range 5000 {
-		id := 1 + rng.Uint32N(8)
-		switch pos := slices.Index(model, id); {
-		case pos < 0:
-			list.pushBack(id, 10)
-			model = append(model, id)
-		case rng.IntN(2) == 0:
-			list.remove(id)
-			model = slices.Delete(model, pos, pos+1)
-		default:
-			list.expedite(id)
-			model = slices.Insert(slices.Delete(model, pos, pos+1), 0, id)
-		}
-
-		var got []blockID
-		for id := list.front; id != 0; id = list.entries[id].next {
-			got = append(got, id)
-		}
-		if !slices.Equal(got, model) || list.bytes != int64(10*len(model)) {
-			t.Fatalf("list %v with %d bytes, want %v", got, list.bytes, model)
-		}
+	if seen != len(model) || idx.blocks.Len() != len(model) {
+		t.Errorf("walked over %d of %d blocks, want %d", seen, idx.blocks.Len(), len(model))
 	}
 }
 

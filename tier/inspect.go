@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file implements the calls with which the admin API lists blocks and inspects the copies of
@@ -216,10 +217,10 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 }
 
 // describeLocation formats the location of a page for operators.
-func (c *catalog) describeLocation(l *level, ref Ref) string {
+func (c *catalog) describeLocation(l *level, ref storage.Ref) string {
 	if l == c.disk {
-		segment := driverRef(ref) >> DurableOffsetBits
-		offset := uint64(ref&(1<<DurableOffsetBits-1)) * paging.UnitBytes
+		segment := driverRef(ref) >> storage.DurableOffsetBits
+		offset := uint64(ref&(1<<storage.DurableOffsetBits-1)) * paging.UnitBytes
 		return fmt.Sprintf("disk %d segment %d offset %d", c.disks.diskOf(ref).num, segment, offset)
 	}
 

@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -87,7 +88,7 @@ func TestVerify(t *testing.T) {
 		}
 
 		time.Sleep(tier.DefaultFlushDelay + time.Second) // let the block's old queue entry drain
-		disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
+		disk.SetLoad(func(context.Context, storage.Page) error { return paging.ErrCorrupt })
 		_, pages, err = cache.Block(t.Context(), id, true /* verify */)
 		if err != nil || pages[1].Verdict != "corrupt" {
 			t.Errorf("Block = %+v, %v; want a corrupt disk copy", pages, err)
@@ -114,7 +115,7 @@ func TestCloseDuringVerify(t *testing.T) {
 		cache.putOnDiskOnly(hashes)
 		readDone := make(chan struct{})
 		cache.expectLeakedSlots = true // the slot of the abandoned read is not reused
-		disk.SetLoad(func(context.Context, tier.Page) error { <-readDone; return nil })
+		disk.SetLoad(func(context.Context, storage.Page) error { <-readDone; return nil })
 		var verified, closed atomic.Bool
 		go func() {
 			id := paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}

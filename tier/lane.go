@@ -7,7 +7,9 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/internal/container"
 	"github.com/kvtier/kvtier/tier/speed"
+	"github.com/kvtier/kvtier/tier/waittime"
 )
 
 // This file implements the scheduler's fair queueing. A transfer moves one page. A flow is the
@@ -26,10 +28,10 @@ const (
 type flow struct {
 	ctx      context.Context // bounds reads from peers
 	priority int
-	tenant   *tenant      // nil for the node's own work
-	clock    *waitClock   // nil unless an engine is waiting
-	peer     string       // the node that the pages are read for, if it is not this one
-	queues   []*flowQueue // one per lane that the flow has used
+	tenant   *tenant         // nil for the node's own work
+	clock    *waittime.Clock // nil unless an engine is waiting
+	peer     string          // the node that the pages are read for, if it is not this one
+	queues   []*flowQueue    // one per lane that the flow has used
 
 	transfers    []*transfer // those that the flow waits for; may include finished ones
 	pendingPages int
@@ -67,7 +69,7 @@ type flowQueue struct {
 	flow         *flow
 	lane         *lane
 	share        *laneShare // of the flow's tenant
-	transfers    fifo[*transfer]
+	transfers    container.FIFO[*transfer]
 	queuedBytes  int64
 	running      int // batches
 	runningPages int
@@ -89,17 +91,17 @@ func (f *flow) queueOn(l *lane) *flowQueue {
 
 // push appends a transfer. A queue that was empty joins the end of the lane's waiting list.
 func (q *flowQueue) push(t *transfer) {
-	if q.transfers.len() == 0 {
+	if q.transfers.Len() == 0 {
 		q.lane.waiting = append(q.lane.waiting, q)
 	}
-	q.transfers.push(t)
+	q.transfers.Push(t)
 	q.queuedBytes += t.bytes
 }
 
 // clear empties the queue and returns what it held.
-func (q *flowQueue) clear() fifo[*transfer] {
+func (q *flowQueue) clear() container.FIFO[*transfer] {
 	removed := q.transfers
-	q.transfers = fifo[*transfer]{}
+	q.transfers = container.FIFO[*transfer]{}
 	q.queuedBytes = 0
 	q.lane.waiting = slices.DeleteFunc(q.lane.waiting, func(other *flowQueue) bool { return other == q })
 	return removed
@@ -134,8 +136,8 @@ type laneLimits struct {
 // bus, or the network. It decides what runs next and does no I/O. Guarded by the indexLock.
 type lane struct {
 	laneLimits
-	stage          Stage        // the stage to which time on this lane is charged
-	waiting        []*flowQueue // queues that are not empty, least recently served first
+	stage          waittime.Stage // the stage to which time on this lane is charged
+	waiting        []*flowQueue   // queues that are not empty, least recently served first
 	queuedPages    int64
 	running        int // weight of the batches
 	hung           int // weight of the running batches that no longer count against depth
@@ -241,18 +243,18 @@ func (l *lane) nextBatch() *transferBatch {
 		if l.weightBytes > 0 && !l.isFast {
 			limit = l.weightBytes
 		}
-		for q.transfers.len() > 0 && len(batch.transfers) < l.batchPages {
-			t := q.transfers.front()
+		for q.transfers.Len() > 0 && len(batch.transfers) < l.batchPages {
+			t := q.transfers.Front()
 			if batch.bytes > 0 && batch.bytes+t.bytes > limit {
 				break
 			}
 
-			q.transfers.pop()
+			q.transfers.Pop()
 			q.queuedBytes -= t.bytes
 			if t.state == transferQueued {
 				t.state = transferRunning
 				for _, w := range t.waiters {
-					w.flow.clock.addRunning(l.stage, 1)
+					w.flow.clock.AddRunning(l.stage, 1)
 				}
 				batch.transfers = append(batch.transfers, t)
 				batch.bytes += t.bytes
@@ -261,7 +263,7 @@ func (l *lane) nextBatch() *transferBatch {
 
 		// The queue goes to the back of the line.
 		l.waiting = slices.Delete(l.waiting, i, i+1)
-		if q.transfers.len() > 0 {
+		if q.transfers.Len() > 0 {
 			l.waiting = append(l.waiting, q)
 		}
 		if len(batch.transfers) == 0 {
@@ -306,7 +308,7 @@ func (l *lane) nextQueue() int {
 	ignorePriorities := (l.startedBatches+1)%fairnessInterval == 0
 	onlyDemand := !ignorePriorities && l.running-l.hung >= l.depth-l.depth/4 // keep some depth free for callers
 	for i, q := range l.waiting {
-		atLimit := q.runningPages >= l.flowPages || q.runningBytes+q.transfers.front().bytes > l.flowBytes
+		atLimit := q.runningPages >= l.flowPages || q.runningBytes+q.transfers.Front().bytes > l.flowBytes
 		switch {
 		// Skip a flow that has reached its limit on running work or on buffers.
 		case q.running >= 2 && atLimit, q.waitsForBuffers():

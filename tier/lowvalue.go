@@ -47,14 +47,14 @@ func (l *level) updateLowValue(b *block) {
 	list := &l.shareOf(b).lowValue
 	c := l.copyOf(b)
 	if c == nil || c.units == 0 || l.rank(b) != RankLow {
-		list.remove(b.id)
+		list.Remove(b.id)
 		return
 	}
 
-	wasListed := list.has(b.id)
-	list.pushBack(b.id, c.bytes())
+	wasListed := list.Has(b.id)
+	list.PushBack(b.id, c.bytes())
 	if !wasListed && b.state != keptByPeer && l.index.rank(b).rank != RankLow {
-		list.expedite(b.id)
+		list.Expedite(b.id)
 	}
 }
 
@@ -81,13 +81,13 @@ func (l *level) unstage(b *block) {
 // lowValueVictim returns the tenant's next low-value block to evict, or nil. exclude is as for
 // chooseVictim.
 func (l *level) lowValueVictim(s *tenantShare, exclude func(*block) bool) *block {
-	id := s.lowValue.back
+	id := s.lowValue.Back
 	for tries := 0; id != 0 && tries < maxHoldCost; tries++ {
 		b := l.index.at(id)
-		id = s.lowValue.entries[id].prev
+		id = s.lowValue.Prev(id)
 		isBeingRead := b.isPartial() && l.awaitsWindow(b, time.Now()) // see movePartial
 		if !l.evictable(b) {
-			s.lowValue.remove(b.id) // makeEvictable lists it again
+			s.lowValue.Remove(b.id) // makeEvictable lists it again
 		} else if !isBeingRead && (exclude == nil || !exclude(b)) {
 			return b
 		}

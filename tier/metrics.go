@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Metrics holds a Hierarchy's counters since Open and its current gauges. Every snapshot satisfies:
@@ -146,7 +147,7 @@ func (h *Hierarchy) Metrics() Metrics {
 	defer h.mu.Unlock()
 
 	catalog, m := h.catalog, h.metrics
-	m.Blocks = int64(catalog.index.blocks.len())
+	m.Blocks = int64(catalog.index.blocks.Len())
 	m.IndexBytes = catalog.index.memoryBytes()
 	m.Adoptions, m.Evictions, m.ResidentBytes = maps.Clone(m.Adoptions), map[TierLabel]int64{}, map[TierLabel]int64{}
 	for _, lvl := range catalog.levels {
@@ -190,7 +191,7 @@ func (h *Hierarchy) Metrics() Metrics {
 		m.LoadQueuePages += lane.queuedPages
 	}
 
-	m.Bypassed = !catalog.disks.anyInState(Ready) && !catalog.disks.anyInState(Loading)
+	m.Bypassed = !catalog.disks.anyInState(storage.Ready) && !catalog.disks.anyInState(storage.Loading)
 
 	// Pacing builds up a backlog that the next hour inherits, so drops then do not show that the disks are too slow.
 	m.WriteBudgetPacing = time.Since(catalog.dirty.lastHeld) < time.Hour
@@ -199,11 +200,11 @@ func (h *Hierarchy) Metrics() Metrics {
 	// The write budget counts as exhausted if the disks work, but none has budget left for the
 	// first block of some queue.
 	for _, queue := range catalog.dirty.all() {
-		m.WritebackQueueBlocks += int64(len(queue.entries))
-		if queue.front == 0 || m.Bypassed {
+		m.WritebackQueueBlocks += int64(queue.Len())
+		if queue.Front == 0 || m.Bypassed {
 			continue
 		}
-		if h.flusher.exceedsBudgetsLocked(catalog.index.at(queue.front)) {
+		if h.flusher.exceedsBudgetsLocked(catalog.index.at(queue.Front)) {
 			m.WriteBudgetExhausted = true
 		}
 	}

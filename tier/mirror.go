@@ -47,8 +47,8 @@ func (h *Hierarchy) HoldMirrored(ns paging.NamespaceID, hashes []paging.BlockHas
 
 		c.markMirrored(b, now)
 		bytes := n.slotBytesOf(n.pagesAt(int(b.position), n.allParts))
-		if !b.has(mirrorHeld) && (displace || t.mirrorHolds.bytes+bytes <= limit) {
-			t.mirrorHolds.pushBack(b.id, bytes)
+		if !b.has(mirrorHeld) && (displace || t.mirrorHolds.Bytes+bytes <= limit) {
+			t.mirrorHolds.PushBack(b.id, bytes)
 			b.flags |= mirrorHeld
 			c.keep(b, adoptMirror)
 			c.restore(b)
@@ -64,9 +64,7 @@ func (h *Hierarchy) HoldMirrored(ns paging.NamespaceID, hashes []paging.BlockHas
 	slices.Reverse(reversed)
 	err = h.forEachBlock(ns, reversed, func(_ int, b *block) {
 		if b.has(mirrorHeld) {
-			bytes := t.mirrorHolds.entries[b.id].bytes
-			t.mirrorHolds.remove(b.id)
-			t.mirrorHolds.pushBack(b.id, bytes)
+			t.mirrorHolds.MoveToBack(b.id)
 			c.lastLevelOf(t).updatePriority(b)
 		}
 	})
@@ -97,7 +95,7 @@ func (idx *index) isMirrored(b *block, now uint32) bool { return idx.mirrored[b.
 func (c *catalog) endMirrorHold(b *block) {
 	if b.has(mirrorHeld) {
 		b.flags &^= mirrorHeld
-		c.index.namespaceOf(b).tenant.mirrorHolds.remove(b.id)
+		c.index.namespaceOf(b).tenant.mirrorHolds.Remove(b.id)
 		for _, l := range c.levels {
 			l.updatePriority(b)
 			l.updateLowValue(b) // it may have been lowered while it was held
@@ -121,13 +119,13 @@ func (h *Hierarchy) mirrorLimitLocked(t *tenant) int64 {
 // expireMirrorHoldsLocked ends a tenant's holds that are due or beyond its limit. It releases the lock periodically.
 func (h *Hierarchy) expireMirrorHoldsLocked(t *tenant, now time.Time) {
 	holds := &t.mirrorHolds
-	if holds.front == 0 {
+	if holds.Front == 0 {
 		return
 	}
 
 	limit := h.mirrorLimitLocked(t)
-	for holds.front != 0 && (holds.bytes > limit || holds.frontAge(now) >= MirrorHoldTimeout) {
-		h.catalog.endMirrorHold(h.catalog.index.at(holds.front))
+	for holds.Front != 0 && (holds.Bytes > limit || holds.FrontAge(now) >= MirrorHoldTimeout) {
+		h.catalog.endMirrorHold(h.catalog.index.at(holds.Front))
 		h.mu.maybeYield(4 * lookupCost)
 	}
 }

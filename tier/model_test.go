@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/hbm"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -57,7 +58,7 @@ type modelTest struct {
 	prefetches     []*tier.PrefetchHandle
 
 	limits        tier.Quota
-	disks         []tier.Durable
+	disks         []storage.Durable
 	mayFailDisk   bool
 	diskHasFailed bool // which may break grants
 	stepStart     time.Time
@@ -98,8 +99,8 @@ const smallBudget, largeBudget = 1 << 20, 16 << 20
 
 // TestRandomOperations runs the model test for each layout on several combinations of tiers.
 func TestRandomOperations(t *testing.T) {
-	openFakeDisk := func(*testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*smallBudget/2) }
-	openNVMe := func(t *testing.T) tier.Durable {
+	openFakeDisk := func(*testing.T) storage.Durable { return tiertest.NewMap(paging.TierNVMe, 3*smallBudget/2) }
+	openNVMe := func(t *testing.T) storage.Durable {
 		d, err := nvme.Open(t.Context(),
 			nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 * smallBudget, SegmentBytes: smallBudget / 4})
 		if err != nil {
@@ -135,8 +136,8 @@ func TestRandomOperations(t *testing.T) {
 // modelSetup describes the cache of one run of the model test.
 type modelSetup struct {
 	ramBytes int64
-	hbmBytes int64                         // of each of two devices, or 0 for none
-	disk     func(*testing.T) tier.Durable // nil for none
+	hbmBytes int64                            // of each of two devices, or 0 for none
+	disk     func(*testing.T) storage.Durable // nil for none
 	limits   tier.Quota
 	hasPeer  bool
 }
@@ -163,7 +164,7 @@ func runRandomOps(t *testing.T, ns *paging.Namespace, setup modelSetup) {
 		}
 		if setup.hbmBytes > 0 {
 			m.device = openDevice(t, setup.hbmBytes)
-			cfg.Devices = []tier.Device{m.device, openDevice(t, setup.hbmBytes)}
+			cfg.Devices = []storage.Device{m.device, openDevice(t, setup.hbmBytes)}
 		}
 
 		if setup.hasPeer {
@@ -616,24 +617,24 @@ func (m *modelTest) randomFault() {
 
 	switch m.rng.IntN(8) {
 	case 0:
-		m.faultyDisk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
+		m.faultyDisk.SetLoad(func(context.Context, storage.Page) error { return paging.ErrCorrupt })
 	case 1:
-		m.faultyDisk.SetLoad(func(context.Context, tier.Page) error {
+		m.faultyDisk.SetLoad(func(context.Context, storage.Page) error {
 			time.Sleep(50 * time.Millisecond)
 			return paging.ErrIO
 		})
 	case 2:
-		m.faultyDisk.SetStore(func(context.Context, []tier.Page) error { return failEveryThirdCall(errDisk) })
+		m.faultyDisk.SetStore(func(context.Context, []storage.Page) error { return failEveryThirdCall(errDisk) })
 	case 3:
-		m.faultyDisk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
-		m.faultyDisk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
+		m.faultyDisk.SetStore(func(context.Context, []storage.Page) error { return paging.ErrUnavailable })
+		m.faultyDisk.SetUsage(func(u storage.Usage) storage.Usage { u.State = storage.Bypass; return u })
 	case 4:
-		m.faultyDisk.SetStore(func(context.Context, []tier.Page) error {
+		m.faultyDisk.SetStore(func(context.Context, []storage.Page) error {
 			time.Sleep(20 * time.Millisecond)
 			return nil
 		})
 	case 5:
-		m.faultyDisk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
+		m.faultyDisk.SetLoad(func(context.Context, storage.Page) error { return paging.ErrUnavailable })
 	}
 }
 

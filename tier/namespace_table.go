@@ -6,7 +6,9 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/internal/container"
 	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // tenant identifies a tenant. Its usage is in each level's share with the same number.
@@ -20,9 +22,9 @@ type tenant struct {
 	newest      map[string]*namespace // by model: the one that was registered last
 	traffic     map[string]*Traffic   // by ModelName
 	prefetches  int64                 // number of prefetches that are still loading
-	handovers   blockList             // see handover.go; oldest first
-	uploadHolds blockList             // likewise
-	mirrorHolds blockList             // see mirror.go; least recently renewed first
+	handovers   container.List        // see handover.go; oldest first
+	uploadHolds container.List        // likewise
+	mirrorHolds container.List        // see mirror.go; least recently renewed first
 	uploadsLag  bool                  // a hold has expired, and the upload queue has not been empty since
 	watcher     PresenceWatcher       // may be nil
 	borrows     policy.BorrowHistory  // see borrow.go
@@ -144,8 +146,8 @@ func (t *namespaceTable) releaseNumber(num int) {
 }
 
 // staleGenerationsOn returns the purged generations that a disk still has a record of.
-func (t *namespaceTable) staleGenerationsOn(driver Durable) []StoredNamespace {
-	return slices.DeleteFunc(driver.Namespaces(), func(ns StoredNamespace) bool {
+func (t *namespaceTable) staleGenerationsOn(driver storage.Durable) []storage.StoredNamespace {
+	return slices.DeleteFunc(driver.Namespaces(), func(ns storage.StoredNamespace) bool {
 		return ns.Generation == t.purges.InForce(ns.ID(), ns.Namespace).Generation
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/hbm"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -55,7 +56,7 @@ func (cache *testCache) readAsPeer(hashes []paging.BlockHash) (pages int) {
 func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 	for _, lower := range []paging.Tier{paging.TierRAM, paging.TierNVMe} {
 		t.Run(lower.String(), func(t *testing.T) {
-			var disks []tier.Durable
+			var disks []storage.Durable
 			if lower == paging.TierNVMe {
 				disks = append(disks, tiertest.NewMap(paging.TierNVMe, 100*devicePageBytes))
 			}
@@ -165,7 +166,7 @@ func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 			t,
 			testNamespaces()["ranks"],
 			1<<20,
-			tier.Config{Devices: []tier.Device{openDevice(t, deviceBudget)}},
+			tier.Config{Devices: []storage.Device{openDevice(t, deviceBudget)}},
 		)
 		hashes := promptHashes(1, 8)
 
@@ -197,13 +198,13 @@ func openWithHBMOnlyBlocks(t *testing.T, hashes []paging.BlockHash) (*testCache,
 	t.Helper()
 	disk := tiertest.NewMap(paging.TierNVMe, 16*mib)
 	faulty := &tiertest.Faulty{Durable: disk}
-	faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
-	faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
+	faulty.SetStore(func(context.Context, []storage.Page) error { return paging.ErrUnavailable })
+	faulty.SetUsage(func(u storage.Usage) storage.Usage { u.State = storage.Bypass; return u })
 	cache := openCache(
 		t,
 		singlePartNamespace(devicePageBytes),
 		deviceTestRAMBytes,
-		tier.Config{Devices: []tier.Device{openDevice(t, deviceBudget)}},
+		tier.Config{Devices: []storage.Device{openDevice(t, deviceBudget)}},
 		faulty,
 	)
 	cache.putPrefix(hashes)

@@ -88,7 +88,7 @@ func (c *catalog) transition(b *block, event ownershipEvent) {
 		if last.copyOf(b).has(inPolicy) {
 			last.evictFromPolicy(b)
 		}
-		last.shareOf(b).lowValue.remove(b.id) // its place in the list may change
+		last.shareOf(b).lowValue.Remove(b.id) // its place in the list may change
 		last.updateLowValue(b)
 
 	case from.isOutgoing() && to == owned:

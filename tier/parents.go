@@ -148,12 +148,12 @@ func (l *level) linkInPolicy(b *block) {
 
 // parentInPolicy implements policy.Blocks.Parent.
 func (l *level) parentInPolicy(id policy.ID) (policy.ID, bool) {
-	parent := l.index.resolve(l.index.at(l.copies.at(uint32(id)).block).parent)
+	parent := l.index.resolve(l.index.at(l.copies.At(uint32(id)).block).parent)
 	if parent == nil {
 		return 0, false
 	}
 	copyID := l.copyID(parent)
-	return policy.ID(copyID), copyID != 0 && l.copies.at(copyID).has(inPolicy)
+	return policy.ID(copyID), copyID != 0 && l.copies.At(copyID).has(inPolicy)
 }
 
 // Parents returns the parent of each block, or a zero hash if the block or its parent is not on this node.
@@ -174,6 +174,12 @@ func fingerprint(hash *paging.BlockHash) (sum uint64) {
 		sum = bits.RotateLeft64(sum*goldenRatio, 29) + binary.LittleEndian.Uint64(word)
 	}
 	return sum
+}
+
+// promptKey hashes a block for the table of prompts. A collision only loses an entry, so it needs no secret
+// seed, and the same requests always cause the same evictions.
+func promptKey(n *namespace, hash *paging.BlockHash) uint64 {
+	return bits.RotateLeft64((fingerprint(hash)+uint64(n.num))*goldenRatio, 29)
 }
 
 // fingerprinted pairs a block with its own fingerprint, or that of its parent.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -215,16 +216,16 @@ func TestParentsSurviveAnEvictionWhileADiskLoads(t *testing.T) {
 
 // pausingDisk calls between after each page that it recovers.
 type pausingDisk struct {
-	tier.Durable
+	storage.Durable
 	between func()
 }
 
 func (d pausingDisk) Recover(
 	ctx context.Context,
-	keep func(tier.Record) (uint32, bool),
+	keep func(storage.Record) (uint32, bool),
 	progress func(done, total int64),
 ) error {
-	return d.Durable.Recover(ctx, func(rec tier.Record) (uint32, bool) {
+	return d.Durable.Recover(ctx, func(rec storage.Record) (uint32, bool) {
 		defer d.between()
 		return keep(rec)
 	}, progress)

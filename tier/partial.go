@@ -32,7 +32,7 @@ const partialValue = 1.0 / 16
 
 // valueInPolicy implements policy.Blocks.Value.
 func (l *level) valueInPolicy(id policy.ID) float32 {
-	if l.index.at(l.copies.at(uint32(id)).block).isPartial() {
+	if l.index.at(l.copies.At(uint32(id)).block).isPartial() {
 		return partialValue
 	}
 	return 1

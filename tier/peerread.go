@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/internal/container"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file implements the serving side of a read between nodes. peers.go has the requesting side.
@@ -19,7 +21,7 @@ type PeerReader struct {
 	flow flow // queues this reader's disk and HBM reads in the scheduler
 	rows []peerRow
 
-	loaded fifo[*transfer] // loads whose buffers the caller holds, oldest first; guarded by the indexLock
+	loaded container.FIFO[*transfer] // loads whose buffers the caller holds, oldest first; guarded by the indexLock
 }
 
 // PeerPage identifies a page of a PeerReader.
@@ -38,7 +40,7 @@ type peerRow struct {
 
 	// Copies of the block's RAM refs and checksums, indexed by part. They are taken when the reader
 	// is opened, so that Page needs no lock.
-	ramRefs []Ref
+	ramRefs []storage.Ref
 	sums    []uint64
 }
 
@@ -172,7 +174,7 @@ func (r *PeerReader) Load(peer string, pages []PeerPage, done func(i int, data [
 				done(i, nil, 0, err)
 				return
 			}
-			r.loaded.push(t)
+			r.loaded.Push(t)
 			done(i, *t.buffer.data, sum, nil)
 		}}
 		h.scheduler.submitLocked(waiter{flow: &r.flow}, t)
@@ -191,9 +193,9 @@ func (r *PeerReader) Release(n int) {
 
 func (r *PeerReader) releaseLocked(n int) {
 	for range n {
-		t := r.loaded.pop()
+		t := r.loaded.Pop()
 		r.flow.queueOn(t.lane).addPeerBytes(-t.bytes)
-		r.h.scheduler.buffers.put(t.buffer.data)
+		r.h.scheduler.buffers.Put(t.buffer.data)
 		t.buffer.data = nil
 	}
 }
@@ -213,7 +215,7 @@ func (r *PeerReader) Close() {
 	// Reads that are still running stop counting against the peer, so that a few bad sectors do not
 	// cut it off from the disk. The lane's depth bounds them.
 	h.scheduler.withdrawLocked(&r.flow, 0)
-	r.releaseLocked(r.loaded.len())
+	r.releaseLocked(r.loaded.Len())
 	for _, q := range r.flow.queues {
 		q.addPeerBytes(-q.peerBytes)
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -61,7 +62,7 @@ func (l *peerLoad) sendAll() int {
 func openWithBlocksOnDisks(
 	t *testing.T,
 	pageBytes, blocks int,
-	disks ...tier.Durable,
+	disks ...storage.Durable,
 ) (*testCache, []paging.BlockHash) {
 	cache := openCache(t, singlePartNamespace(uint64(pageBytes)), 32*mib, tier.Config{}, disks...)
 	hashes := promptHashes(1, blocks)
@@ -72,7 +73,7 @@ func openWithBlocksOnDisks(
 // hangReads makes the reads of a disk hang until resume is called. It returns the pages being read.
 func hangReads(disk *tiertest.Faulty) (reading *atomic.Int64, resume func()) {
 	reading, resumed := new(atomic.Int64), make(chan struct{})
-	disk.SetLoad(func(context.Context, tier.Page) error {
+	disk.SetLoad(func(context.Context, storage.Page) error {
 		reading.Add(1)
 		<-resumed
 		return nil
@@ -96,7 +97,7 @@ func TestHungDiskDoesNotStallPeerReads(t *testing.T) {
 		for i, hash := range hashes {
 			position[hash] = i
 		}
-		hung.SetLoad(func(_ context.Context, p tier.Page) error {
+		hung.SetLoad(func(_ context.Context, p storage.Page) error {
 			onHungDisk[position[p.ID.Hash]].Store(true)
 			return nil
 		})
@@ -187,7 +188,7 @@ func TestLoadBuffersAreReusedOnlyAtRest(t *testing.T) {
 			}
 
 			ioEnded := make(chan struct{})
-			disk.SetLoad(func(context.Context, tier.Page) error {
+			disk.SetLoad(func(context.Context, storage.Page) error {
 				switch end {
 				case "closed while reading":
 					<-ioEnded

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -240,7 +241,7 @@ func TestCorruptDiskCopyIsReplacedFromPeer(t *testing.T) {
 		hashes := promptHashes(1, 3)
 		cache.putOnDiskOnly(hashes)
 		peer.putPrefix(hashes)
-		cache.disk.SetLoad(func(_ context.Context, p tier.Page) error {
+		cache.disk.SetLoad(func(_ context.Context, p storage.Page) error {
 			if p.ID.Hash == hashes[1] {
 				return paging.ErrCorrupt
 			}
@@ -266,7 +267,7 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 		hashes := promptHashes(1, 3)
 		cache.putOnDiskOnly(hashes)
 		peer.putPrefix(hashes)
-		cache.disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
+		cache.disk.SetLoad(func(context.Context, storage.Page) error { return paging.ErrUnavailable })
 		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		pinned.Release()
 		if pinned.UsableBlocks != 3 {
@@ -701,7 +702,7 @@ func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 			return nil
 		}
-		cache.disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		cache.disk.SetLoad(func(context.Context, storage.Page) error { time.Sleep(time.Second); return nil })
 		var wg sync.WaitGroup
 		defer wg.Wait()
 

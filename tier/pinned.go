@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // PinnedPages is the result of Fetch: a matrix of pages, with a row for each block and a column for
@@ -20,9 +21,9 @@ type PinnedPages struct {
 	Misses []paging.MissRange
 
 	h     *Hierarchy
-	level *level    // RAM or a device
-	ids   []blockID // per row; 0 if not pinned
-	refs  []Ref     // parallel to Slots
+	level *level        // RAM or a device
+	ids   []blockID     // per row; 0 if not pinned
+	refs  []storage.Ref // parallel to Slots
 
 	released atomic.Bool
 }
@@ -38,7 +39,7 @@ func newPinnedPages(h *Hierarchy, l *level, parts paging.PartSet, rows int) *Pin
 		h:       h,
 		level:   l,
 		ids:     make([]blockID, rows),
-		refs:    make([]Ref, rows*columns),
+		refs:    make([]storage.Ref, rows*columns),
 	}
 }
 
@@ -52,7 +53,9 @@ func (pinned *PinnedPages) Page(row, column int) []byte {
 }
 
 // Ref returns a page's ref in the target tier, or 0. It is valid until Release.
-func (pinned *PinnedPages) Ref(row, column int) Ref { return pinned.refs[row*pinned.Columns+column] }
+func (pinned *PinnedPages) Ref(row, column int) storage.Ref {
+	return pinned.refs[row*pinned.Columns+column]
+}
 
 // Intact reports whether no slot has been reused since Fetch. Call it before Release.
 func (pinned *PinnedPages) Intact() bool {

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
+	"github.com/kvtier/kvtier/tier/writebudget"
 )
 
 func anyTenant(string) bool { return true }
@@ -240,7 +241,7 @@ func TestAdmitsSpill(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			ns := singlePartNamespace(4096)
 			cfg := tier.Config{
-				Disks: []tier.Disk{{BudgetBytes: diskBytes, WriteBudget: tier.NewWriteBudget(test.writeBudget)}},
+				Disks: []tier.Disk{{BudgetBytes: diskBytes, WriteBudget: writebudget.New(test.writeBudget)}},
 			}
 			cache := openCache(t, ns, 1<<20, cfg, tiertest.NewMap(paging.TierNVMe, diskBytes))
 			if err := cache.SetQuotas(map[string]tier.Quota{ns.Tenant: {DiskBytes: test.quota}}); err != nil {

@@ -12,7 +12,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
+	"github.com/kvtier/kvtier/tier/writebudget"
 )
 
 // These tests measure hit rates while the cache is full. They write as engines do: a prompt is
@@ -32,7 +34,7 @@ type throttle struct {
 }
 
 // wait blocks until the pages would have been transferred, after all earlier requests.
-func (th *throttle) wait(ctx context.Context, pages ...tier.Page) error {
+func (th *throttle) wait(ctx context.Context, pages ...storage.Page) error {
 	th.mu.Lock()
 	delay := max(0, time.Until(th.busyUntil))
 	for _, p := range pages {
@@ -57,14 +59,14 @@ func newFakeDisk(bytes int64) *tiertest.Faulty {
 // limitWrites throttles the writes of d and returns d.
 func limitWrites(d *tiertest.Faulty, bytesPerSecond int64) *tiertest.Faulty {
 	th := &throttle{bytesPerSecond: bytesPerSecond}
-	d.SetStore(func(ctx context.Context, pages []tier.Page) error { return th.wait(ctx, pages...) })
+	d.SetStore(func(ctx context.Context, pages []storage.Page) error { return th.wait(ctx, pages...) })
 	return d
 }
 
 // limitReads throttles the reads of d and returns d.
 func limitReads(d *tiertest.Faulty, bytesPerSecond int64) *tiertest.Faulty {
 	th := &throttle{bytesPerSecond: bytesPerSecond}
-	d.SetLoad(func(ctx context.Context, p tier.Page) error { return th.wait(ctx, p) })
+	d.SetLoad(func(ctx context.Context, p storage.Page) error { return th.wait(ctx, p) })
 	return d
 }
 
@@ -140,7 +142,7 @@ func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
 	for name, workload := range workloads {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				runWorkload := func(disks ...tier.Durable) tier.Metrics {
+				runWorkload := func(disks ...storage.Durable) tier.Metrics {
 					cache := openCache(t, singlePartNamespace(4*kib), 3*mib, tier.Config{}, disks...)
 					workload(cache)
 					return cache.Metrics()
@@ -262,7 +264,7 @@ func TestHitRateMatchesTheSimulator(t *testing.T) {
 
 			synctest.Test(t, func(t *testing.T) {
 				ramBytes := c.capacity * 4 * kib
-				var disks []tier.Durable
+				var disks []storage.Durable
 				for range c.disks {
 					disks = append(disks, limitWrites(newFakeDisk(c.capacity*4*kib/int64(c.disks)), 256*mib))
 					ramBytes = c.capacity * kib
@@ -332,7 +334,7 @@ func TestSlidingWindowConversationsHit(t *testing.T) {
 		{ram: 8 * mib, disk: 20 * mib, step: 16},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			var disks []tier.Durable
+			var disks []storage.Durable
 			if c.disk > 0 {
 				disks = append(disks, newFakeDisk(c.disk))
 			}
@@ -370,7 +372,7 @@ func TestSlidingWindowSharedPrefixHits(t *testing.T) {
 func TestWriteBudgetGoesToValuableBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const budget = mib
-		disks := []tier.Disk{{BudgetBytes: 16 * mib, WriteBudget: tier.NewWriteBudget(budget)}}
+		disks := []tier.Disk{{BudgetBytes: 16 * mib, WriteBudget: writebudget.New(budget)}}
 		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{Disks: disks}, newFakeDisk(16*mib))
 		cache.saveInSteps(promptHashes(1, 1000), 0, 16)
 
@@ -466,7 +468,7 @@ func TestSlidingWindowPromptsWrittenInTurn(t *testing.T) {
 // A block that is larger than the write budget does not hold up smaller blocks behind it.
 func TestRefusedDurableCommitDoesNotBlockOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disks := []tier.Disk{{BudgetBytes: mib, WriteBudget: tier.NewWriteBudget(32 * kib)}}
+		disks := []tier.Disk{{BudgetBytes: mib, WriteBudget: writebudget.New(32 * kib)}}
 		cache := openCache(t, singlePartNamespace(64*kib), mib, tier.Config{Disks: disks}, newFakeDisk(mib))
 		out := cache.putDurable(promptHashes(1, 1))
 		if out[0] != paging.OutcomeNotDurable {

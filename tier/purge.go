@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // A purge deletes all data of some namespaces by raising their generation number. It takes effect
@@ -97,7 +98,7 @@ func (h *Hierarchy) PurgeProgress() PurgeProgress {
 	for _, d := range h.catalog.disks {
 		switch {
 		case d.eraseAfter == 0 && (d.inspected || len(h.namespaces.purges) == 0):
-		case !d.eraseFailed && (d.state == Ready || d.state == Loading):
+		case !d.eraseFailed && (d.state == storage.Ready || d.state == storage.Loading):
 			progress.ErasingDisks = append(progress.ErasingDisks, d.Name)
 		default:
 			progress.OfflineDisks = append(progress.OfflineDisks, d.Name)
@@ -137,7 +138,7 @@ func (p *purger) run() {
 		// restarts the purger.
 		erasePending := false
 		for _, d := range p.catalog.disks {
-			if d.eraseAfter != 0 && d.eraseAfter <= p.swept && d.state == Ready && !d.erasing {
+			if d.eraseAfter != 0 && d.eraseAfter <= p.swept && d.state == storage.Ready && !d.erasing {
 				d.erasing = true
 				p.lifecycle.workers.Go(func() { p.erase(d) })
 			}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -37,7 +38,7 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 
 		// One block is on its way to the disk, and another is being written by an engine.
 		resume := make(chan struct{})
-		disk.SetStore(func(context.Context, []tier.Page) error { <-resume; return nil })
+		disk.SetStore(func(context.Context, []storage.Page) error { <-resume; return nil })
 		cache.putPrefix(flushing)
 		cache.RequestFlush(cache.nsID, flushing)
 		res, _, _, err := cache.Reserve(t.Context(),

@@ -12,7 +12,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
+	"github.com/kvtier/kvtier/tier/writebudget"
 )
 
 // These tests check that tenants are isolated from each other's use of namespaces, disk space, pins
@@ -109,7 +111,7 @@ func TestDiskQuotaIsGuaranteed(t *testing.T) {
 func TestGrantsOfOneTenantLeaveRoomForAnother(t *testing.T) {
 	t.Parallel()
 	const pageBytes = 64 << 10
-	for _, disks := range [][]tier.Durable{nil, {tiertest.NewMap(paging.TierNVMe, 64*pageBytes)}} {
+	for _, disks := range [][]storage.Durable{nil, {tiertest.NewMap(paging.TierNVMe, 64*pageBytes)}} {
 		ns := singlePartNamespace(pageBytes)
 		ns.Tenant = "a"
 		cache := &testCache{t: t, ns: ns, ram: openSharedRAM(t, "a", "b")}
@@ -181,7 +183,7 @@ func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
 }
 
 // openTwoTenants returns the caches of two tenants that share 16 MiB of RAM and one disk.
-func openTwoTenants(t *testing.T, config tier.Disk, disk tier.Durable) (modest, hog *testCache) {
+func openTwoTenants(t *testing.T, config tier.Disk, disk storage.Durable) (modest, hog *testCache) {
 	ns := singlePartNamespace(64 * kib)
 	modest = &testCache{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant, "hog")}
 	quotas := map[string]tier.Quota{ns.Tenant: {}, "hog": {}}
@@ -230,7 +232,7 @@ func TestDiskWritesAreSharedByTenant(t *testing.T) {
 // A tenant can write durably after another has spent all of the write budget that it may.
 func TestOneTenantCannotSpendTheWriteBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		config := tier.Disk{BudgetBytes: 64 * mib, WriteBudget: tier.NewWriteBudget(64 * 64 * kib)}
+		config := tier.Disk{BudgetBytes: 64 * mib, WriteBudget: writebudget.New(64 * 64 * kib)}
 		modest, hog := openTwoTenants(t, config, newFakeDisk(64*mib))
 		hog.putDurable(promptHashes(1, 80))
 		if out := modest.putDurable(promptHashes(2, 16)); !allOutcomesAre(out, paging.OutcomeCommitted) {

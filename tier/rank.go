@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file defines a block's worth. docs/design/tiering.md lists the rules that build on it.
@@ -202,4 +203,18 @@ func (idx *index) sortForSaving(blocks []*block) {
 	SortForSaving(blocks,
 		func(b **block) *Worth { return worth[*b] },
 		func(b **block) (key, parent blockRef) { return (*b).ref(), (*b).parent })
+}
+
+// MetaRank maps a page's record to a number that is higher for a more valuable block: by the Rank that the record
+// gives it now, then by last use, and then chain heads before tails. It reads Meta and GrantSeconds.
+func MetaRank(p *storage.Page) uint64 {
+	// See packMeta for the bit layout.
+	const positionMask = 1<<20 - 1
+	rank := p.Meta & 0x7f
+	position := p.Meta >> 12 & positionMask
+	lastUsed := p.Meta >> 32
+	if p.GrantSeconds > 0 && recordedGrantEnd(p) > nowSeconds() {
+		rank = uint64(RankGranted)
+	}
+	return rank<<52 | lastUsed<<20 | (positionMask - position)
 }

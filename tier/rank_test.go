@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 func (cache *testCache) stateOf(hash paging.BlockHash) tier.BlockState {
@@ -99,7 +100,7 @@ func TestHigherRankProtects(t *testing.T) {
 		},
 		"hbm": {
 			open: func(t *testing.T, ns *paging.Namespace) *testCache {
-				return openCache(t, ns, 16*budget, tier.Config{Devices: []tier.Device{openDevice(t, budget)}})
+				return openCache(t, ns, 16*budget, tier.Config{Devices: []storage.Device{openDevice(t, budget)}})
 			},
 			holds: func(cache *testCache, id paging.BlockID) bool { return !cache.OnDevice(0, id).IsEmpty() },
 		},

@@ -14,7 +14,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
+	"github.com/kvtier/kvtier/tier/waittime"
 )
 
 // These tests cover the calls that control how long blocks stay cached (Pin, Retain, Demote and
@@ -302,7 +304,7 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 		}
 
 		time.Sleep(11 * time.Second)
-		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		disk.SetLoad(func(context.Context, storage.Page) error { time.Sleep(time.Second); return nil })
 		p, err := cache.Prefetch(req)
 		if err != nil || p.AdmittedBlocks != 12 {
 			t.Fatalf("Prefetch after RAM was idle for 11 s = %+v, %v; want 12 admitted", p, err)
@@ -316,7 +318,7 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 			t.Errorf("got %d usable, %d prefetched, %d late, %d useful and %d wasted; want 12, all late",
 				pinned.UsableBlocks, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
 		}
-		if waited := cache.Traffic()[0].ReadWait[tier.StageDisk]; waited < time.Second || waited > 3*time.Second {
+		if waited := cache.Traffic()[0].ReadWait[waittime.StageDisk]; waited < time.Second || waited > 3*time.Second {
 			t.Errorf("the fetch waited %v for the disk, want 1s to 3s", waited)
 		}
 
@@ -338,7 +340,7 @@ func TestPrefetchCancel(t *testing.T) {
 		cache := openCache(t, singlePartNamespace(pageBytes), 32*mib, cfg, disk)
 		hashes := promptHashes(1, 12)
 		cache.putOnDiskOnly(hashes)
-		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		disk.SetLoad(func(context.Context, storage.Page) error { time.Sleep(time.Second); return nil })
 		p, err := cache.Prefetch(tier.PrefetchRequest{
 			Namespace: cache.nsID,
 			Hashes:    hashes,
@@ -484,7 +486,7 @@ func TestCancelledFetchKeepsSharedLoads(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		hashes := promptHashes(1, 12)
 		cache.putOnDiskOnly(hashes)
-		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		disk.SetLoad(func(context.Context, storage.Page) error { time.Sleep(time.Second); return nil })
 		p, err := cache.Prefetch(tier.PrefetchRequest{
 			Namespace: cache.nsID,
 			Hashes:    hashes,

@@ -9,7 +9,10 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/internal/buffers"
 	"github.com/kvtier/kvtier/tier/speed"
+	"github.com/kvtier/kvtier/tier/storage"
+	"github.com/kvtier/kvtier/tier/waittime"
 )
 
 // scheduler runs every transfer that reads a stored page: disk to RAM, peer to RAM, RAM to HBM, HBM
@@ -27,7 +30,7 @@ type scheduler struct {
 	mu        *indexLock
 	lifecycle *lifecycle
 	catalog   *catalog
-	devices   []Device
+	devices   []storage.Device
 	peers     Peers
 
 	disks      []*lane
@@ -38,7 +41,7 @@ type scheduler struct {
 	arriving   map[uint64]*transfer // the unfinished transfers into each copy, as a list; see arrivalKey
 	unused     []transfer           // allocated in bulk
 	background *flow                // for transfers that no caller waits for
-	buffers    *bufferPools
+	buffers    *buffers.Pools
 }
 
 // copyKey identifies the copy of a block in a level.
@@ -55,11 +58,11 @@ type transfer struct {
 
 	// The destination is a reserved slot in a level, or else a buffer.
 	to     *level
-	slot   Ref
+	slot   storage.Ref
 	buffer *bufferRead
 
 	bytes       int64
-	source      Ref // the page's ref in from
+	source      storage.Ref // the page's ref in from
 	lane        *lane
 	state       transferState
 	onlyInStore bool // its time says nothing about the peers
@@ -116,7 +119,7 @@ func newScheduler(cfg *Config, lc *lifecycle, c *catalog) *scheduler {
 		peers:      cfg.Peers,
 		arriving:   make(map[uint64]*transfer),
 		background: &flow{ctx: lc.requestCtx, priority: demandPriority},
-		buffers:    newBufferPools(cfg.LoadBuffers),
+		buffers:    buffers.NewPools(cfg.LoadBuffers),
 	}
 
 	// A disk merges the adjacent pages of a batch into one read. At the default depth, a flow has
@@ -126,20 +129,20 @@ func newScheduler(cfg *Config, lc *lifecycle, c *catalog) *scheduler {
 		limits.flowBytes = int64(d.ReadDepth) * (128 << 10)
 		limits.flowPages = d.ReadDepth * 4
 		limits.bytesPerPeer = cfg.BytesPerPeer
-		s.disks = append(s.disks, &lane{laneLimits: limits, stage: StageDisk})
+		s.disks = append(s.disks, &lane{laneLimits: limits, stage: waittime.StageDisk})
 	}
 
 	// One device batch is prepared while the other runs. Each takes a few milliseconds at most.
 	for range cfg.Devices {
 		limits := laneLimits{depth: 2, batchPages: 256, batchBytes: 64 << 20, bytesPerPeer: cfg.BytesPerPeer}
-		s.toDevice = append(s.toDevice, &lane{laneLimits: limits, stage: StageDevice})
-		s.fromDevice = append(s.fromDevice, &lane{laneLimits: limits, stage: StageDevice})
+		s.toDevice = append(s.toDevice, &lane{laneLimits: limits, stage: waittime.StageDevice})
+		s.fromDevice = append(s.fromDevice, &lane{laneLimits: limits, stage: waittime.StageDevice})
 	}
 
 	// The peer transport splits a batch by source node and does its own flow control.
 	limits := laneLimits{depth: 256, batchPages: maxLoadingPages, batchBytes: math.MaxInt64, flowBytes: math.MaxInt64}
 	limits.flowPages = math.MaxInt
-	s.network = &lane{laneLimits: limits, stage: StageNetwork}
+	s.network = &lane{laneLimits: limits, stage: waittime.StageNetwork}
 	return s
 }
 
@@ -245,7 +248,7 @@ func (s *scheduler) addWaiterLocked(w waiter, t *transfer) {
 	if t.state == transferQueued {
 		f.queueOn(t.lane).push(t)
 	} else {
-		f.clock.addRunning(t.lane.stage, 1)
+		f.clock.AddRunning(t.lane.stage, 1)
 	}
 
 	// Prune finished transfers once they make up about half of the list.
@@ -266,7 +269,7 @@ func (s *scheduler) withdrawLocked(f *flow, firstRow int) {
 		f.pendingPages -= before - len(t.waiters)
 		f.pendingBytes -= int64(before-len(t.waiters)) * t.bytes
 		if t.state == transferRunning {
-			f.clock.addRunning(t.lane.stage, len(t.waiters)-before)
+			f.clock.AddRunning(t.lane.stage, len(t.waiters)-before)
 		}
 		if len(t.waiters) == 0 {
 			s.cancelLocked(t)
@@ -276,8 +279,8 @@ func (s *scheduler) withdrawLocked(f *flow, firstRow int) {
 
 	// Rebuild the queues with only the transfers that the flow still waits for.
 	for _, q := range f.queues {
-		for queued := q.clear(); queued.len() > 0; {
-			if t := queued.pop(); slices.ContainsFunc(t.waiters, func(w waiter) bool { return w.flow == f }) {
+		for queued := q.clear(); queued.Len() > 0; {
+			if t := queued.Pop(); slices.ContainsFunc(t.waiters, func(w waiter) bool { return w.flow == f }) {
 				q.push(t)
 			}
 		}
@@ -315,7 +318,7 @@ func (s *scheduler) checkLocked(ctx context.Context, f *flow, from *level, b *bl
 		return fmt.Errorf("read page: %w: %w", context.Cause(ctx), paging.ErrExpired)
 	}
 	if err == nil {
-		s.buffers.put(t.buffer.data)
+		s.buffers.Put(t.buffer.data)
 	}
 	return err
 }
@@ -398,13 +401,13 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 // startLocalLocked runs a batch on a disk or device.
 func (s *scheduler) startLocalLocked(batch *transferBatch) {
 	l := batch.queue.lane
-	pages := make([]Page, len(batch.transfers))
+	pages := make([]storage.Page, len(batch.transfers))
 	for i, t := range batch.transfers {
 		pages[i] = s.catalog.index.describePage(t.block, t.part)
 	}
 
 	// Look up the driver while the lock is held, because DetachDisk may clear it.
-	var driver Durable
+	var driver storage.Durable
 	var meter *speed.Meter
 	batch.started = time.Now()
 	l.inDriver = append(l.inDriver, batch)
@@ -454,7 +457,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 
 		for i, t := range batch.transfers {
 			if t.buffer != nil && (errs[i] != nil || len(t.waiters) == 0) {
-				s.lifecycle.afterIOLocked(errs[i], func() { s.buffers.put(t.buffer.data) })
+				s.lifecycle.afterIOLocked(errs[i], func() { s.buffers.Put(t.buffer.data) })
 			}
 			if t.abandonedIn == nil {
 				s.finishLocked(t, batch.queue.flow, pages[i].Checksum, errs[i])
@@ -469,14 +472,14 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 
 // callDriver moves the pages of one batch and returns an error for each. disk is the driver for a
 // batch of disk reads, or nil if that disk is detached.
-func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable) []error {
+func (s *scheduler) callDriver(transfers []*transfer, pages []storage.Page, disk storage.Durable) []error {
 	first := transfers[0]
 	host := make([][]byte, len(pages))
-	refs := make([]Ref, len(pages))
+	refs := make([]storage.Ref, len(pages))
 	errs := make([]error, len(pages))
 	for i, t := range transfers {
 		if t.buffer != nil {
-			t.buffer.data = s.buffers.get(int(t.bytes))
+			t.buffer.data = s.buffers.Get(int(t.bytes))
 		}
 		host[i] = s.hostBytes(t)
 		refs[i] = t.source
@@ -514,7 +517,7 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	catalog, blk := s.catalog, t.block
 	if t.state == transferRunning {
 		for _, w := range t.waiters {
-			w.flow.clock.addRunning(t.lane.stage, -1)
+			w.flow.clock.AddRunning(t.lane.stage, -1)
 		}
 	}
 	t.state = transferDone

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -146,7 +147,7 @@ func TestBurstDoesNotHideASlowDisk(t *testing.T) {
 		cache, disk := openWithSlowDisk(t, rounds)
 		var burstPages atomic.Int32
 		limit := &throttle{bytesPerSecond: 2 * mib}
-		disk.SetLoad(func(ctx context.Context, p tier.Page) error {
+		disk.SetLoad(func(ctx context.Context, p storage.Page) error {
 			if burstPages.Add(-1) >= 0 {
 				return nil
 			}
@@ -202,7 +203,7 @@ func TestDisksShareTheLoad(t *testing.T) {
 		// timeWithDisks measures writing and reading 16 MiB with count disks. Four disks must be 3.5
 		// times as fast as one.
 		timeWithDisks := func(count int) (write, read time.Duration) {
-			var disks []tier.Durable
+			var disks []storage.Durable
 			for range count {
 				disks = append(disks, limitReads(limitWrites(newFakeDisk(32*mib), 8*mib), 8*mib))
 			}
@@ -233,7 +234,7 @@ func TestFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 		lostPages := int(failing.Usage().Pages)
 
 		// Durable commits move to the other disk.
-		failing.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
+		failing.SetStore(func(context.Context, []storage.Page) error { return paging.ErrIO })
 		cache.putAndDemote(promptHashes(2, 256))
 
 		cache.DetachDisk(0)
@@ -280,7 +281,7 @@ func TestServesWhileTheIndexLoads(t *testing.T) {
 func TestDiskWithoutSpaceDoesNotEmptyTheOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		full := newFakeDisk(8 * mib)
-		full.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
+		full.SetStore(func(context.Context, []storage.Page) error { return paging.ErrNoSpace })
 		cache := openCache(t, singlePartNamespace(4*kib), 4*mib, tier.Config{}, full, newFakeDisk(8*mib))
 		for i := range 4 {
 			cache.putAndDemote(promptHashes(i, 100))

@@ -55,7 +55,7 @@ func (h *Hierarchy) Scrub(ctx context.Context, req ScrubRequest) (ScrubResult, e
 	index := h.catalog.index
 	v := &verifier{repair: req.Repair}
 	deadline := time.Now().Add(maxScrubTime)
-	for id := blockID(req.Cursor + 1); id <= index.blocks.last; id++ {
+	for id := blockID(req.Cursor + 1); id <= index.blocks.Last; id++ {
 		// maybeYield may release the lock, and the record may then be freed or reused. Resolving the
 		// ref afterwards detects that.
 		ref := index.at(id).ref()

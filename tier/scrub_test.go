@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -39,7 +40,7 @@ func TestScrubDropsDamagedPagesOnlyOnRequest(t *testing.T) {
 		}
 
 		// Corrupt one page on disk and one in RAM. Every scrub reports both until one repairs them.
-		disk.SetLoad(func(_ context.Context, p tier.Page) error {
+		disk.SetLoad(func(_ context.Context, p storage.Page) error {
 			if p.ID.Hash == onDisk[2] {
 				return paging.ErrCorrupt
 			}

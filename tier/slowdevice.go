@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/tier/speed"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file keeps a slow device from being worse than a failed one. A fetch waits for a device when it
@@ -19,7 +20,7 @@ func (h *Hierarchy) judgeDevicesLocked(now time.Time) {
 	var working []*level
 	var meters []*speed.Meter
 	for _, l := range h.catalog.devices {
-		if l.arena.Usage().State == Bypass {
+		if l.arena.Usage().State == storage.Bypass {
 			*l.speed = speed.Meter{}
 			h.bypassDeviceLocked(l)
 		} else {

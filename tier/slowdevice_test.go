@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/hbm"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 const normalPageTime = 10 * time.Microsecond
@@ -32,12 +33,12 @@ func (d *throttledDevice) wait(pages int) {
 	}
 }
 
-func (d *throttledDevice) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []error) {
+func (d *throttledDevice) Fill(pages []storage.Page, src [][]byte, refs []storage.Ref, errs []error) {
 	d.wait(len(pages))
 	d.Arena.Fill(pages, src, refs, errs)
 }
 
-func (d *throttledDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+func (d *throttledDevice) LoadAll(pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error) {
 	d.wait(len(pages))
 	d.Arena.LoadAll(pages, refs, dst, errs)
 }

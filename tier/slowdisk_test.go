@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -23,7 +24,7 @@ func runWithDisks(t *testing.T, count int, test func(t *testing.T, cache *testCa
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		var disks []*tiertest.Faulty
-		var drivers []tier.Durable
+		var drivers []storage.Durable
 		for range count {
 			// Pages go to the least busy disk. If writes took no time, goroutine scheduling would place them.
 			disk := limitWrites(limitReads(newFakeDisk(64*mib), normalDiskSpeed), normalDiskSpeed)
@@ -168,7 +169,7 @@ func TestCorruptPagesDoNotExcludeTheirDisk(t *testing.T) {
 			limitReads(d, bytesPerSecond)
 		}
 		equallyFast := &throttle{bytesPerSecond: bytesPerSecond}
-		disks[0].SetLoad(func(ctx context.Context, p tier.Page) error {
+		disks[0].SetLoad(func(ctx context.Context, p storage.Page) error {
 			if err := equallyFast.wait(ctx, p); err != nil || p.Checksum == 0 { // a probe has no checksum
 				return err
 			}
@@ -245,7 +246,7 @@ func TestOneHungReadDoesNotExcludeItsDisk(t *testing.T) {
 		defer time.Sleep(time.Second)
 		defer close(resumed)
 		for _, d := range disks {
-			d.SetLoad(func(_ context.Context, p tier.Page) error {
+			d.SetLoad(func(_ context.Context, p storage.Page) error {
 				if p.ID.Hash == hashes[0] {
 					<-resumed
 				}

@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -271,12 +272,12 @@ type hungDisk struct {
 	ioDone chan struct{}
 }
 
-func (d *hungDisk) Load(ctx context.Context, _ tier.Page, _ tier.Ref, _ []byte) error {
+func (d *hungDisk) Load(ctx context.Context, _ storage.Page, _ storage.Ref, _ []byte) error {
 	<-ctx.Done()
 	return paging.WithPendingIO(errors.Join(ctx.Err(), paging.ErrExpired), d.ioDone)
 }
 
-func (d *hungDisk) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+func (d *hungDisk) LoadAll(ctx context.Context, pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error) {
 	for i, p := range pages {
 		errs[i] = d.Load(ctx, p, refs[i], dst[i])
 	}

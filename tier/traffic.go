@@ -10,6 +10,7 @@ import (
 	"unicode"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/waittime"
 )
 
 // Traffic counts the reads and writes of engines since Open, and their results.
@@ -44,7 +45,7 @@ type Traffic struct {
 	IncompleteBlocks int64 // dropped because parts did not arrive in time
 	RehashedPrompts  int64 // prompts whose first page was stored before under another hash
 
-	ReadWait, WriteWait WaitTimes
+	ReadWait, WriteWait waittime.Times
 }
 
 // Hits returns the hit tokens of all tiers.
@@ -187,7 +188,7 @@ func (h *Hierarchy) Traffic() (all []ModelTraffic) {
 }
 
 // CountReadWait adds time that a reader has waited for pinned pages to be copied or sent to it.
-func (h *Hierarchy) CountReadWait(id paging.NamespaceID, stage Stage, waited time.Duration) {
+func (h *Hierarchy) CountReadWait(id paging.NamespaceID, stage waittime.Stage, waited time.Duration) {
 	h.mu.lockDeferringHits()
 	defer h.mu.Unlock()
 	if n := h.namespaces.byID[id]; n != nil {

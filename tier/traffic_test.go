@@ -10,7 +10,9 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
+	"github.com/kvtier/kvtier/tier/waittime"
 )
 
 // These tests cover Traffic, the per-model counters of hit and missed tokens and of waiting time.
@@ -140,7 +142,7 @@ func TestHitsAndWaitsByStage(t *testing.T) {
 		cache.put(hashes[:1], 0, allParts, tier.CommitOptions{})
 		cache.putOnDiskOnly(hashes[1:2])
 		peer.put(hashes[2:], 2, allParts, tier.CommitOptions{})
-		cache.disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(3 * time.Second); return nil })
+		cache.disk.SetLoad(func(context.Context, storage.Page) error { time.Sleep(3 * time.Second); return nil })
 		peer.beforeRead = func(context.Context, tier.RemotePage) error { time.Sleep(time.Second); return nil }
 		cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
 
@@ -150,7 +152,7 @@ func TestHitsAndWaitsByStage(t *testing.T) {
 		}; got.HitTokens != want {
 			t.Errorf("hit tokens by tier: %v, want %v", got.HitTokens, want)
 		}
-		want := tier.WaitTimes{tier.StageNetwork: time.Second, tier.StageDisk: 2 * time.Second}
+		want := waittime.Times{waittime.StageNetwork: time.Second, waittime.StageDisk: 2 * time.Second}
 		if got.ReadWait != want {
 			t.Errorf("waited %v, want %v", got.ReadWait, want)
 		}
@@ -164,13 +166,13 @@ func TestWaitingBehindOtherReadsIsQueueTime(t *testing.T) {
 		const readers = tier.DefaultReadDepth + 1
 		hashes := promptHashes(1, readers)
 		cache.putOnDiskOnly(hashes)
-		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		disk.SetLoad(func(context.Context, storage.Page) error { time.Sleep(time.Second); return nil })
 		for i := range readers {
 			go func() { cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[i : i+1]}).Release() }()
 		}
 		time.Sleep(time.Minute)
 
-		want := tier.WaitTimes{tier.StageDisk: readers * time.Second, tier.StageQueue: time.Second}
+		want := waittime.Times{waittime.StageDisk: readers * time.Second, waittime.StageQueue: time.Second}
 		if got := cache.Traffic()[0].ReadWait; got != want {
 			t.Errorf("waited %v, want %v", got, want)
 		}

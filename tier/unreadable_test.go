@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -17,7 +18,7 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		hashes := promptHashes(1, 8)
 		cache.putOnDiskOnly(hashes)
-		disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
+		disk.SetLoad(func(context.Context, storage.Page) error { return paging.ErrUnavailable })
 		if n := cache.fetchPrefixLen(hashes); n != 0 {
 			t.Fatalf("%d blocks usable on an unresponsive disk", n)
 		}

@@ -1,6 +1,9 @@
 package tier
 
-import "github.com/kvtier/kvtier/paging"
+import (
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/internal/container"
+)
 
 // This file lists the blocks that the object store should receive. A queued block is not pinned, so
 // neither writes nor evictions ever wait for the store. A new one only ranks higher for a while (handover.go).
@@ -36,8 +39,8 @@ type uploadQueues struct {
 
 // uploadQueue is a set of blocks, ordered by arrival within each tenant.
 type uploadQueue struct {
-	byTenant []fifo[blockRef] // may also name blocks that have left the set
-	members  []uint64         // one bit per blockID
+	byTenant []container.FIFO[blockRef] // may also name blocks that have left the set
+	members  []uint64                   // one bit per blockID
 	count    int64
 }
 
@@ -68,7 +71,7 @@ func (q *uploadQueue) unmark(b *block) bool {
 
 // pop removes a tenant's oldest entry. It returns nil if that block has left the set already.
 func (q *uploadQueue) pop(idx *index, tenant int) *block {
-	if b := idx.resolve(q.byTenant[tenant].pop()); b != nil && q.unmark(b) {
+	if b := idx.resolve(q.byTenant[tenant].Pop()); b != nil && q.unmark(b) {
 		return b
 	}
 	return nil
@@ -76,7 +79,7 @@ func (q *uploadQueue) pop(idx *index, tenant int) *block {
 
 func (u *uploadQueues) addTenant() {
 	for _, q := range []*uploadQueue{&u.reused, &u.rest, &u.newGrants, &u.settledGrants} {
-		q.byTenant = append(q.byTenant, fifo[blockRef]{})
+		q.byTenant = append(q.byTenant, container.FIFO[blockRef]{})
 	}
 	u.writtenBytes = append(u.writtenBytes, 0)
 }
@@ -90,10 +93,10 @@ func (u *uploadQueues) push(q *uploadQueue, idx *index, b *block) bool {
 
 	tenant := idx.namespaceOf(b).tenant.num
 	limit := max(minUploadQueue, idx.chargedByTenant[tenant]/IndexBytesPerBlock(0))
-	if int64(q.byTenant[tenant].len()) >= limit && q.pop(idx, tenant) != nil {
+	if int64(q.byTenant[tenant].Len()) >= limit && q.pop(idx, tenant) != nil {
 		u.skipped++
 	}
-	q.byTenant[tenant].push(b.ref())
+	q.byTenant[tenant].Push(b.ref())
 	return true
 }
 
@@ -171,11 +174,11 @@ func (h *Hierarchy) UploadBacklog() UploadBacklog {
 	backlog := UploadBacklog{Blocks: u.reused.count + u.rest.count + u.newGrants.count, SkippedBlocks: u.skipped}
 	for i, t := range h.namespaces.tenants {
 		backlog.RefusedGrantTokens += t.grants.TokensByStoreState[StoreRefused]
-		hasNewGrants := u.newGrants.byTenant[i].len() > 0
+		hasNewGrants := u.newGrants.byTenant[i].Len() > 0
 		if hasNewGrants {
 			backlog.WithNewGrants = append(backlog.WithNewGrants, t.name)
 		}
-		if hasNewGrants || u.reused.byTenant[i].len()+u.rest.byTenant[i].len() > 0 {
+		if hasNewGrants || u.reused.byTenant[i].Len()+u.rest.byTenant[i].Len() > 0 {
 			backlog.Tenants = append(backlog.Tenants, t.name)
 		}
 	}
@@ -197,7 +200,7 @@ func (h *Hierarchy) TakeUploads(tenant string, limit int) (blocks []paging.Block
 			continue
 		}
 		for _, q := range []*uploadQueue{&u.reused, &u.rest} {
-			for len(blocks) < limit && q.byTenant[i].len() > 0 {
+			for len(blocks) < limit && q.byTenant[i].Len() > 0 {
 				if b := q.pop(idx, i); b != nil && idx.isVisible(b) {
 					u.rest.unmark(b)
 					blocks = append(blocks, paging.BlockID{Namespace: idx.namespaceOf(b).id, Hash: b.hash})

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/internal/prompts"
 )
 
 // windowTracker finds the sliding-window pages that no request is likely to need.
@@ -32,7 +33,7 @@ type windowTracker struct {
 type chainKey struct {
 	ns     *namespace
 	length int    // in whole steps, because writers skip the blocks in between
-	prompt uint32 // number in the promptTable; 0 if unknown, as during decoding
+	prompt uint32 // number in the prompts.Table; 0 if unknown, as during decoding
 }
 
 func newChainKey(n *namespace, blocks int) chainKey { return chainKey{ns: n, length: blocks / n.step} }
@@ -56,7 +57,7 @@ const (
 
 // recordWrite notes that parts of consecutive blocks of prompt p, which may be nil, are being written
 // from position first on. blocks has a zero entry for each one that is not stored.
-func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSet, blocks []blockRef, p *prompt) {
+func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSet, blocks []blockRef, p *prompts.Prompt[blockRef]) {
 	// Each TP rank writes the same blocks. Follow only one of them.
 	if !parts.Has(n.windowedParts.PartAt(0)) {
 		return
@@ -65,13 +66,13 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 	index, end := w.catalog.index, first+len(blocks)
 	startKey, endKey := newChainKey(n, first), newChainKey(n, end)
 	if p != nil {
-		startKey.prompt = p.number
-		if endKey.length < int(p.length)/n.step {
-			endKey.prompt = p.number
+		startKey.prompt = p.Number
+		if endKey.length < int(p.Length)/n.step {
+			endKey.prompt = p.Number
 		}
 
 		// The previous turn keeps its window until the next fetch, in case this turn is regenerated.
-		if parent := index.resolve(p.parent); parent != nil {
+		if parent := index.resolve(p.Parent); parent != nil {
 			parent.flags |= continued
 		}
 	}

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/internal/container"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file implements write-back. A block is dirty while it has pages in RAM that are not on disk.
@@ -52,15 +54,15 @@ type dirtyQueues struct {
 }
 
 // tenantQueues holds one tenant's dirty blocks, by urgency.
-type tenantQueues struct{ granted, now, soon, eventually blockList }
+type tenantQueues struct{ granted, now, soon, eventually container.List }
 
 // bytes returns the approximate size of the queued blocks.
 func (q *tenantQueues) bytes() int64 {
-	return q.granted.bytes + q.now.bytes + q.soon.bytes + q.eventually.bytes
+	return q.granted.Bytes + q.now.Bytes + q.soon.Bytes + q.eventually.Bytes
 }
 
 // queue returns the queue for a tenant's blocks of the given urgency.
-func (q *dirtyQueues) queue(t *tenant, u urgency) *blockList {
+func (q *dirtyQueues) queue(t *tenant, u urgency) *container.List {
 	switch queues := q.byTenant[t.num]; u {
 	case flushGranted:
 		return &queues.granted
@@ -74,8 +76,8 @@ func (q *dirtyQueues) queue(t *tenant, u urgency) *blockList {
 }
 
 // all returns every queue.
-func (q *dirtyQueues) all() []*blockList {
-	lists := make([]*blockList, 0, 4*len(q.byTenant))
+func (q *dirtyQueues) all() []*container.List {
+	lists := make([]*container.List, 0, 4*len(q.byTenant))
 	for _, queues := range q.byTenant {
 		lists = append(lists, &queues.granted, &queues.now, &queues.soon, &queues.eventually)
 	}
@@ -130,15 +132,15 @@ const (
 // flushBatch holds the blocks that one disk writes together.
 type flushBatch struct {
 	disk   *disk
-	driver Durable
+	driver storage.Durable
 	blocks []flushedBlock
 	bytes  int64
 
 	// One entry per page, in the order of blocks.
-	pages  []Page
+	pages  []storage.Page
 	src    [][]byte
 	owners []uint32
-	refs   []Ref
+	refs   []storage.Ref
 }
 
 // flushedBlock is one block of a flushBatch.
@@ -167,7 +169,7 @@ func (f *flusher) run() {
 	for f.lifecycle.ioCtx.Err() == nil {
 		f.startBatchesLocked()
 		isActive := func(d *disk) bool {
-			willRetry := d.state == Ready && !d.writable(time.Now()) && f.backlogLocked() > 0
+			willRetry := d.state == storage.Ready && !d.writable(time.Now()) && f.backlogLocked() > 0
 			return d.writes > 0 || willRetry
 		}
 		if !slices.ContainsFunc(f.catalog.disks, isActive) {
@@ -211,7 +213,7 @@ func (f *flusher) startBatchesLocked() (pause time.Duration) {
 
 	// No notification arrives when a delay ends, a write budget refills or a bypassed disk
 	// recovers, so poll while any of those could allow a write.
-	if f.backlogLocked() > 0 || c.disks.anyInState(Bypass) {
+	if f.backlogLocked() > 0 || c.disks.anyInState(storage.Bypass) {
 		return min(diskRecheckInterval, max(f.delay, 10*time.Millisecond))
 	}
 	return time.Hour
@@ -224,8 +226,8 @@ func (f *flusher) availableDisksLocked() (disks []*disk) {
 	for _, d := range f.catalog.disks {
 		// A bypassed disk returns to service once its pause is over and its driver reports that it
 		// has recovered.
-		if d.state == Bypass && !now.Before(d.pauseUntil) && d.driver.Usage().State == Ready {
-			d.state = Ready
+		if d.state == storage.Bypass && !now.Before(d.pauseUntil) && d.driver.Usage().State == storage.Ready {
+			d.state = storage.Ready
 			f.log.Info("disk accepts writes again", "disk", d.Name)
 		}
 		if d.writable(now) && d.writes < batchesPerDisk && !f.catalog.disks.avoids(d, now) {
@@ -254,9 +256,9 @@ func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 	c := f.catalog
 	now := time.Now()
 	batch := &flushBatch{disk: d, driver: d.driver}
-	takeFrom := func(q *blockList, isDue func() bool) {
-		for q.front != 0 && batch.bytes < limit && len(batch.pages) < maxBatchPages && isDue() {
-			if !f.addToBatchLocked(batch, c.index.at(q.front), now) {
+	takeFrom := func(q *container.List, isDue func() bool) {
+		for q.Front != 0 && batch.bytes < limit && len(batch.pages) < maxBatchPages && isDue() {
+			if !f.addToBatchLocked(batch, c.index.at(q.Front), now) {
 				return
 			}
 		}
@@ -280,7 +282,7 @@ func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 		eager := f.lifecycle.closed || c.isRAMFillingUp(ram)
 		takeFrom(q, func() bool {
 			withinShare := len(batch.blocks) == 0 || c.disk.shares[num].reserved < ram.limit/flushDivisor
-			return withinShare && (eager || q.frontExpedited() || q.frontAge(now) >= f.delay)
+			return withinShare && (eager || q.FrontExpedited() || q.FrontAge(now) >= f.delay)
 		})
 
 		if wasEmpty && len(batch.blocks) > 0 {
@@ -316,9 +318,9 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 		if !tooLarge || ramCopy.dirty == flushEventually || ramCopy.dirty == flushGranted {
 			return false
 		}
-		catalog.dirty.queue(ns.tenant, ramCopy.dirty).remove(b.id)
+		catalog.dirty.queue(ns.tenant, ramCopy.dirty).Remove(b.id)
 		catalog.setDirty(b, flushEventually)
-		catalog.dirty.queue(ns.tenant, flushEventually).pushBack(b.id, ns.blockSlotBytes)
+		catalog.dirty.queue(ns.tenant, flushEventually).PushBack(b.id, ns.blockSlotBytes)
 		return true
 	}
 
@@ -336,7 +338,7 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 	}
 
 	// Pin the block and reserve its disk space until the write ends.
-	catalog.dirty.queue(ns.tenant, ramCopy.dirty).remove(b.id)
+	catalog.dirty.queue(ns.tenant, ramCopy.dirty).Remove(b.id)
 	catalog.ram.pin(b)
 	ramCopy.flags |= flushing
 	catalog.disk.shareOf(b).reserved += bytes
@@ -443,7 +445,7 @@ func (batch *flushBatch) storeRemaining(ctx context.Context) error {
 		}
 	}
 
-	rest.refs = make([]Ref, len(indexes))
+	rest.refs = make([]storage.Ref, len(indexes))
 	err := batch.driver.Store(ctx, rest.pages, rest.src, rest.owners, rest.refs)
 	for j, i := range indexes {
 		batch.refs[i] = rest.refs[j]
@@ -463,10 +465,10 @@ func (f *flusher) recordErrorLocked(d *disk, err error) {
 		}
 	case errors.Is(err, paging.ErrUnavailable):
 		m.Bypasses++
-		if d.state == Ready && !f.lifecycle.closed {
+		if d.state == storage.Ready && !f.lifecycle.closed {
 			f.log.Warn("disk rejects writes and is bypassed", "disk", d.Name, "error", err)
 		}
-		d.state = Bypass
+		d.state = storage.Bypass
 	default:
 		m.StoreErrors++
 	}
@@ -481,7 +483,7 @@ func (f *flusher) otherDiskWritableLocked(d *disk) bool {
 
 // finishBlockLocked publishes the pages of one block if all of them were written, and queues what
 // is left to write.
-func (f *flusher) finishBlockLocked(batch *flushBatch, flushed flushedBlock, refs []Ref, err error) {
+func (f *flusher) finishBlockLocked(batch *flushBatch, flushed flushedBlock, refs []storage.Ref, err error) {
 	catalog, b := f.catalog, flushed.block
 	ramCopy := catalog.ram.copyOf(b)
 	written := !slices.Contains(refs, 0)
@@ -533,7 +535,7 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, flushed flushedBlock, ref
 		return
 	}
 	catalog.setDirty(b, nextUrgency)
-	catalog.dirty.queue(flushed.ns.tenant, nextUrgency).pushBack(b.id, flushed.ns.blockSlotBytes)
+	catalog.dirty.queue(flushed.ns.tenant, nextUrgency).PushBack(b.id, flushed.ns.blockSlotBytes)
 }
 
 // canWriteLocked reports whether a disk can be expected to write a dirty block. Unless withoutDelay
@@ -544,7 +546,7 @@ func (f *flusher) canWriteLocked(b *block, withoutDelay bool) bool {
 	ns := c.index.namespaceOf(b)
 	bytes := ns.slotBytesOf(c.partsMissingBelow(c.ram, b))
 	return slices.ContainsFunc(c.disks, func(d *disk) bool {
-		usable := d.writable(now) || (!withoutDelay && (d.state == Ready || d.state == Loading))
+		usable := d.writable(now) || (!withoutDelay && (d.state == storage.Ready || d.state == storage.Loading))
 		return usable && !c.disks.avoids(d, now) && d.withinBudget(now, ns.tenant, bytes, c.ram.copyOf(b).dirty)
 	})
 }
@@ -557,7 +559,7 @@ func (f *flusher) exceedsBudgetsLocked(b *block) bool {
 	bytes := ns.slotBytesOf(c.partsMissingBelow(c.ram, b))
 	unpaced := max(c.ram.copyOf(b).dirty, flushSoon)
 	return !slices.ContainsFunc(c.disks, func(d *disk) bool {
-		return (d.state == Ready || d.state == Loading) && d.withinBudget(time.Now(), ns.tenant, bytes, unpaced)
+		return (d.state == storage.Ready || d.state == storage.Loading) && d.withinBudget(time.Now(), ns.tenant, bytes, unpaced)
 	})
 }
 
@@ -573,7 +575,7 @@ func (f *flusher) expediteLocked(b *block, parts paging.PartSet, deadline time.T
 		return false
 	}
 
-	c.dirty.queue(c.index.namespaceOf(b).tenant, u).expedite(b.id)
+	c.dirty.queue(c.index.namespaceOf(b).tenant, u).Expedite(b.id)
 	c.dirty.changed.notify()
 	return true
 }
@@ -581,7 +583,7 @@ func (f *flusher) expediteLocked(b *block, parts paging.PartSet, deadline time.T
 // isWritingLocked reports whether blocks of a tenant are pinned until a write that is under way, or next.
 func (f *flusher) isWritingLocked(t *tenant) bool {
 	c := f.catalog
-	return c.disk.shares[t.num].reserved > 0 || (c.dirty.queue(t, flushGranted).front != 0 && c.disks.anyInState(Ready))
+	return c.disk.shares[t.num].reserved > 0 || (c.dirty.queue(t, flushGranted).Front != 0 && c.disks.anyInState(storage.Ready))
 }
 
 // durableWrite is a block that a caller needs on disk.
@@ -649,13 +651,13 @@ func (f *flusher) awaitDurableLocked(ctx context.Context, writes []durableWrite)
 func (f *flusher) sortHottestFirstLocked() {
 	for _, q := range f.catalog.dirty.all() {
 		var blocks []*block
-		for id := range q.entries {
+		for id := range q.All() {
 			blocks = append(blocks, f.catalog.index.at(id))
 		}
 
 		f.catalog.index.sortForSaving(blocks)
 		for _, b := range slices.Backward(blocks) {
-			q.expedite(b.id)
+			q.Expedite(b.id)
 		}
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file evicts blocks from the disks to make space for write-back. All disks share one eviction
@@ -16,7 +17,7 @@ const roomyDiskDivisor = 16
 // that loses blocks after that.
 func (f *flusher) roomLocked(s *tenantShare) (bytes int64, evicts *tenantShare) {
 	for _, d := range f.catalog.disks {
-		if d.state == Ready {
+		if d.state == storage.Ready {
 			bytes += max(0, freeBytes(d.driver)-d.writingBytes)
 		}
 	}
@@ -32,14 +33,14 @@ func (f *flusher) roomLocked(s *tenantShare) (bytes int64, evicts *tenantShare) 
 func (f *flusher) skipVictimsLocked(tenant int) {
 	c := f.catalog
 	s, queues := c.disk.shares[tenant], c.dirty.byTenant[tenant]
-	if queues.bytes() == 0 || !c.disks.anyInState(Ready) {
+	if queues.bytes() == 0 || !c.disks.anyInState(storage.Ready) {
 		return
 	}
 
 	// Spare window pages and low-value blocks go before the policy's victims, so they count as room.
 	room, evicts := f.roomLocked(s)
 	room = max(0, room-s.limit/fullDiskDivisor)
-	room += s.lowValue.bytes + max(0, s.spareWindows.bytes-s.stored()/spareDivisor)
+	room += s.lowValue.Bytes + max(0, s.spareWindows.Bytes-s.stored()/spareDivisor)
 	overflows := func() bool { return queues.bytes() > room }
 	if evicts != s || !overflows() {
 		return
@@ -106,13 +107,13 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 	// space are skipped. The margin is wide, because skipping a block also spares its whole prefix.
 	shortage := make([]int64, len(c.disks))
 	for _, d := range c.disks {
-		if d.state == Ready {
+		if d.state == storage.Ready {
 			shortage[d.num] = d.BudgetBytes/fullDiskDivisor - freeBytes(d.driver)
 		}
 	}
 	shortage[batch.disk.num] = bytes
 	freesNothingNeeded := func(b *block) bool {
-		return !slices.ContainsFunc(c.disk.refsOf(b), func(ref Ref) bool {
+		return !slices.ContainsFunc(c.disk.refsOf(b), func(ref storage.Ref) bool {
 			return ref != 0 && shortage[c.disks.diskOf(ref).num] > -c.disks.diskOf(ref).BudgetBytes/roomyDiskDivisor
 		})
 	}
@@ -146,7 +147,7 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 // reclaimLocked evicts the blocks that a driver selects to free slots for pages of one size. The
 // victims have at most the rank of the block being written. They belong to the same tenant, or
 // to a tenant that is further over its quota.
-func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, incoming *block) (evicted bool) {
+func (f *flusher) reclaimLocked(driver storage.Durable, pageBytes uint32, bytes int64, incoming *block) (evicted bool) {
 	c := f.catalog
 	writer := c.disk.shareOf(incoming)
 	limit := max(0, c.disk.rank(incoming))

@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -99,7 +100,7 @@ func TestRequestFlush(t *testing.T) {
 // Writing more than RAM holds is throttled to disk speed and loses nothing.
 func TestWritePressure(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
-		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(10 * time.Millisecond); return nil })
+		disk.SetStore(func(context.Context, []storage.Page) error { time.Sleep(10 * time.Millisecond); return nil })
 		hashes := promptHashes(1, 200)
 		for i := 0; i < 200; i += 20 {
 			out := cache.put(hashes[i:i+20], i, allParts, tier.CommitOptions{})
@@ -123,7 +124,7 @@ func TestWritePressure(t *testing.T) {
 // drops a dirty block.
 func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
-		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
+		disk.SetStore(func(context.Context, []storage.Page) error { time.Sleep(time.Minute); return nil })
 		cache.putPrefix(promptHashes(1, ramPages))
 		start := time.Now()
 		reservation, out, _, err := cache.Reserve(timeoutContext(t, time.Second),
@@ -146,8 +147,8 @@ func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 // recovers.
 func TestBypass(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
-		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
-		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
+		disk.SetStore(func(context.Context, []storage.Page) error { return paging.ErrUnavailable })
+		disk.SetUsage(func(u storage.Usage) storage.Usage { u.State = storage.Bypass; return u })
 		hashes := promptHashes(1, 200)
 		for i := 0; i < 200; i += 20 {
 			out := cache.put(hashes[i:i+20], i, allParts, tier.CommitOptions{Durable: i == 100})
@@ -179,7 +180,7 @@ func TestBypass(t *testing.T) {
 // A failed flush is retried.
 func TestStoreErrors(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
-		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
+		disk.SetStore(func(context.Context, []storage.Page) error { return paging.ErrIO })
 		out := cache.putDurable(promptHashes(1, 3))
 		if !allOutcomesAre(out, paging.OutcomeNotDurable) {
 			t.Errorf("durable put on a failing disk = %v, want OutcomeNotDurable", out)
@@ -201,7 +202,7 @@ func TestStoreErrors(t *testing.T) {
 // Write-back must back off from a disk that reports Ready but rejects every write.
 func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
-		disk.SetStore(func(context.Context, []tier.Page) error {
+		disk.SetStore(func(context.Context, []storage.Page) error {
 			if disk.Stores.Load() > 400 {
 				return nil // break out of a busy loop
 			}
@@ -320,7 +321,7 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 			time.Sleep(2 * time.Second)
 		}
 
-		disk.SetStore(func(_ context.Context, pages []tier.Page) error {
+		disk.SetStore(func(_ context.Context, pages []storage.Page) error {
 			time.Sleep(time.Second)
 			return nil
 		})
@@ -458,7 +459,7 @@ func TestHitsInRAMCountOnDisk(t *testing.T) {
 // A durable commit returns immediately if its block is dropped or exceeds the disk quota.
 func TestDurableCommitFailsFast(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
-		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
+		disk.SetStore(func(context.Context, []storage.Page) error { time.Sleep(time.Minute); return nil })
 		cache.put(promptHashes(1, 1), 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
 		synctest.Wait() // keep the disk busy
 		hashes := promptHashes(2, 1)
@@ -498,7 +499,7 @@ func TestCloseAfterAFailedStore(t *testing.T) {
 		hashes := promptHashes(1, 20)
 		cache.putPrefix(hashes)
 		var tries atomic.Int64
-		disk.SetStore(func(context.Context, []tier.Page) error {
+		disk.SetStore(func(context.Context, []storage.Page) error {
 			if tries.Add(1) == 1 {
 				return paging.ErrIO
 			}
@@ -521,10 +522,10 @@ func TestHungWriteBypassesDisk(t *testing.T) {
 		hang := make(chan struct{})
 		defer close(hang)
 
-		disk.SetStore(func(context.Context, []tier.Page) error {
+		disk.SetStore(func(context.Context, []storage.Page) error {
 			return paging.WithPendingIO(paging.ErrUnavailable, hang)
 		})
-		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
+		disk.SetUsage(func(u storage.Usage) storage.Usage { u.State = storage.Bypass; return u })
 		hashes := promptHashes(1, 200)
 		for i := 0; i < 200; i += 20 {
 			out := cache.put(hashes[i:i+20], i, allParts, tier.CommitOptions{Durable: i == 0})
@@ -594,7 +595,7 @@ func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 			return out
 		}
 
-		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
+		disk.SetStore(func(context.Context, []storage.Page) error { return paging.ErrNoSpace })
 		if out := reserve(); !allOutcomesAre(out[:3], paging.OutcomeNotDurable) || out[3] != paging.OutcomeGranted {
 			t.Errorf("Reserve on a disk that rejects writes = %v, want 3 not durable and 1 granted", out)
 		}
@@ -636,11 +637,11 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		}
 
 		// Store part 0 of a block while flushes fail, so that it is only in RAM.
-		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
+		disk.SetStore(func(context.Context, []storage.Page) error { return paging.ErrNoSpace })
 		cache.put(hash, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
 
 		// Occupy the disk with another block, so that the durable Reserve below has to wait.
-		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })
+		disk.SetStore(func(context.Context, []storage.Page) error { time.Sleep(time.Second); return nil })
 		go cache.put(busy, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
 		synctest.Wait()
 		reserve(hash, paging.PartsOf(1), false /* durable */)

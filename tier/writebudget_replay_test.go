@@ -18,6 +18,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
+	"github.com/kvtier/kvtier/tier/writebudget"
 )
 
 // The replay imitates a server with 1 TiB of RAM and 30 TB of disks that saves 2 GB/s of Llama-70B's blocks. One
@@ -140,7 +141,7 @@ func TestPrefillUnderAWriteBudget(t *testing.T) {
 		t.Run(fmt.Sprint(driveWrites), func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				budget := tier.NewWriteBudget(driveWrites * wearDiskBytes)
+				budget := writebudget.New(driveWrites * wearDiskBytes)
 				disk := tier.Disk{BudgetBytes: wearDiskBytes, WriteBudget: budget}
 				cache := openCache(t, singlePartNamespace(paging.UnitBytes), wearRAMBytes,
 					tier.Config{Disks: []tier.Disk{disk}}, tiertest.NewMap(paging.TierNVMe, wearDiskBytes))

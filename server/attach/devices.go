@@ -9,13 +9,14 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Device is one of the node's GPUs. It is immutable after startup.
 type Device struct {
 	config.Device
 	UUID     [16]byte
-	NUMANode int // the nearest one, or tier.AnyNUMANode
+	NUMANode int // the nearest one, or storage.AnyNUMANode
 
 	HBM     HBM    // nil without an HBM tier, or if the device could not be opened
 	Index   int    // position of HBM in tier.Config.Devices
@@ -23,10 +24,10 @@ type Device struct {
 }
 
 // Usage returns the usage of the device's HBM tier. A device that could not be opened reports the
-// state tier.Bypass.
-func (d *Device) Usage() tier.Usage {
+// state storage.Bypass.
+func (d *Device) Usage() storage.Usage {
 	if d.HBM == nil {
-		return tier.Usage{State: tier.Bypass, Reason: d.Failure}
+		return storage.Usage{State: storage.Bypass, Reason: d.Failure}
 	}
 	return d.HBM.Usage()
 }
@@ -40,19 +41,19 @@ func (ds Devices) HasHBM() bool {
 }
 
 // TotalUsage returns the usage of the whole HBM tier, which is ready if any device is.
-func (ds Devices) TotalUsage() tier.Usage {
-	total := tier.Usage{State: tier.Bypass}
+func (ds Devices) TotalUsage() storage.Usage {
+	total := storage.Usage{State: storage.Bypass}
 	var reasons []string
 	for _, d := range ds {
 		u := d.Usage()
-		if u.State == tier.Ready {
-			total.State = tier.Ready
+		if u.State == storage.Ready {
+			total.State = storage.Ready
 		}
 		if u.Reason != "" {
 			reasons = append(reasons, fmt.Sprintf("%v: %s", d, u.Reason))
 		}
 
-		total.Growing = total.Growing || (u.Growing && u.State == tier.Ready)
+		total.Growing = total.Growing || (u.Growing && u.State == storage.Ready)
 		total.BudgetBytes += u.BudgetBytes
 		total.AllocatedBytes += u.AllocatedBytes
 		total.UsedBytes += u.UsedBytes
@@ -110,7 +111,7 @@ func (ds Devices) chooseForEngine(name string, ranks []uint32, wantsPool bool) (
 	if wantsPool {
 		d.hbm, d.poolError = ds.poolOf(d.gpu, name)
 	}
-	if d.gpu != nil && d.gpu.NUMANode != tier.AnyNUMANode {
+	if d.gpu != nil && d.gpu.NUMANode != storage.AnyNUMANode {
 		d.numaNodes = slices.Repeat([]int{d.gpu.NUMANode}, paging.MaxParts)
 	}
 	return d
@@ -125,7 +126,7 @@ func (ds Devices) poolOf(gpu *Device, name string) (_ HBM, reason string) {
 		}
 		return nil, fmt.Sprintf("device %q is not among this node's devices %v (see --device)", name, ds)
 	}
-	if u := gpu.Usage(); u.State == tier.Bypass && u.Reason != "" {
+	if u := gpu.Usage(); u.State == storage.Bypass && u.Reason != "" {
 		return nil, fmt.Sprintf("%v: %s", gpu, u.Reason)
 	}
 	return gpu.HBM, ""
@@ -169,7 +170,7 @@ func (a *Attachment) placement(ns paging.NamespaceID, layout *paging.Layout, par
 // preferredNUMANodes returns the NUMA node for each part, as placement does. It skips computing the
 // placement if the engine has its own device or no device has a known NUMA node.
 func (a *Attachment) preferredNUMANodes(ns paging.NamespaceID, layout *paging.Layout) []int {
-	hasKnownNUMANode := func(d *Device) bool { return d.NUMANode != tier.AnyNUMANode }
+	hasKnownNUMANode := func(d *Device) bool { return d.NUMANode != storage.AnyNUMANode }
 	if a.gpu != nil || !slices.ContainsFunc(a.mgr.devices, hasKnownNUMANode) {
 		return a.numaNodes
 	}
@@ -219,7 +220,7 @@ func (m *Manager) placeByRank(
 	}
 
 	// Put each part on the device of every rank that reads it, and on the NUMA node of the first.
-	p := tier.Placement{NUMANodes: slices.Repeat([]int{tier.AnyNUMANode}, len(layout.Parts))}
+	p := tier.Placement{NUMANodes: slices.Repeat([]int{storage.AnyNUMANode}, len(layout.Parts))}
 	partsByDevice := map[*Device]paging.PartSet{}
 	for _, part := range parts.Intersect(layout.AllParts()).All() {
 		ranks := layout.Parts[part].Ranks

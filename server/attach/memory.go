@@ -7,8 +7,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/arena"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Mappable is an arena (the memory of the RAM or HBM tier) that engines can map. An arena consists
@@ -21,7 +21,7 @@ type Mappable interface {
 
 // RAM is the driver of the RAM tier.
 type RAM interface {
-	tier.Arena
+	storage.Arena
 	Mappable
 	// MaxPageBytes returns the size of the largest page the arena can hold.
 	MaxPageBytes() int64
@@ -37,10 +37,10 @@ type RAM interface {
 
 // HBM is the driver of the HBM tier on one device.
 type HBM interface {
-	tier.Device
+	storage.Device
 	Mappable
 	// Pool describes the memory that engines map.
-	Pool() tier.Pool
+	Pool() storage.Pool
 }
 
 // memoryPool allocates and frees per-attachment memory within the tier budgets. It is safe for

@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // In these tests, a node's last tier holds 32 prompts.
@@ -208,7 +209,7 @@ func TestSpillingKeepsToItsBandwidth(t *testing.T) {
 func (node *testNode) holdDiskReads() (held *atomic.Int64, release func()) {
 	held = new(atomic.Int64)
 	released, release := context.WithCancel(context.Background())
-	node.FaultyDisk.SetLoad(func(ctx context.Context, _ tier.Page) error {
+	node.FaultyDisk.SetLoad(func(ctx context.Context, _ storage.Page) error {
 		held.Add(1)
 		select {
 		case <-released.Done():

@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/server/cluster/runs"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // demoteToDisk moves blocks from the node's RAM to its disk.
@@ -73,7 +74,7 @@ func TestCorruptSourcePage(t *testing.T) {
 		// Corrupt the middle block of each chain: one in RAM and one on disk.
 		pinned.Page(1, 0)[100] ^= 1
 		pinned.Release()
-		owner.FaultyDisk.SetLoad(func(_ context.Context, p tier.Page) error {
+		owner.FaultyDisk.SetLoad(func(_ context.Context, p storage.Page) error {
 			if p.ID.Hash == onDisk[1] {
 				return paging.ErrCorrupt
 			}
@@ -135,7 +136,7 @@ func TestCorruptLocalPartIsFetchedRemotely(t *testing.T) {
 		tc.Nodes[1].put(tc.twoRankNamespaceID, hashes, 0, rank0)
 		tc.Nodes[2].put(tc.twoRankNamespaceID, hashes, 0, rank1)
 		tc.waitForClaims()
-		local.FaultyDisk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
+		local.FaultyDisk.SetLoad(func(context.Context, storage.Page) error { return paging.ErrCorrupt })
 		got, _ := local.fetch(tier.FetchRequest{Namespace: tc.twoRankNamespaceID, Hashes: hashes}, time.Second)
 		if got.usable != 4 || got.tiers[0] != paging.TierRemote {
 			t.Errorf("got %d blocks from %v with misses %v, want 4 from peers", got.usable, got.tiers, got.misses)
@@ -204,7 +205,7 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		unblock := make(chan struct{})
 		defer close(unblock)
 
-		owner.FaultyDisk.SetLoad(func(ctx context.Context, p tier.Page) error {
+		owner.FaultyDisk.SetLoad(func(ctx context.Context, p storage.Page) error {
 			if !slices.Contains(hungChain, p.ID.Hash) {
 				return nil
 			}

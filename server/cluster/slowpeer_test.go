@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // fetchFromPeers fetches a prompt with an engine's timeout and drops the local copy again. It returns the
@@ -77,7 +78,7 @@ func TestHungDiskOfAPeer(t *testing.T) {
 		time.Sleep(time.Second)
 
 		resumed := make(chan struct{})
-		holder.FaultyDisk.SetLoad(func(ctx context.Context, _ tier.Page) error {
+		holder.FaultyDisk.SetLoad(func(ctx context.Context, _ storage.Page) error {
 			select {
 			case <-resumed:
 			case <-ctx.Done():

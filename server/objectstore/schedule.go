@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/objectstore/bucket"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file decides when blocks are uploaded, and which failures are retried. Each tenant has its own queue
@@ -40,7 +41,7 @@ const (
 func (s *Store) uploadLoop(ctx context.Context) {
 	defer close(s.uploader.stopped)
 	h := s.node.Hierarchy
-	isLoading := func(d tier.DiskStatus) bool { return d.State == tier.Loading }
+	isLoading := func(d tier.DiskStatus) bool { return d.State == storage.Loading }
 	for !s.isUsable() || slices.ContainsFunc(h.Disks(), isLoading) {
 		if !s.uploader.pause(ctx, min(joinPollInterval, s.cfg.PollInterval)) {
 			break

@@ -17,9 +17,9 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/disks"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/hbm"
 	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Node is a running in-process node.
@@ -61,7 +61,7 @@ func Drivers() server.Drivers {
 func findDevices(cfg config.Config) (devices attach.Devices, _ error) {
 	names, err := cfg.ParseDevices()
 	for _, name := range names {
-		devices = append(devices, &attach.Device{Device: name, NUMANode: tier.AnyNUMANode})
+		devices = append(devices, &attach.Device{Device: name, NUMANode: storage.AnyNUMANode})
 	}
 	return devices, err
 }
@@ -173,7 +173,7 @@ func StartLoading(t testing.TB, cfg config.Config, drivers server.Drivers) *Node
 }
 
 // isGrowing reports whether a memory tier is still being allocated and has not failed to grow.
-func isGrowing(u *tier.Usage) bool {
+func isGrowing(u *storage.Usage) bool {
 	return u != nil && u.Growing && u.Reason == ""
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // A session does not expire while it is migrating.
@@ -192,14 +193,14 @@ func (m *testNode) countHeld(hashes []paging.BlockHash) (n int) {
 // the rest correctly.
 func TestDiskFailsAtTheSource(t *testing.T) {
 	t.Parallel()
-	for what, load := range map[string]func(context.Context, tier.Page) error{
-		"some reads fail": func(_ context.Context, p tier.Page) error {
+	for what, load := range map[string]func(context.Context, storage.Page) error{
+		"some reads fail": func(_ context.Context, p storage.Page) error {
 			if p.ID.Hash[0]%10 == 3 {
 				return paging.ErrIO
 			}
 			return nil
 		},
-		"all reads fail": func(context.Context, tier.Page) error { return paging.ErrUnavailable },
+		"all reads fail": func(context.Context, storage.Page) error { return paging.ErrUnavailable },
 	} {
 		t.Run(what, func(t *testing.T) {
 			withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 1 }, func(t *testing.T, tc *testCluster) {

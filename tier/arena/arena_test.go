@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // emptyMemory is an extent without pages. All of them share one generation table.
@@ -61,14 +61,14 @@ func TestLargeNode(t *testing.T) {
 
 		// fill allocates pages until the tenant can get no more memory. Like the Hierarchy, it
 		// frees the pages in recalled extents.
-		refs := []tier.Ref{0} // indexed by owner id
+		refs := []storage.Ref{0} // indexed by owner id
 		fill := func(tenant string) {
 			for {
-				ref, err := a.Alloc(tenant, page, uint32(len(refs)), tier.AnyNUMANode)
+				ref, err := a.Alloc(tenant, page, uint32(len(refs)), storage.AnyNUMANode)
 				switch {
 				case err == nil:
 					refs = append(refs, ref)
-				case errors.Is(err, tier.ErrGrowing), errors.Is(err, tier.ErrRecalling):
+				case errors.Is(err, storage.ErrGrowing), errors.Is(err, storage.ErrRecalling):
 					for _, owner := range a.TakeRecalled() {
 						a.Free(refs[owner])
 					}

@@ -25,7 +25,7 @@ func (s unitSet) put(offset uint64, bytes int64, isMember bool) {
 	}
 }
 
-// Erase implements tier.Arena. Slots that were reused in time cost nothing, so a full arena has little to do.
+// Erase implements storage.Arena. Slots that were reused in time cost nothing, so a full arena has little to do.
 func (a *Arena[M]) Erase(ctx context.Context, name string) error {
 	var extents []*extent[M]
 	a.mu.Lock()

@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file creates extents and assigns them to tenants. Creating an extent is slow, so growLoop
@@ -264,9 +264,9 @@ func (a *Arena[M]) requestExtentLocked(t *tenant[M], slotBytes int64) error {
 	case a.mu.growError != "":
 		return paging.ErrNoSpace
 	case !t.waitUntil.IsZero() && now.After(t.waitUntil):
-		return tier.ErrRecalling
+		return storage.ErrRecalling
 	}
-	return tier.ErrGrowing
+	return storage.ErrGrowing
 }
 
 // queueExtentLocked asks growLoop to create an extent for a tenant, unless bytes is 0.
@@ -281,7 +281,7 @@ func (a *Arena[M]) queueExtentLocked(t *tenant[M], bytes int64) {
 
 // assignSpareLocked gives a tenant a spare for slots of the given size, if one has a suitable
 // size and the tenant may grow by that much.
-// numaIndex is an index into Config.NUMANodes, or tier.AnyNUMANode.
+// numaIndex is an index into Config.NUMANodes, or storage.AnyNUMANode.
 func (a *Arena[M]) assignSpareLocked(t *tenant[M], slotBytes int64, numaIndex int) bool {
 	if len(a.mu.spares) == 0 {
 		return false
@@ -289,7 +289,7 @@ func (a *Arena[M]) assignSpareLocked(t *tenant[M], slotBytes int64, numaIndex in
 
 	limit := min(a.growthAllowanceLocked(t), a.mu.spareSize)
 	i := slices.IndexFunc(a.mu.spares, func(e *extent[M]) bool {
-		return e.size <= limit && (numaIndex == tier.AnyNUMANode || e.numaIndex == numaIndex) &&
+		return e.size <= limit && (numaIndex == storage.AnyNUMANode || e.numaIndex == numaIndex) &&
 			a.fitsSlots(t, e.size, slotBytes)
 	})
 	if i >= 0 {

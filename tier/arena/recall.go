@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file moves memory between tenants. An extent (one shared-memory allocation) never changes
@@ -96,9 +96,9 @@ func (a *Arena[M]) recallForLocked(t *tenant[M], slotBytes int64, now time.Time)
 	case incoming == 0:
 		return paging.ErrNoSpace
 	case now.Before(t.waitUntil):
-		return tier.ErrGrowing
+		return storage.ErrGrowing
 	}
-	return tier.ErrRecalling
+	return storage.ErrRecalling
 }
 
 // chooseRecallLocked returns the extent to recall so that t can get one of want bytes, or nil.
@@ -216,7 +216,7 @@ func (a *Arena[M]) Forfeit(id paging.ExtentID) {
 	}
 }
 
-// TakeRecalled implements tier.Arena.
+// TakeRecalled implements storage.Arena.
 func (a *Arena[M]) TakeRecalled() (owners []uint32) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -408,7 +408,7 @@ func (a *Arena[M]) describeStuckRecallsLocked(now time.Time) (lines []string) {
 	return lines
 }
 
-// Reclaim implements tier.Arena.
+// Reclaim implements storage.Arena.
 func (a *Arena[M]) Reclaim(name string, bytes uint32, evictable func(owner uint32) bool) ([]uint32, bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

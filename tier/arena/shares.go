@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file divides an arena's capacity among tenants and chooses the sizes of their extents
@@ -98,7 +98,7 @@ func SharedExtentBytes(capacity int64, tenants int, preferredMin int64) int64 {
 		return capacity
 	}
 	share := capacity / int64(tenants)
-	size := max(share/extentsPerShare, min(preferredMin, share/tier.GuaranteeDivisor), capacity/maxSmallExtents)
+	size := max(share/extentsPerShare, min(preferredMin, share/storage.GuaranteeDivisor), capacity/maxSmallExtents)
 	return roundUp(size, paging.UnitBytes)
 }
 
@@ -133,7 +133,7 @@ func (a *Arena[M]) fixedBytes() int64 {
 	return 0
 }
 
-// CheckQuotas implements tier.Arena.
+// CheckQuotas implements storage.Arena.
 func (a *Arena[M]) CheckQuotas(quotas map[string]int64) error {
 	var total int64
 	for name, quota := range quotas {
@@ -153,7 +153,7 @@ func (a *Arena[M]) CheckQuotas(quotas map[string]int64) error {
 	return nil
 }
 
-// SetQuotas implements tier.Arena.
+// SetQuotas implements storage.Arena.
 func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 	if err := a.CheckQuotas(quotas); err != nil {
 		return err
@@ -168,7 +168,7 @@ func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 			numWithoutQuota++
 		}
 	}
-	equalGuarantee := remaining / tier.GuaranteeDivisor / max(numWithoutQuota, 1)
+	equalGuarantee := remaining / storage.GuaranteeDivisor / max(numWithoutQuota, 1)
 	equalGuarantee -= equalGuarantee % max(a.fixedBytes(), paging.UnitBytes)
 
 	a.mu.Lock()
@@ -188,7 +188,7 @@ func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 	return nil
 }
 
-// AllocatedBytesOf implements tier.Arena.
+// AllocatedBytesOf implements storage.Arena.
 func (a *Arena[M]) AllocatedBytesOf(name string) int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()

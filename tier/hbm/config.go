@@ -24,7 +24,7 @@ type Config struct {
 	// budget, up to 1 GiB, but at least MaxPageBytes). The default shrinks as far as the tenants in
 	// Quotas need, and larger pages then stay out of HBM.
 	ExtentBytes int64
-	// Quotas lists the tenants; see tier.Arena.SetQuotas.
+	// Quotas lists the tenants; see storage.Arena.SetQuotas.
 	Quotas map[string]int64
 	// FreeMemory, if set, returns the bytes that the pool may still take from others. It is called
 	// before each extent is allocated.

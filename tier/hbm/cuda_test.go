@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
 	"github.com/kvtier/kvtier/internal/testutil"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // TestOnCUDA runs the tier through the CUDA bindings, on the stub driver in gpu/cuda/testdata/stub.
@@ -58,7 +58,7 @@ func testFullDevice(t *testing.T, d gpu.Device) {
 	b.checkErrors(t, "fill")
 	a.LoadAll(b.pages, b.refs, b.bytes, b.errs)
 	b.checkErrors(t, "load")
-	if u := a.Usage(); u.State != tier.Ready {
+	if u := a.Usage(); u.State != storage.Ready {
 		t.Errorf("got state %v (%s), want ready", u.State, u.Reason)
 	}
 

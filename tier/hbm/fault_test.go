@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // These tests inject device failures by wrapping the emulated device. A device that fails
@@ -69,10 +69,10 @@ func TestDeviceLost(t *testing.T) {
 		}
 	}
 
-	if u := hbm.Usage(); u.State != tier.Bypass || u.Reason == "" {
+	if u := hbm.Usage(); u.State != storage.Bypass || u.Reason == "" {
 		t.Errorf("got state %v with reason %q, want bypass with a reason", u.State, u.Reason)
 	}
-	if _, err := hbm.Alloc("default", 4096, 1, tier.AnyNUMANode); !errors.Is(err, paging.ErrNoSpace) {
+	if _, err := hbm.Alloc("default", 4096, 1, storage.AnyNUMANode); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("Alloc on a lost device: got %v, want ErrNoSpace", err)
 	}
 }
@@ -210,7 +210,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 					<-done
 				}
 
-				if u := hbm.Usage(); (u.State == tier.Bypass) != tc.wantBypass {
+				if u := hbm.Usage(); (u.State == storage.Bypass) != tc.wantBypass {
 					t.Errorf("got state %v (%s), want bypass = %v", u.State, u.Reason, tc.wantBypass)
 				}
 			})
@@ -244,7 +244,7 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 	d.allocsLeft = 2
 	a := openArena(t, Config{Device: d, BudgetBytes: 64 << 20})
 	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
-	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.AllocatedBytes >= u.BudgetBytes {
+	if u := a.Usage(); u.Reason == "" || u.State != storage.Ready || u.AllocatedBytes >= u.BudgetBytes {
 		t.Errorf("usage = %+v, want ready, below the budget and with a reason", u)
 	}
 

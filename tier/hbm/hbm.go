@@ -11,11 +11,11 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/arena"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
-// Arena is the HBM tier of one device, and implements tier.Device. The embedded arena.Arena manages
+// Arena is the HBM tier of one device, and implements storage.Device. The embedded arena.Arena manages
 // the extents (device allocations) and the slots in them. This type moves the bytes: each call
 // turns its pages into a batch of transfers and runs it on an idle lane, which is a device stream
 // with a bounce buffer.
@@ -38,7 +38,7 @@ type Arena struct {
 	}
 }
 
-var _ tier.Device = (*Arena)(nil)
+var _ storage.Device = (*Arena)(nil)
 
 // numLanes is the number of concurrent batches. With two, one copies while the other synchronizes.
 const numLanes = 2
@@ -87,9 +87,9 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 }
 
 // Pool describes the memory to engines.
-func (a *Arena) Pool() tier.Pool {
+func (a *Arena) Pool() storage.Pool {
 	info := a.cfg.Device.Info()
-	return tier.Pool{Driver: info.Driver, Name: info.Name, UUID: info.UUID, ExtentBytes: a.cfg.ExtentBytes,
+	return storage.Pool{Driver: info.Driver, Name: info.Name, UUID: info.UUID, ExtentBytes: a.cfg.ExtentBytes,
 		MaxExtents: int(a.cfg.BudgetBytes / a.cfg.ExtentBytes)}
 }
 
@@ -130,13 +130,13 @@ func (a *Arena) addrOf(b []byte) (gpu.Addr, bool) {
 }
 
 // Addr returns the device address of a slot.
-func (a *Arena) Addr(r tier.Ref) gpu.Addr {
+func (a *Arena) Addr(r storage.Ref) gpu.Addr {
 	m, at := a.Memory(r)
 	return m.mem.Addr() + gpu.Addr(at)
 }
 
-// Bytes implements tier.Arena.
-func (a *Arena) Bytes(r tier.Ref, n uint32) []byte {
+// Bytes implements storage.Arena.
+func (a *Arena) Bytes(r storage.Ref, n uint32) []byte {
 	m, at := a.Memory(r)
 	b := m.mem.Bytes()
 	if b == nil {
@@ -145,8 +145,8 @@ func (a *Arena) Bytes(r tier.Ref, n uint32) []byte {
 	return b[at : at+int64(n) : at+arena.SlotSize(n)]
 }
 
-// Fill implements tier.Device.
-func (a *Arena) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []error) {
+// Fill implements storage.Device.
+func (a *Arena) Fill(pages []storage.Page, src [][]byte, refs []storage.Ref, errs []error) {
 	a.closeMu.RLock()
 	defer a.closeMu.RUnlock()
 
@@ -163,8 +163,8 @@ func (a *Arena) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []er
 	}
 }
 
-// LoadAll implements tier.Device. Pages with invalid arguments fail without being transferred.
-func (a *Arena) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+// LoadAll implements storage.Device. Pages with invalid arguments fail without being transferred.
+func (a *Arena) LoadAll(pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error) {
 	a.closeMu.RLock()
 	defer a.closeMu.RUnlock()
 
@@ -194,7 +194,7 @@ const (
 	probeTime      = 200 * time.Millisecond
 )
 
-// Probe implements tier.Device. It uses memory of its own, because the pool may be full or empty.
+// Probe implements storage.Device. It uses memory of its own, because the pool may be full or empty.
 func (a *Arena) Probe(ctx context.Context) (bytes int64, took time.Duration) {
 	a.closeMu.RLock()
 	defer a.closeMu.RUnlock()
@@ -260,26 +260,26 @@ func (a *Arena) markFailed(err error) {
 	}
 }
 
-// Alloc implements tier.Arena. After a device failure, its error matches both paging.ErrNoSpace
+// Alloc implements storage.Arena. After a device failure, its error matches both paging.ErrNoSpace
 // and paging.ErrUnavailable.
-func (a *Arena) Alloc(tenant string, bytes, owner uint32, numaNode int) (tier.Ref, error) {
+func (a *Arena) Alloc(tenant string, bytes, owner uint32, numaNode int) (storage.Ref, error) {
 	if a.failure.Load() != nil {
 		return 0, errors.Join(paging.ErrNoSpace, paging.ErrUnavailable)
 	}
 	return a.Arena.Alloc(tenant, bytes, owner, numaNode)
 }
 
-// Usage implements tier.Tier.
-func (a *Arena) Usage() tier.Usage {
+// Usage implements storage.Tier.
+func (a *Arena) Usage() storage.Usage {
 	u := a.Arena.Usage()
-	if reason := a.failure.Load(); reason != nil && u.State == tier.Ready {
-		u.State = tier.Bypass
+	if reason := a.failure.Load(); reason != nil && u.State == storage.Ready {
+		u.State = storage.Bypass
 		u.Reason = *reason
 	}
 	return u
 }
 
-// Close implements tier.Tier. It waits for running batches. Other processes keep their mappings.
+// Close implements storage.Tier. It waits for running batches. Other processes keep their mappings.
 func (a *Arena) Close() error {
 	a.Stop()
 	a.closeMu.Lock()

@@ -11,8 +11,8 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/arena"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -106,9 +106,9 @@ func TestConfig(t *testing.T) {
 
 // batch holds the parallel slices that the arena's batch calls take.
 type batch struct {
-	pages []tier.Page
+	pages []storage.Page
 	bytes [][]byte
-	refs  []tier.Ref
+	refs  []storage.Ref
 	errs  []error
 }
 
@@ -127,7 +127,7 @@ func newBatch(t *testing.T, a *Arena, memory []byte, sizes ...uint32) *batch {
 			content = slot
 		}
 
-		r, err := a.Alloc("default", size, uint32(i+1), tier.AnyNUMANode)
+		r, err := a.Alloc("default", size, uint32(i+1), storage.AnyNUMANode)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -207,7 +207,7 @@ func TestBatches(t *testing.T) {
 // Engines receive each extent's generation table and then the extent, and can map both read-only.
 func TestExtentDescriptors(t *testing.T) {
 	hbm := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, false /* strict */), BudgetBytes: 64 << 20}))
-	ref, err := hbm.Alloc("x", 4096, 1, tier.AnyNUMANode)
+	ref, err := hbm.Alloc("x", 4096, 1, storage.AnyNUMANode)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -9,14 +9,14 @@ import (
 	"github.com/google/btree"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // allocator assigns space in segment files to pages. It only computes addresses and does no I/O. It
 // is not safe for concurrent use.
 //
 // Space is measured in units of 4 KiB. A slot is the range of units that holds one page, and a hole
-// is a range of free units. A ref (tier.Ref) is the address of a unit: within a segment, ref+n is n
+// is a range of free units. A ref (storage.Ref) is the address of a unit: within a segment, ref+n is n
 // units after ref. Each slot records an owner, a number by which the caller identifies its block.
 //
 // Unlike the slab allocator of the memory tiers, it has no size classes. A freed slot merges with
@@ -27,14 +27,14 @@ type allocator struct {
 	segments     map[paging.ExtentID]*segmentSlots
 	holesByStart *btree.BTreeG[hole]
 	holesBySize  *btree.BTreeG[hole]
-	usedBytes    int64    // total size of all slots, including padding
-	cursor       tier.Ref // where the next reclaim begins
+	usedBytes    int64       // total size of all slots, including padding
+	cursor       storage.Ref // where the next reclaim begins
 }
 
 // hole is a maximal run of free units in a segment.
-type hole struct{ start, end tier.Ref }
+type hole struct{ start, end storage.Ref }
 
-func (h hole) units() tier.Ref { return h.end - h.start }
+func (h hole) units() storage.Ref { return h.end - h.start }
 
 // segmentSlots holds a segment's slots in disk order. The segment is divided into zones of
 // zoneUnits units, each with a sorted list of the slots that start in it. This bounds the cost of
@@ -56,8 +56,8 @@ type slot struct {
 }
 
 // unitsOf returns the length of the slot for a page, as a distance between refs.
-func unitsOf[T uint32 | int64](bytes T) tier.Ref {
-	return tier.Ref(roundUp(int(bytes)) / paging.UnitBytes)
+func unitsOf[T uint32 | int64](bytes T) storage.Ref {
+	return storage.Ref(roundUp(int(bytes)) / paging.UnitBytes)
 }
 
 func newAllocator() *allocator {
@@ -110,7 +110,7 @@ func (a *allocator) removeHole(h hole) {
 }
 
 // holeAt returns the hole that contains the unit at r.
-func (a *allocator) holeAt(r tier.Ref) (found hole, ok bool) {
+func (a *allocator) holeAt(r storage.Ref) (found hole, ok bool) {
 	a.holesByStart.DescendLessOrEqual(hole{start: r}, func(h hole) bool {
 		found = h
 		return false
@@ -119,7 +119,7 @@ func (a *allocator) holeAt(r tier.Ref) (found hole, ok bool) {
 }
 
 // holeFrom returns the first free space at or after r.
-func (a *allocator) holeFrom(r tier.Ref) (found hole, ok bool) {
+func (a *allocator) holeFrom(r storage.Ref) (found hole, ok bool) {
 	if h, ok := a.holeAt(r); ok {
 		return hole{r, h.end}, true
 	}
@@ -131,7 +131,7 @@ func (a *allocator) holeFrom(r tier.Ref) (found hole, ok bool) {
 }
 
 // bestFit returns the start of the smallest hole that holds the given bytes, or 0.
-func (a *allocator) bestFit(bytes int64) (start tier.Ref) {
+func (a *allocator) bestFit(bytes int64) (start storage.Ref) {
 	a.holesBySize.AscendGreaterOrEqual(hole{end: unitsOf(bytes)}, func(h hole) bool {
 		start = h.start
 		return false
@@ -141,7 +141,7 @@ func (a *allocator) bestFit(bytes int64) (start tier.Ref) {
 
 // alloc allocates a slot at the start of the smallest hole that is large enough, or returns 0. With
 // this best-fit rule, small pages fill the gaps between large ones.
-func (a *allocator) alloc(bytes, owner uint32) tier.Ref {
+func (a *allocator) alloc(bytes, owner uint32) storage.Ref {
 	r := a.bestFit(int64(bytes))
 	if !a.allocAt(r, bytes, owner) {
 		return 0
@@ -150,7 +150,7 @@ func (a *allocator) alloc(bytes, owner uint32) tier.Ref {
 }
 
 // allocAt allocates the slot that starts at r. It returns false unless all its units are free.
-func (a *allocator) allocAt(r tier.Ref, bytes, owner uint32) bool {
+func (a *allocator) allocAt(r storage.Ref, bytes, owner uint32) bool {
 	end := r + unitsOf(bytes)
 	h, ok := a.holeAt(r)
 	if !ok || end > h.end {
@@ -175,7 +175,7 @@ func (a *allocator) allocAt(r tier.Ref, bytes, owner uint32) bool {
 }
 
 // free releases the slot at r, which must exist.
-func (a *allocator) free(r tier.Ref) {
+func (a *allocator) free(r storage.Ref) {
 	s := a.segments[locationOf(r).Extent]
 	first := r - s.bounds.start
 	for zone := first / zoneUnits; zone*zoneUnits < first+unitsOf(a.slotAt(r).bytes); zone++ {
@@ -185,7 +185,7 @@ func (a *allocator) free(r tier.Ref) {
 }
 
 // freeErased is free for a slot that holds no bytes of a page.
-func (a *allocator) freeErased(r tier.Ref) {
+func (a *allocator) freeErased(r storage.Ref) {
 	bytes := a.slotAt(r).bytes
 	s := a.segments[locationOf(r).Extent]
 	zone, i, _ := s.search(r)
@@ -213,7 +213,7 @@ func (a *allocator) freeErased(r tier.Ref) {
 
 // slotAt returns the slot that starts at r, or nil. The pointer is valid until the next allocation
 // or free.
-func (a *allocator) slotAt(r tier.Ref) *slot {
+func (a *allocator) slotAt(r storage.Ref) *slot {
 	s := a.segments[locationOf(r).Extent]
 	if s == nil || r >= s.bounds.end {
 		return nil
@@ -226,7 +226,7 @@ func (a *allocator) slotAt(r tier.Ref) *slot {
 }
 
 // search returns the zone of r, and the position that a slot at r has or would have in it.
-func (s *segmentSlots) search(r tier.Ref) (zone *[]slot, i int, found bool) {
+func (s *segmentSlots) search(r storage.Ref) (zone *[]slot, i int, found bool) {
 	unit := uint32(r - s.bounds.start)
 	zone = &s.zones[unit/zoneUnits]
 	i, found = slices.BinarySearchFunc(*zone, unit, func(s slot, unit uint32) int { return cmp.Compare(s.unit, unit) })
@@ -234,12 +234,12 @@ func (s *segmentSlots) search(r tier.Ref) (zone *[]slot, i int, found bool) {
 }
 
 // slotsFrom yields the slots that start at r or later, in disk order.
-func (s *segmentSlots) slotsFrom(r tier.Ref) iter.Seq2[tier.Ref, slot] {
-	return func(yield func(tier.Ref, slot) bool) {
+func (s *segmentSlots) slotsFrom(r storage.Ref) iter.Seq2[storage.Ref, slot] {
+	return func(yield func(storage.Ref, slot) bool) {
 		_, skip, _ := s.search(r)
 		for _, zone := range s.zones[(r-s.bounds.start)/zoneUnits:] {
 			for _, slot := range zone[skip:] {
-				if !yield(s.bounds.start+tier.Ref(slot.unit), slot) {
+				if !yield(s.bounds.start+storage.Ref(slot.unit), slot) {
 					return
 				}
 			}
@@ -284,7 +284,7 @@ func (a *allocator) reclaim(bytes uint32, evictable func(owner uint32) bool) (ow
 // reclaimScan is the state of one reclaim.
 type reclaimScan struct {
 	alloc     *allocator
-	units     tier.Ref // space needed
+	units     storage.Ref // space needed
 	evictable func(owner uint32) bool
 
 	examined  int    // slots visited so far
@@ -299,7 +299,7 @@ func (c *reclaimScan) done() bool {
 
 // scanSegment slides a window of consecutive evictable slots from the ref from to the end of its
 // segment, and updates the best candidate.
-func (c *reclaimScan) scanSegment(from tier.Ref) {
+func (c *reclaimScan) scanSegment(from storage.Ref) {
 	segment := c.alloc.segments[locationOf(from).Extent]
 	if segment.bounds.units() < c.units {
 		return
@@ -335,10 +335,10 @@ func (c *reclaimScan) scanSegment(from tier.Ref) {
 }
 
 // freedUnits returns the length of the hole that freeing consecutive slots would leave.
-func (c *reclaimScan) freedUnits(segment *segmentSlots, window []slot) tier.Ref {
+func (c *reclaimScan) freedUnits(segment *segmentSlots, window []slot) storage.Ref {
 	last := window[len(window)-1]
-	start := segment.bounds.start + tier.Ref(window[0].unit)
-	end := segment.bounds.start + tier.Ref(last.unit) + unitsOf(last.bytes)
+	start := segment.bounds.start + storage.Ref(window[0].unit)
+	end := segment.bounds.start + storage.Ref(last.unit) + unitsOf(last.bytes)
 	if before, ok := c.alloc.holeAt(start - 1); ok {
 		start = before.start
 	}

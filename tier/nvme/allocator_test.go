@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // The test allocates pages of random sizes, and evicts the slots that reclaim selects. A model of
@@ -21,8 +21,8 @@ func TestAllocatorAgainstModel(t *testing.T) {
 	a.addSegment(1, segmentBytes)
 	a.addSegment(2, segmentBytes)
 
-	refs := map[uint32]tier.Ref{} // by owner
-	usedUnits := map[tier.Ref]bool{}
+	refs := map[uint32]storage.Ref{} // by owner
+	usedUnits := map[storage.Ref]bool{}
 	free := func(owner uint32) (bytes uint32) {
 		r := refs[owner]
 		bytes = a.slotAt(r).bytes
@@ -81,10 +81,10 @@ func TestMixedPageSizesNeedNoReclaim(t *testing.T) {
 		a := newAllocator()
 		a.addSegment(1, capacity)
 
-		var prompts [][]tier.Ref
+		var prompts [][]storage.Ref
 		for range 4000 {
 			bytes := sizes[rng.IntN(2)]
-			var prompt []tier.Ref
+			var prompt []storage.Ref
 			for pages := 1 + rng.IntN(32); len(prompt) < pages; {
 				if r := a.alloc(bytes, 0); r != 0 {
 					prompt = append(prompt, r)

@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -74,9 +74,9 @@ type rawBench struct {
 	raw     *diskFile
 	bytes   uint32 // page size
 	writers int
-	pages   []tier.Page
+	pages   []storage.Page
 	buffers [][]byte // fewer buffers than pages
-	refs    []tier.Ref
+	refs    []storage.Ref
 
 	times map[string][]time.Duration // by stage, with one entry per round
 }
@@ -104,7 +104,7 @@ func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 		bytes:   bytes,
 		writers: writers,
 		buffers: alignedBuffers(b, 64<<20/int(bytes), bytes),
-		refs:    make([]tier.Ref, pageCount),
+		refs:    make([]storage.Ref, pageCount),
 		times:   map[string][]time.Duration{},
 	}
 
@@ -281,7 +281,7 @@ func BenchmarkRecover(b *testing.B) {
 		tr := mustOpenUnrecovered(b, cfg)
 		b.StartTimer()
 		start := time.Now()
-		if err := tr.Recover(b.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil); err != nil {
+		if err := tr.Recover(b.Context(), func(storage.Record) (uint32, bool) { return 1, true }, nil); err != nil {
 			b.Fatal(err)
 		}
 		spent += time.Since(start)

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file implements group commit. Writer goroutines queue runs (sequences of adjacent pages)
@@ -33,14 +33,14 @@ const (
 // group is the work of one commit.
 type group struct {
 	runs    []*run
-	deletes []tier.Ref
-	updates map[tier.Ref]metaUpdate
+	deletes []storage.Ref
+	updates map[storage.Ref]metaUpdate
 }
 
 // metaUpdate is a pending change to a stored page's Meta, the retention and last-use data that
 // ranks the page after a restart.
 type metaUpdate struct {
-	page      tier.Page // without Key
+	page      storage.Page // without Key
 	namespace uint32
 }
 
@@ -51,8 +51,8 @@ type commitQueue struct {
 
 	mu             sync.Mutex
 	runs           []*run
-	deletes        []tier.Ref
-	updates        map[tier.Ref]metaUpdate
+	deletes        []storage.Ref
+	updates        map[storage.Ref]metaUpdate
 	oldestDeleteAt time.Time // when the oldest pending delete was queued
 	urgent         bool      // a Store is waiting for the slots of the queued deletes
 	hasGrant       bool      // one of the updates is for a granted page
@@ -71,7 +71,7 @@ func (q *commitQueue) add(r *run) {
 }
 
 // remove queues records for deletion. If urgent is set, the commit starts without delay.
-func (q *commitQueue) remove(refs []tier.Ref, urgent bool) {
+func (q *commitQueue) remove(refs []storage.Ref, urgent bool) {
 	if len(refs) == 0 {
 		return
 	}
@@ -90,12 +90,12 @@ func (q *commitQueue) remove(refs []tier.Ref, urgent bool) {
 
 // update queues a metadata update, replacing any earlier one for the same slot. While maxUpdates
 // are queued, it discards the new update instead.
-func (q *commitQueue) update(r tier.Ref, u metaUpdate) {
+func (q *commitQueue) update(r storage.Ref, u metaUpdate) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 
 	if q.updates == nil {
-		q.updates = map[tier.Ref]metaUpdate{}
+		q.updates = map[storage.Ref]metaUpdate{}
 	}
 	isGranted := u.page.GrantSeconds != 0
 	if len(q.updates) < maxUpdates || (isGranted && len(q.updates) < maxGrantUpdates) {
@@ -187,14 +187,14 @@ func (q *commitQueue) nextGroup() (group, bool) {
 	}
 }
 
-// UpdateMeta implements tier.Durable.
-func (t *Tier) UpdateMeta(p tier.Page, r tier.Ref) {
+// UpdateMeta implements storage.Durable.
+func (t *Tier) UpdateMeta(p storage.Page, r storage.Ref) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
 	// Queueing under t.mu orders the update before the page's deletion, which cancels it.
 	number, known := t.namespaceNumbers[namespaceKeyOf(&p)]
-	if t.state != tier.Closed && known && t.pageAtLocked(r) != nil {
+	if t.state != storage.Closed && known && t.pageAtLocked(r) != nil {
 		t.queue.update(r, metaUpdate{page: p, namespace: number})
 	}
 }
@@ -306,11 +306,11 @@ func (t *Tier) syncSegments(runs []*run) []*run {
 // handleCommitError handles a failed index write, after which the group's records may or may not
 // exist. Their slots are marked dead, and are not reused until the reopened index has deleted the
 // records.
-func (t *Tier) handleCommitError(runs []*run, deletes []tier.Ref, err error) {
+func (t *Tier) handleCommitError(runs []*run, deletes []storage.Ref, err error) {
 	t.queue.pause()
 	t.bypass("index: " + err.Error())
 	t.counters.writeErrors.Add(1)
-	mayExist := append([]tier.Ref(nil), deletes...)
+	mayExist := append([]storage.Ref(nil), deletes...)
 	t.mu.Lock()
 	for _, r := range runs {
 		for _, rec := range r.call.records[r.first:r.end] {
@@ -350,7 +350,7 @@ func (t *Tier) publish(runs []*run) {
 		}
 
 		// The caller gave up and will never receive these refs, so delete the pages.
-		var refs []tier.Ref
+		var refs []storage.Ref
 		for _, rec := range r.call.records[r.first:r.end] {
 			refs = append(refs, rec.ref)
 		}

@@ -22,7 +22,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -41,11 +41,11 @@ func diskConfig(t testing.TB) Config {
 
 // populateTier stores n pages of the given length in a new tier, closes it, and returns the pages
 // and their refs.
-func populateTier(t *testing.T, cfg Config, n int, bytes uint32) ([]tier.Page, []tier.Ref) {
+func populateTier(t *testing.T, cfg Config, n int, bytes uint32) ([]storage.Page, []storage.Ref) {
 	t.Helper()
 	tr := mustOpen(t, cfg)
-	pages := make([]tier.Page, n)
-	refs := make([]tier.Ref, n)
+	pages := make([]storage.Page, n)
+	refs := make([]storage.Ref, n)
 	for i := range pages {
 		pages[i], refs[i] = mustStore(t, tr, uint64(i), bytes)
 	}
@@ -57,7 +57,7 @@ func populateTier(t *testing.T, cfg Config, n int, bytes uint32) ([]tier.Page, [
 
 // editSegment opens the segment file that holds r, and calls edit with the file and the page's
 // offset.
-func editSegment(t *testing.T, cfg Config, r tier.Ref, edit func(f *os.File, offset int64)) {
+func editSegment(t *testing.T, cfg Config, r storage.Ref, edit func(f *os.File, offset int64)) {
 	t.Helper()
 	p := locationOf(r)
 	f, err := os.OpenFile(filepath.Join(cfg.Dir, segmentName(p.Extent)), os.O_RDWR, 0)
@@ -69,11 +69,11 @@ func editSegment(t *testing.T, cfg Config, r tier.Ref, edit func(f *os.File, off
 }
 
 // reopen opens an existing tier, runs recovery, and returns the recovered pages with their refs.
-func reopen(t *testing.T, cfg Config) (*Tier, map[tier.Page]tier.Ref) {
+func reopen(t *testing.T, cfg Config) (*Tier, map[storage.Page]storage.Ref) {
 	t.Helper()
 	tr := mustOpenUnrecovered(t, cfg)
-	found := map[tier.Page]tier.Ref{}
-	err := tr.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
+	found := map[storage.Page]storage.Ref{}
+	err := tr.Recover(t.Context(), func(rec storage.Record) (uint32, bool) {
 		found[rec.Page] = rec.Ref
 		return 1, true
 	}, nil)
@@ -109,8 +109,8 @@ func TestCorruptPageWithHungIndex(t *testing.T) {
 	editSegment(t, cfg, refs[0], func(f *os.File, offset int64) { f.WriteAt([]byte("damage"), offset) })
 	cfg.index = errorfs.Wrap(vfs.Default, index)
 	tr := mustOpenUnrecovered(t, cfg)
-	var ref tier.Ref
-	err := tr.Recover(t.Context(), func(rec tier.Record) (uint32, bool) { ref = rec.Ref; return 1, true }, nil)
+	var ref storage.Ref
+	err := tr.Recover(t.Context(), func(rec storage.Record) (uint32, bool) { ref = rec.Ref; return 1, true }, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -45,9 +45,9 @@ type crashTest struct {
 	stored, recovered int64 // page totals over all rounds
 
 	mu           sync.Mutex
-	durable      map[tier.Page]bool // pages for which Store has returned a ref
-	freeing      map[tier.Page]bool // pages that have been, or are about to be, passed to Free
-	refs         map[tier.Page]tier.Ref
+	durable      map[storage.Page]bool // pages for which Store has returned a ref
+	freeing      map[storage.Page]bool // pages that have been, or are about to be, passed to Free
+	refs         map[storage.Page]storage.Ref
 	completedOps int      // operations completed in this round
 	problems     []string // violations found in this round
 }
@@ -125,10 +125,10 @@ func (c *crashTest) runRound(t *testing.T) []string {
 }
 
 // copyPageSet returns a copy of one of the model's page sets.
-func (c *crashTest) copyPageSet(m map[tier.Page]bool) map[tier.Page]bool {
+func (c *crashTest) copyPageSet(m map[storage.Page]bool) map[storage.Page]bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s := make(map[tier.Page]bool, len(m))
+	s := make(map[storage.Page]bool, len(m))
 	for p := range m {
 		s[p] = true
 	}
@@ -137,9 +137,9 @@ func (c *crashTest) copyPageSet(m map[tier.Page]bool) map[tier.Page]bool {
 
 // recoverAll checks the recovered pages against the model and then updates it.
 func (c *crashTest) recoverAll(t *testing.T, tr *Tier) {
-	refs := map[tier.Page]tier.Ref{}
-	var rejected []tier.Page
-	err := tr.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
+	refs := map[storage.Page]storage.Ref{}
+	var rejected []storage.Page
+	err := tr.Recover(t.Context(), func(rec storage.Record) (uint32, bool) {
 		if _, twice := refs[rec.Page]; twice {
 			c.report("page %x recovered twice", rec.ID.Hash[:8])
 		}
@@ -174,8 +174,8 @@ func (c *crashTest) recoverAll(t *testing.T, tr *Tier) {
 	// The recovered pages are the model's starting state for the next round.
 	c.recovered += int64(len(refs))
 	c.refs = refs
-	c.durable = map[tier.Page]bool{}
-	c.freeing = map[tier.Page]bool{}
+	c.durable = map[storage.Page]bool{}
+	c.freeing = map[storage.Page]bool{}
 	for p := range refs {
 		c.durable[p] = true
 	}
@@ -206,10 +206,10 @@ func (c *crashTest) step(t *testing.T, tr *Tier, rng *rand.Rand) {
 	}
 
 	n := 1 + rng.IntN(5)
-	pages := make([]tier.Page, n)
+	pages := make([]storage.Page, n)
 	src := make([][]byte, n)
 	owners := make([]uint32, n)
-	refs := make([]tier.Ref, n)
+	refs := make([]storage.Ref, n)
 	c.mu.Lock()
 	first := c.nextPage
 	c.nextPage += uint64(n)
@@ -238,7 +238,7 @@ func (c *crashTest) step(t *testing.T, tr *Tier, rng *rand.Rand) {
 // freeRandomPages frees up to n random pages and removes them from the model.
 func (c *crashTest) freeRandomPages(tr *Tier, rng *rand.Rand, n int) {
 	c.mu.Lock()
-	var refs []tier.Ref
+	var refs []storage.Ref
 	for p, r := range c.refs {
 		if len(refs) == n {
 			break
@@ -257,7 +257,7 @@ func (c *crashTest) freeRandomPages(tr *Tier, rng *rand.Rand, n int) {
 
 // pageNumber returns the number that a tiertest page was generated from. tiertest sets Meta to
 // three times that number.
-func pageNumber(p tier.Page) uint64 { return p.Meta / 3 }
+func pageNumber(p storage.Page) uint64 { return p.Meta / 3 }
 
 // Slots without a record are free after a crash.
 func TestSpaceAfterCrash(t *testing.T) {
@@ -285,9 +285,9 @@ func TestSpaceAfterCrash(t *testing.T) {
 
 // fillTier stores pages of the given length, numbered from first, until the tier is full. It
 // returns their refs.
-func fillTier(t *testing.T, tr *Tier, first uint64, bytes uint32) []tier.Ref {
+func fillTier(t *testing.T, tr *Tier, first uint64, bytes uint32) []storage.Ref {
 	t.Helper()
-	var refs []tier.Ref
+	var refs []storage.Ref
 	for n := first; ; n++ {
 		_, r, err := store(t.Context(), tr, n, bytes)
 		if r == 0 {

@@ -5,7 +5,7 @@
 // # Terms
 //
 //   - A unit is 4 KiB, the granularity of allocation and of I/O.
-//   - A slot is the range of units that holds one page. A ref (tier.Ref) is a slot's address: its
+//   - A slot is the range of units that holds one page. A ref (storage.Ref) is a slot's address: its
 //     segment number and offset.
 //   - A record is a page's entry in the index.
 //   - An owner is a number that the caller attaches to a slot, to identify the block stored there.

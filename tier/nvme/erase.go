@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 const (
@@ -18,7 +18,7 @@ const (
 	erasePollInterval = 10 * time.Millisecond
 )
 
-// Erase implements tier.Durable. It zeroes all free space, so that the bytes of freed pages cannot
+// Erase implements storage.Durable. It zeroes all free space, so that the bytes of freed pages cannot
 // be read from the disk, and scrubs their block hashes from the index. After the first call, it visits
 // only the zones in which a slot was freed.
 //
@@ -125,7 +125,7 @@ func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) (err error)
 
 	// Each step allocates the range that it zeroes as a temporary slot. That keeps writers out of
 	// the range and prevents the deletion of the segment.
-	var current tier.Ref
+	var current storage.Ref
 	defer func() { t.releaseErased(current) }()
 
 	var seg *segment
@@ -173,7 +173,7 @@ func (t *Tier) resetUnerased(id paging.ExtentID, to bool) (zones []bool) {
 func (t *Tier) awaitDeletes(ctx context.Context, id paging.ExtentID) error {
 	// Wait only for the slots that are dead now. Including pages that are freed later could keep a
 	// busy disk waiting forever.
-	var dead []tier.Ref
+	var dead []storage.Ref
 	t.mu.Lock()
 	if s := t.alloc.segments[id]; s != nil {
 		for r, slot := range s.slotsFrom(s.bounds.start) {
@@ -187,7 +187,7 @@ func (t *Tier) awaitDeletes(ctx context.Context, id paging.ExtentID) error {
 	for {
 		t.mu.Lock()
 		err := t.stateErrorLocked()
-		dead = slices.DeleteFunc(dead, func(r tier.Ref) bool {
+		dead = slices.DeleteFunc(dead, func(r storage.Ref) bool {
 			slot := t.alloc.slotAt(r)
 			return slot == nil || slot.owner != deadOwner
 		})
@@ -208,7 +208,7 @@ func (t *Tier) awaitDeletes(ctx context.Context, id paging.ExtentID) error {
 
 // allocFreeSpace allocates the first free space at or after from in the given zones of the same segment.
 // It returns ref 0 if there is none.
-func (t *Tier) allocFreeSpace(from tier.Ref, zones []bool) (r tier.Ref, bytes uint32, seg *segment, err error) {
+func (t *Tier) allocFreeSpace(from storage.Ref, zones []bool) (r storage.Ref, bytes uint32, seg *segment, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -234,7 +234,7 @@ func (t *Tier) allocFreeSpace(from tier.Ref, zones []bool) (r tier.Ref, bytes ui
 }
 
 // releaseErased frees a slot returned by allocFreeSpace. It ignores ref 0.
-func (t *Tier) releaseErased(r tier.Ref) {
+func (t *Tier) releaseErased(r storage.Ref) {
 	if r == 0 {
 		return
 	}

@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -69,7 +69,7 @@ func TestErasedPagesLeaveTheDevice(t *testing.T) {
 				return found
 			}
 
-			var refs []tier.Ref
+			var refs []storage.Ref
 			for n := range uint64(pages) {
 				_, ref := mustStore(t, tr, n, pageBytes)
 				refs = append(refs, ref)

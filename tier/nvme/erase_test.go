@@ -8,7 +8,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 func TestEraseVisitsOnlyWhatWasFreed(t *testing.T) {
@@ -17,7 +17,7 @@ func TestEraseVisitsOnlyWhatWasFreed(t *testing.T) {
 	cfg := memConfig(vfs.NewMem(), f)
 	cfg.BudgetBytes, cfg.SegmentBytes, cfg.PreallocateBytes = zoneBytes+1<<20, zoneBytes+1<<20, zoneBytes+1<<20
 	tr := mustOpen(t, cfg)
-	var refs []tier.Ref
+	var refs []storage.Ref
 	for n := range uint64(3) {
 		_, r := mustStore(t, tr, n, paging.UnitBytes)
 		refs = append(refs, r)

@@ -13,7 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/check/failpoint"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -69,7 +69,7 @@ func TestFailpointCommitBeforeWrite(t *testing.T) {
 	c := &crashTest{
 		rng:  rand.New(rand.NewPCG(testutil.Seed(t), 0)),
 		fs:   vfs.NewCrashableMem(),
-		refs: map[tier.Page]tier.Ref{},
+		refs: map[storage.Page]storage.Ref{},
 	}
 
 	problems := 0

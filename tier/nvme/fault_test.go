@@ -18,7 +18,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -26,16 +26,16 @@ import (
 // it rejects writes but serves reads, until a probe (a small test write) succeeds.
 
 // awaitState waits until the tier is in the state want.
-func awaitState(t *testing.T, tr *Tier, want tier.State) {
+func awaitState(t *testing.T, tr *Tier, want storage.State) {
 	t.Helper()
 	testutil.Eventually(t, "state "+want.String(), func() bool { return tr.Usage().State == want })
 }
 
 // awaitBypass waits until the tier is bypassed with a reason that contains reason. It then checks
 // that stores are rejected and that page, stored earlier at r, is still readable.
-func awaitBypass(t *testing.T, tr *Tier, page tier.Page, r tier.Ref, reason string) {
+func awaitBypass(t *testing.T, tr *Tier, page storage.Page, r storage.Ref, reason string) {
 	t.Helper()
-	awaitState(t, tr, tier.Bypass)
+	awaitState(t, tr, storage.Bypass)
 	if u := tr.Usage(); !strings.Contains(u.Reason, reason) {
 		t.Errorf("bypass for the reason %q, want one about %q", u.Reason, reason)
 	}
@@ -189,8 +189,8 @@ func testHungWrite(t *testing.T) {
 		cancel()
 	}()
 
-	refs := make([]tier.Ref, 1)
-	err := disk.Store(ctx, []tier.Page{hungPage}, [][]byte{content}, []uint32{1}, refs)
+	refs := make([]storage.Ref, 1)
+	err := disk.Store(ctx, []storage.Page{hungPage}, [][]byte{content}, []uint32{1}, refs)
 	if !errors.Is(err, paging.ErrExpired) || refs[0] != 0 {
 		t.Fatalf("store that hangs: ref %d, %v, want %v", refs[0], err, paging.ErrExpired)
 	}
@@ -205,7 +205,7 @@ func testHungWrite(t *testing.T) {
 	hang.Store(false)
 	unblock()
 	<-ioDone
-	awaitState(t, disk, tier.Ready)
+	awaitState(t, disk, storage.Ready)
 	mustStore(t, disk, 3, 4096)
 	if u := disk.Usage(); u.Pages != 2 || u.InFlightBytes != 0 {
 		t.Errorf("usage %+v, want 2 pages and none in flight", u)
@@ -249,7 +249,7 @@ func TestWriteErrors(t *testing.T) {
 				if ref != 0 || (!errors.Is(err, fault.want) && !errors.Is(err, paging.ErrUnavailable)) {
 					t.Errorf("store %d: ref %d, %v, want %v", attempt, ref, err, fault.want)
 				}
-				if state := disk.Usage().State; state == tier.Bypass && attempt+1 < uint64(fault.stores) {
+				if state := disk.Usage().State; state == storage.Bypass && attempt+1 < uint64(fault.stores) {
 					t.Errorf("bypass after %d errors, want %d", attempt+1, fault.stores)
 				}
 			}
@@ -257,7 +257,7 @@ func TestWriteErrors(t *testing.T) {
 			// Once the fault is removed, the tier recovers without any of the failed pages.
 			awaitBypass(t, disk, storedPage, storedRef, fault.err.Error())
 			inject(nil)
-			awaitState(t, disk, tier.Ready)
+			awaitState(t, disk, storage.Ready)
 			mustStore(t, disk, 50, 20_000)
 			if u := disk.Usage(); u.Pages != 2 || u.PageBytes != 40_000 || u.InFlightBytes != 0 {
 				t.Errorf("usage %+v, want 2 pages of 40000 bytes", u)
@@ -285,9 +285,9 @@ func TestBatchWithAnError(t *testing.T) {
 	})
 
 	sizes := []uint32{200_000, 150_000, 170_000, 190_000} // one write per page
-	pages := make([]tier.Page, 4)
+	pages := make([]storage.Page, 4)
 	src := make([][]byte, 4)
-	refs := make([]tier.Ref, 4)
+	refs := make([]storage.Ref, 4)
 	for i := range pages {
 		pages[i], src[i] = tiertest.Page(testNS, uint64(i), sizes[i])
 	}
@@ -329,7 +329,7 @@ func TestCloseOnFullDisk(t *testing.T) {
 	mustStore(t, tr, 1, 4096)
 	index.set(unix.ENOSPC)
 	store(t.Context(), tr, 2, 4096)
-	awaitState(t, tr, tier.Bypass)
+	awaitState(t, tr, storage.Bypass)
 	if err := tr.Close(); !errors.Is(err, paging.ErrIO) {
 		t.Errorf("close: %v, want %v", err, paging.ErrIO)
 	}
@@ -355,7 +355,7 @@ func TestNoRoomToGrow(t *testing.T) {
 	}
 
 	u := tr.Usage()
-	if u.State != tier.Ready || !strings.Contains(u.Reason, "cannot grow") {
+	if u.State != storage.Ready || !strings.Contains(u.Reason, "cannot grow") {
 		t.Errorf("state %v, reason %q, want ready with a reason", u.State, u.Reason)
 	}
 
@@ -420,12 +420,12 @@ func TestSmallFileSystem(t *testing.T) {
 	}
 
 	// The tier retries growth in the background, so the reason is not present at every moment.
-	var paused tier.Usage
+	var paused storage.Usage
 	testutil.Eventually(t, "growth pauses", func() bool {
 		paused = tr.Usage()
 		return strings.Contains(paused.Reason, "cannot grow")
 	})
-	if paused.State != tier.Ready || paused.AllocatedBytes > 12<<20 {
+	if paused.State != storage.Ready || paused.AllocatedBytes > 12<<20 {
 		t.Errorf("usage = %+v, want ready with at most 12 MiB allocated", paused)
 	}
 
@@ -443,9 +443,9 @@ func TestSmallFileSystem(t *testing.T) {
 	writeFile(t, ballast, "")
 	fillFile(t, ballast)
 	tr.Free(firstRefs...)
-	last := tier.Page{}
-	lastRef := tier.Ref(0)
-	for n := uint64(1 << 20); tr.Usage().State == tier.Ready; n += 256 {
+	last := storage.Page{}
+	lastRef := storage.Ref(0)
+	for n := uint64(1 << 20); tr.Usage().State == storage.Ready; n += 256 {
 		p, refs := storeBatch(t, tr, n, 256, 4096)
 		if refs[0] == 0 {
 			break
@@ -460,16 +460,16 @@ func TestSmallFileSystem(t *testing.T) {
 	if err := os.Remove(ballast); err != nil {
 		t.Fatal(err)
 	}
-	awaitState(t, tr, tier.Ready)
+	awaitState(t, tr, storage.Ready)
 	mustStore(t, tr, 1<<30, 4096)
 }
 
 // storeBatch stores pages first to first+n-1; refs are 0 where that failed.
-func storeBatch(t *testing.T, tr *Tier, first uint64, n int, bytes uint32) ([]tier.Page, []tier.Ref) {
+func storeBatch(t *testing.T, tr *Tier, first uint64, n int, bytes uint32) ([]storage.Page, []storage.Ref) {
 	t.Helper()
-	pages := make([]tier.Page, n)
+	pages := make([]storage.Page, n)
 	src := make([][]byte, n)
-	refs := make([]tier.Ref, n)
+	refs := make([]storage.Ref, n)
 	for i := range pages {
 		pages[i], src[i] = tiertest.Page(testNS, first+uint64(i), bytes)
 	}
@@ -543,7 +543,7 @@ func TestWrittenBeforeAFailedSync(t *testing.T) {
 		t.Errorf("%d of %d runs written before a failed sync count as durable, want 0 of 1", len(live), len(written))
 	}
 
-	awaitState(t, tr, tier.Ready)
+	awaitState(t, tr, storage.Ready)
 	mustStore(t, tr, 4, 4096)
 	if u := tr.Usage(); u.Pages != 2 || u.InFlightBytes != 0 {
 		t.Errorf("usage %+v, want 2 pages and none in flight", u)
@@ -596,11 +596,11 @@ func TestUnwritableSlot(t *testing.T) {
 		_, _, _ = store(t.Context(), tr, 100+n, 20_000)
 	}
 
-	awaitState(t, tr, tier.Bypass)
+	awaitState(t, tr, storage.Bypass)
 
 	// A failed probe releases the retired slots, which leaves only the 19 stored pages.
 	testutil.Eventually(t, "a probe fails", func() bool { return tr.Usage().UsedBytes == 19*20_480 })
 	failWritesIf(func(string, int64) bool { return false })
-	awaitState(t, tr, tier.Ready)
+	awaitState(t, tr, storage.Ready)
 	mustStore(t, tr, 200, 20_000)
 }

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file adds segment files (the files that hold page bytes) in the background, so that a Store
@@ -44,7 +44,7 @@ func (t *Tier) beginGrow() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if t.state != tier.Ready || t.growPauseReason != "" || t.allocatedBytes+t.segmentSize > t.cfg.BudgetBytes {
+	if t.state != storage.Ready || t.growPauseReason != "" || t.allocatedBytes+t.segmentSize > t.cfg.BudgetBytes {
 		return false
 	}
 

@@ -9,7 +9,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file implements bypass. After write errors or a hung write, the tier rejects writes but
@@ -25,7 +25,7 @@ const (
 
 // status is the tier's health. Except for the atomics, it is guarded by Tier.mu.
 type status struct {
-	state        tier.State
+	state        storage.State
 	reason       string        // why the tier is in bypass
 	bypassed     chan struct{} // closed while in bypass
 	since        time.Time     // when state last changed
@@ -46,7 +46,7 @@ type status struct {
 }
 
 func (s *status) init() {
-	s.state = tier.Loading
+	s.state = storage.Loading
 	s.readableAt = time.Now()
 	s.lost = make(chan error, 1)
 	s.bypassed = make(chan struct{})
@@ -56,11 +56,11 @@ func (s *status) init() {
 // stateErrorLocked returns nil if the tier accepts writes.
 func (s *status) stateErrorLocked() error {
 	switch s.state {
-	case tier.Ready:
+	case storage.Ready:
 		return nil
-	case tier.Closed:
+	case storage.Closed:
 		return paging.ErrClosed
-	case tier.Loading:
+	case storage.Loading:
 		return fmt.Errorf("the index is still being read: %w", paging.ErrUnavailable)
 	}
 	return fmt.Errorf("bypassed: %s: %w", s.reason, paging.ErrUnavailable)
@@ -100,7 +100,7 @@ func (t *Tier) enterBypass(reason string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if t.state != tier.Ready {
+	if t.state != storage.Ready {
 		return false
 	}
 
@@ -109,7 +109,7 @@ func (t *Tier) enterBypass(reason string) bool {
 		t.probeBackoff.Reset()
 	}
 
-	t.state = tier.Bypass
+	t.state = storage.Bypass
 	t.reason = reason
 	t.since = now
 	t.probeAt = now.Add(t.probeBackoff.NextBackOff())
@@ -131,11 +131,11 @@ func (t *Tier) leaveBypass() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if t.state != tier.Bypass {
+	if t.state != storage.Bypass {
 		return false
 	}
 
-	t.state = tier.Ready
+	t.state = storage.Ready
 	t.reason = ""
 	t.since = time.Now()
 	t.bypassed = make(chan struct{})
@@ -162,11 +162,11 @@ func (t *Tier) maintenanceLoop() {
 		t.checkHealth(now)
 		t.checkReadable(now)
 		t.mu.Lock()
-		if t.state == tier.Ready {
+		if t.state == storage.Ready {
 			t.retireEmptySegmentsLocked(now)
 		}
 
-		probeDue := t.state == tier.Bypass && !t.isLost.Load() && !now.Before(t.probeAt)
+		probeDue := t.state == storage.Bypass && !t.isLost.Load() && !now.Before(t.probeAt)
 		retryGrow := t.growPauseReason != "" && !now.Before(t.growRetryAt)
 		if retryGrow {
 			t.growPauseReason = ""
@@ -272,12 +272,12 @@ func (t *Tier) writeProbe() error {
 	return errors.Join(err, f.Close(), t.vol.Remove(probeName))
 }
 
-// Usage implements tier.Tier.
-func (t *Tier) Usage() tier.Usage {
+// Usage implements storage.Tier.
+func (t *Tier) Usage() storage.Usage {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	u := tier.Usage{
+	u := storage.Usage{
 		State: t.state, Reason: t.reason,
 		BudgetBytes: t.cfg.BudgetBytes, AllocatedBytes: t.allocatedBytes,
 		UsedBytes: t.alloc.usedBytes, PageBytes: t.pageBytes,

@@ -11,8 +11,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/pebbledb"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // index is the Pebble database that holds one record per stored page, and the registered
@@ -36,7 +36,7 @@ func openIndex(stop <-chan struct{}, cfg pebbledb.Config) (*index, error) {
 }
 
 // commit atomically writes and deletes records in one synced batch.
-func (idx *index) commit(records []record, deletes []tier.Ref) error {
+func (idx *index) commit(records []record, deletes []storage.Ref) error {
 	return idx.Do(nil, func(db *pebble.DB) error {
 		// The constants allow for Pebble's per-entry and per-batch overhead.
 		b := db.NewBatchWithSize(len(records)*(recordBytes+pageKeyBytes+8) + len(deletes)*(pageKeyBytes+4) + 64)
@@ -59,7 +59,7 @@ func (idx *index) commit(records []record, deletes []tier.Ref) error {
 }
 
 // get returns the records at refs, which must exist.
-func (idx *index) get(refs []tier.Ref) ([]record, error) {
+func (idx *index) get(refs []storage.Ref) ([]record, error) {
 	records := make([]record, len(refs))
 	return records, idx.Do(nil, func(db *pebble.DB) error {
 		for i, r := range refs {
@@ -139,14 +139,14 @@ func (idx *index) estimateRecords(stop <-chan struct{}) int64 {
 
 // storedNamespaces holds the persisted namespaces by number, and the next free number.
 type storedNamespaces struct {
-	byNumber map[uint32]tier.StoredNamespace
+	byNumber map[uint32]storage.StoredNamespace
 	next     uint32
 }
 
 // namespaces reads all persisted namespaces. It skips invalid ones, whose pages Recover then drops
 // and counts.
 func (idx *index) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*storedNamespaces, error) {
-	stored := &storedNamespaces{byNumber: map[uint32]tier.StoredNamespace{}, next: 1}
+	stored := &storedNamespaces{byNumber: map[uint32]storage.StoredNamespace{}, next: 1}
 	err := idx.Do(stop, func(db *pebble.DB) error {
 		it, err := db.NewIter(
 			&pebble.IterOptions{LowerBound: []byte{namespacePrefix}, UpperBound: []byte{namespacePrefix + 1}},
@@ -160,7 +160,7 @@ func (idx *index) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*st
 			ns, err := paging.DecodeNamespace(it.Value())
 			if key := it.Key(); err == nil && len(key) == namespaceKeyBytes {
 				number := binary.BigEndian.Uint32(key[1:])
-				stored.byNumber[number] = tier.StoredNamespace{
+				stored.byNumber[number] = storage.StoredNamespace{
 					Namespace:  ns,
 					Generation: binary.BigEndian.Uint64(key[5:]),
 				}

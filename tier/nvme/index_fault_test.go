@@ -17,7 +17,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -79,7 +79,7 @@ func TestIndexDiskFull(t *testing.T) {
 	// A page that is freed during the bypass is deleted once there is space.
 	disk.Free(firstRef)
 	index.set(nil)
-	awaitState(t, disk, tier.Ready)
+	awaitState(t, disk, storage.Ready)
 	lastPage, _ := mustStore(t, disk, 3, 4096)
 	testutil.Eventually(t, "slots freed", func() bool { return disk.Usage().DeadBytes == 0 })
 	if err := disk.Close(); err != nil {
@@ -104,7 +104,7 @@ func TestIndexIsReopenedAfterLogError(t *testing.T) {
 	cfg := memConfig(mem, nil)
 	cfg.index = errorfs.Wrap(mem, index)
 	tr := mustOpen(t, cfg)
-	want := map[tier.Page]tier.Ref{}
+	want := map[storage.Page]storage.Ref{}
 	for n := range uint64(20) {
 		p, r := mustStore(t, tr, n, 4096)
 		want[p] = r
@@ -126,7 +126,7 @@ func TestIndexIsReopenedAfterLogError(t *testing.T) {
 	}
 
 	index.set(nil)
-	awaitState(t, tr, tier.Ready)
+	awaitState(t, tr, storage.Ready)
 	p, r := mustStore(t, tr, 200, 4096)
 	want[p] = r
 	testutil.Eventually(t, "slots freed", func() bool { return tr.Usage().DeadBytes == 0 })
@@ -172,7 +172,7 @@ func TestIndexFailsOnNamespaceWrite(t *testing.T) {
 
 	awaitBypass(t, tr, p, r, "index")
 	index.set(nil)
-	awaitState(t, tr, tier.Ready)
+	awaitState(t, tr, storage.Ready)
 	if err := tr.PutNamespace(ns, 0); err != nil {
 		t.Error(err)
 	}
@@ -257,10 +257,10 @@ func testNamespaceOnHungIndex(t *testing.T) {
 		t.Errorf("10 attempts leaked %d goroutines, want at most 3", leaked)
 	}
 
-	awaitState(t, tr, tier.Bypass)
+	awaitState(t, tr, storage.Bypass)
 	index.enabled.Store(false)
 	unblock()
-	awaitState(t, tr, tier.Ready)
+	awaitState(t, tr, storage.Ready)
 	if err := tr.PutNamespace(tiertest.Namespace(9), 0); err != nil {
 		t.Error(err)
 	}
@@ -313,7 +313,7 @@ func TestFailedSyncOfTheIndex(t *testing.T) {
 		t.Errorf("Store with a failed index sync = ref %d, %v; want ref 0 and an error", ref, err)
 	}
 
-	awaitState(t, tr, tier.Ready)
+	awaitState(t, tr, storage.Ready)
 	mustStore(t, tr, 3, 4096)
 	mustLoad(t, tr, 1, p, r)
 	if n := reopens.Load(); n != 1 {

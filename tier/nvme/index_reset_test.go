@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // storeAndClose leaves a tier with 200 pages in an sstable of the index and 10 in its WAL.
@@ -37,7 +37,7 @@ func countPages(t *testing.T, cfg Config) (pages int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	err = tr.Recover(t.Context(), func(tier.Record) (uint32, bool) { pages++; return 1, true }, nil)
+	err = tr.Recover(t.Context(), func(storage.Record) (uint32, bool) { pages++; return 1, true }, nil)
 	return pages, errors.Join(err, tr.Close())
 }
 

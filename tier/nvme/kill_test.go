@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/internal/testutil"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // killDirEnv is set in the child process, and names the tier's directory.
@@ -111,8 +111,8 @@ func runUntilKilled(t *testing.T) {
 		SegmentBytes:     testSegmentBytes,
 		PreallocateBytes: testSegmentBytes,
 	})
-	var live []tier.Page
-	refs := map[tier.Page]tier.Ref{}
+	var live []storage.Page
+	refs := map[storage.Page]storage.Ref{}
 	for p, r := range found {
 		live, refs[p] = append(live, p), r
 	}

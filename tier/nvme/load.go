@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file implements the read path. LoadAll sorts the requested pages by location, merges
@@ -36,22 +36,22 @@ type read struct {
 // pageRead is one page of a read.
 type pageRead struct {
 	index int // position in the arguments of LoadAll
-	ref   tier.Ref
+	ref   storage.Ref
 	dst   []byte
 	err   error
 }
 
-// Load implements tier.Durable.
-func (t *Tier) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error {
+// Load implements storage.Durable.
+func (t *Tier) Load(ctx context.Context, p storage.Page, r storage.Ref, dst []byte) error {
 	var errs [1]error
-	t.LoadAll(ctx, []tier.Page{p}, []tier.Ref{r}, [][]byte{dst}, errs[:])
+	t.LoadAll(ctx, []storage.Page{p}, []storage.Ref{r}, [][]byte{dst}, errs[:])
 	return errs[0]
 }
 
-// LoadAll implements tier.Durable. Reads normally run on the reader goroutines, so that they can be
+// LoadAll implements storage.Durable. Reads normally run on the reader goroutines, so that they can be
 // abandoned when ctx ends. If ctx cannot be cancelled, a lone read runs inline, which saves two
 // context switches (about 40 µs of a 300 µs read on a busy machine).
-func (t *Tier) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+func (t *Tier) LoadAll(ctx context.Context, pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error) {
 	start := time.Now()
 	reads := t.beginReads(pages, refs, dst, errs, ctx.Done() == nil)
 
@@ -84,7 +84,7 @@ func (t *Tier) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, 
 }
 
 // beginReads pins the slots and groups them into reads. It sets errs for the pages it leaves out.
-func (t *Tier) beginReads(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error, mayInline bool) []*read {
+func (t *Tier) beginReads(pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error, mayInline bool) []*read {
 	// Sorting by ref puts the pages that are adjacent on disk next to each other.
 	sorted := make([]pageRead, len(pages))
 	for i := range pages {
@@ -97,7 +97,7 @@ func (t *Tier) beginReads(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs
 
 	var reads []*read
 	var current *read
-	var next tier.Ref // the slot that would extend the current read
+	var next storage.Ref // the slot that would extend the current read
 	for i, page := range sorted {
 		if errs[page.index] = t.admitReadLocked(page, pages[page.index].Bytes); errs[page.index] != nil {
 			current = nil
@@ -131,7 +131,7 @@ func (t *Tier) admitReadLocked(p pageRead, bytes uint32) error {
 	switch {
 	case len(p.dst) != int(bytes):
 		return fmt.Errorf("load: page has %d bytes but the buffer has %d: %w", bytes, len(p.dst), paging.ErrInvalid)
-	case t.state == tier.Closed:
+	case t.state == storage.Closed:
 		return paging.ErrClosed
 	case t.readsHung:
 		return fmt.Errorf("disk reads are hung: %w", paging.ErrUnavailable)
@@ -289,7 +289,7 @@ func (t *Tier) reader() {
 }
 
 // verify checks dst against the page's checksum, and distinguishes a misplaced page from corruption.
-func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
+func (t *Tier) verify(ctx context.Context, p storage.Page, dst []byte) error {
 	sum := paging.Checksum(dst)
 	if sum == p.Checksum {
 		return nil

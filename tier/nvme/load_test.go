@@ -13,11 +13,11 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // loadAll loads pages of equal size with one LoadAll call, and returns each page's error.
-func loadAll(t *testing.T, tr *Tier, pages []tier.Page, refs []tier.Ref) []error {
+func loadAll(t *testing.T, tr *Tier, pages []storage.Page, refs []storage.Ref) []error {
 	errs := make([]error, len(pages))
 	tr.LoadAll(t.Context(), pages, refs, alignedBuffers(t, len(pages), pages[0].Bytes), errs)
 	return errs

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file detects a lost disk: one that was wiped or removed, or can no longer be read. A lost
@@ -55,7 +55,7 @@ func (t *Tier) lossCheckLoop() {
 		state := t.state
 		segments := slices.Collect(maps.Values(t.segments))
 		t.mu.Unlock()
-		if state == tier.Loading {
+		if state == storage.Loading {
 			continue
 		}
 
@@ -68,7 +68,7 @@ func (t *Tier) lossCheckLoop() {
 		}
 
 		// Keep testing a suspect disk, so that a loss or a recovery is detected even without loads.
-		if suspect := state == tier.Bypass || t.readsFailing.Load(); suspect && len(segments) > 0 {
+		if suspect := state == storage.Bypass || t.readsFailing.Load(); suspect && len(segments) > 0 {
 			t.readsFailing.Store(t.probeRead(new(ioTimer), segments[0]) != nil)
 		}
 	}

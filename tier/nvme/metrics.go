@@ -4,7 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Metrics holds counters since Open, and gauges where marked.
@@ -53,9 +53,9 @@ func (m Metrics) WriteAmplification() float64 {
 }
 
 // IO returns the driver-independent subset of Metrics.
-func (t *Tier) IO() tier.IO {
+func (t *Tier) IO() storage.IO {
 	m := t.Metrics()
-	return tier.IO{
+	return storage.IO{
 		Reads:        m.ReadTime.Count,
 		Writes:       m.WriteTime.Count,
 		ReadBytes:    m.ReadBytes,

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/pebbledb"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // A page record refers to its namespace by a 32-bit number instead of the full ID. This file
@@ -18,7 +18,7 @@ type namespaceKey struct {
 	generation uint64
 }
 
-func namespaceKeyOf(p *tier.Page) namespaceKey { return namespaceKey{p.ID.Namespace, p.Generation} }
+func namespaceKeyOf(p *storage.Page) namespaceKey { return namespaceKey{p.ID.Namespace, p.Generation} }
 
 // namespace is a registered namespace.
 type namespace struct {
@@ -80,13 +80,13 @@ func (t *Tier) writeNamespace(bypassed <-chan struct{}, write func() error) erro
 	}
 }
 
-// PutNamespace implements tier.Durable. Concurrent calls for one namespace may assign it two
+// PutNamespace implements storage.Durable. Concurrent calls for one namespace may assign it two
 // numbers, which is harmless.
 func (t *Tier) PutNamespace(ns *paging.Namespace, generation uint64) error {
 	id := ns.ID()
 	key := namespaceKey{id, generation}
 	t.mu.Lock()
-	if t.state != tier.Loading {
+	if t.state != storage.Loading {
 		if err := t.stateErrorLocked(); err != nil {
 			t.mu.Unlock()
 			return err
@@ -124,7 +124,7 @@ func (t *Tier) PutNamespace(ns *paging.Namespace, generation uint64) error {
 	return nil
 }
 
-// DropNamespace implements tier.Durable. It removes the namespace from memory, and returns a
+// DropNamespace implements storage.Durable. It removes the namespace from memory, and returns a
 // function that deletes it from the index. The next Recover drops any records that still refer to
 // it. Numbers are never reused, so a later PutNamespace may safely run before that function.
 func (t *Tier) DropNamespace(id paging.NamespaceID, generation uint64) (write func() error) {
@@ -164,13 +164,13 @@ func (t *Tier) DropNamespace(id paging.NamespaceID, generation uint64) (write fu
 	}
 }
 
-// Namespaces implements tier.Durable.
-func (t *Tier) Namespaces() []tier.StoredNamespace {
+// Namespaces implements storage.Durable.
+func (t *Tier) Namespaces() []storage.StoredNamespace {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	list := make([]tier.StoredNamespace, 0, len(t.namespaceNumbers))
+	list := make([]storage.StoredNamespace, 0, len(t.namespaceNumbers))
 	for key, number := range t.namespaceNumbers {
-		list = append(list, tier.StoredNamespace{Namespace: t.namespaces[number].ns, Generation: key.generation})
+		list = append(list, storage.StoredNamespace{Namespace: t.namespaces[number].ns, Generation: key.generation})
 	}
 	return list
 }

@@ -16,11 +16,11 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/pebbledb"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
-// Tier is a tier.Durable on a local disk. See the package comment for its terms and guarantees.
+// Tier is a storage.Durable on a local disk. See the package comment for its terms and guarantees.
 //
 // Store allocates slots and passes the pages to the writer goroutines (store.go). The committer
 // then syncs them and adds their records to the index (commit.go). Loads run on the reader
@@ -60,7 +60,7 @@ type Tier struct {
 	status
 }
 
-var _ tier.Durable = (*Tier)(nil)
+var _ storage.Durable = (*Tier)(nil)
 
 // Positions of the background timers in Tier.writeTimers, counted from Config.WriteDepth.
 const (
@@ -239,7 +239,7 @@ func (t *Tier) start() {
 	t.workers.Go(t.lossCheckLoop)
 }
 
-// Kind implements tier.Tier.
+// Kind implements storage.Tier.
 func (t *Tier) Kind() paging.Tier { return paging.TierNVMe }
 
 // How long Close waits for running I/O, normally and on a full disk.
@@ -260,7 +260,7 @@ func (t *Tier) close() error {
 	// Reject new calls, and then tell every goroutine to stop. The committer drains its queue
 	// first.
 	t.mu.Lock()
-	t.state = tier.Closed
+	t.state = storage.Closed
 	t.reason = ""
 	t.mu.Unlock()
 

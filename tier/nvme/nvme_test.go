@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -55,7 +55,7 @@ func memConfig(fs vfs.FS, f *faults) Config {
 func mustOpen(t testing.TB, cfg Config) *Tier {
 	t.Helper()
 	tr := mustOpenUnrecovered(t, cfg)
-	if err := tr.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil); err != nil {
+	if err := tr.Recover(t.Context(), func(storage.Record) (uint32, bool) { return 1, true }, nil); err != nil {
 		t.Fatal(err)
 	}
 	return tr
@@ -78,10 +78,10 @@ func mustOpenUnrecovered(t testing.TB, cfg Config) *Tier {
 var testNS = tiertest.Namespace(1).ID()
 
 // store stores generated test page number n, with n as its owner. It waits for any abandoned I/O.
-func store(ctx context.Context, tr *Tier, n uint64, bytes uint32) (tier.Page, tier.Ref, error) {
+func store(ctx context.Context, tr *Tier, n uint64, bytes uint32) (storage.Page, storage.Ref, error) {
 	p, b := tiertest.Page(testNS, n, bytes)
-	refs := make([]tier.Ref, 1)
-	err := tr.Store(ctx, []tier.Page{p}, [][]byte{b}, []uint32{uint32(n)}, refs)
+	refs := make([]storage.Ref, 1)
+	err := tr.Store(ctx, []storage.Page{p}, [][]byte{b}, []uint32{uint32(n)}, refs)
 	if c := paging.PendingIO(err); c != nil {
 		<-c
 	}
@@ -89,7 +89,7 @@ func store(ctx context.Context, tr *Tier, n uint64, bytes uint32) (tier.Page, ti
 }
 
 // mustStore is like store, but fails the test on an error.
-func mustStore(t testing.TB, tr *Tier, n uint64, bytes uint32) (tier.Page, tier.Ref) {
+func mustStore(t testing.TB, tr *Tier, n uint64, bytes uint32) (storage.Page, storage.Ref) {
 	t.Helper()
 	p, r, err := store(t.Context(), tr, n, bytes)
 	if err != nil {
@@ -99,7 +99,7 @@ func mustStore(t testing.TB, tr *Tier, n uint64, bytes uint32) (tier.Page, tier.
 }
 
 // load returns a page's bytes. It waits for any abandoned I/O.
-func load(ctx context.Context, tr *Tier, p tier.Page, r tier.Ref) ([]byte, error) {
+func load(ctx context.Context, tr *Tier, p storage.Page, r storage.Ref) ([]byte, error) {
 	dst := make([]byte, p.Bytes)
 	err := tr.Load(ctx, p, r, dst)
 	if c := paging.PendingIO(err); c != nil {
@@ -109,7 +109,7 @@ func load(ctx context.Context, tr *Tier, p tier.Page, r tier.Ref) ([]byte, error
 }
 
 // mustLoad loads p and checks that it has the contents of test page number n.
-func mustLoad(t testing.TB, tr *Tier, n uint64, p tier.Page, r tier.Ref) {
+func mustLoad(t testing.TB, tr *Tier, n uint64, p storage.Page, r storage.Ref) {
 	t.Helper()
 	dst, err := load(t.Context(), tr, p, r)
 	if err != nil {
@@ -189,7 +189,7 @@ func conformanceSubject(reset func(t *testing.T, budget int64), config func() Co
 			}
 			return tr
 		},
-		Reopen: func(t *testing.T) tier.Durable {
+		Reopen: func(t *testing.T) storage.Durable {
 			tr, err := Open(t.Context(), config())
 			if err != nil {
 				t.Fatal(err)
@@ -216,9 +216,9 @@ func TestShortBypass(t *testing.T) {
 		})
 
 		page, b := tiertest.Page(testNS, 1, 4096)
-		refs := make([]tier.Ref, 1)
+		refs := make([]storage.Ref, 1)
 		result := make(chan error)
-		go func() { result <- tr.Store(t.Context(), []tier.Page{page}, [][]byte{b}, []uint32{1}, refs) }()
+		go func() { result <- tr.Store(t.Context(), []storage.Page{page}, [][]byte{b}, []uint32{1}, refs) }()
 		synctest.Wait()
 		tr.mu.Lock() // end the bypass before the call can observe it
 		close(tr.bypassed)

@@ -6,7 +6,7 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // A speed probe reads a file of its own, because a disk that has been out of use may hold no pages. Its
@@ -17,7 +17,7 @@ const (
 	speedProbeTime       = 200 * time.Millisecond
 )
 
-// Probe implements tier.Durable.
+// Probe implements storage.Durable.
 func (t *Tier) Probe(ctx context.Context) (bytes int64, took time.Duration) {
 	type result struct {
 		bytes int64
@@ -27,7 +27,7 @@ func (t *Tier) Probe(ctx context.Context) (bytes int64, took time.Duration) {
 	// The I/O runs on a worker, so that it can be abandoned if the disk hangs.
 	done := make(chan result, 1)
 	t.mu.Lock()
-	if t.state == tier.Closed {
+	if t.state == storage.Closed {
 		t.mu.Unlock()
 		return 0, 0
 	}

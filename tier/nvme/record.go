@@ -6,7 +6,7 @@ import (
 	"hash/crc32"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Index keys and values (docs/reference/formats.md). A page record is keyed by its location. Two
@@ -30,19 +30,19 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // record is the decoded index record of one page.
 type record struct {
-	ref       tier.Ref
+	ref       storage.Ref
 	namespace uint32 // namespace number
 	hash      paging.BlockHash
 	part      uint16
 	bytes     uint32     // page size
 	sum       uint64     // checksum of the page's bytes
 	key       paging.Key // derived from the namespace, hash and part; verified by Recover
-	meta      uint64     // tier.Page.Meta: the block's retention, position and last use
-	parent    uint64     // tier.Page.Parent
-	grant     uint32     // tier.Page.GrantSeconds
+	meta      uint64     // storage.Page.Meta: the block's retention, position and last use
+	parent    uint64     // storage.Page.Parent
+	grant     uint32     // storage.Page.GrantSeconds
 }
 
-func newRecord(p *tier.Page, namespace uint32, ref tier.Ref) record {
+func newRecord(p *storage.Page, namespace uint32, ref storage.Ref) record {
 	return record{
 		ref: ref, namespace: namespace, hash: p.ID.Hash, part: uint16(p.ID.Part),
 		bytes: p.Bytes, sum: p.Checksum, key: p.Key, meta: p.Meta, parent: p.Parent, grant: p.GrantSeconds,
@@ -51,33 +51,33 @@ func newRecord(p *tier.Page, namespace uint32, ref tier.Ref) record {
 
 // refUnitBits is the width of the offset in a ref, which limits the size of a segment.
 const (
-	refUnitBits     = tier.DurableOffsetBits
+	refUnitBits     = storage.DurableOffsetBits
 	maxSegmentBytes = (1<<refUnitBits - 1) * paging.UnitBytes // leaves a gap between the refs of two segments
 )
 
 // refOf packs the segment number (32 bits) and the offset in units (low 24 bits). Segments are
 // numbered from 1, so a ref is never 0.
-func refOf(p paging.Location) tier.Ref {
-	return tier.Ref(uint64(p.Extent)<<refUnitBits | p.Offset/paging.UnitBytes)
+func refOf(p paging.Location) storage.Ref {
+	return storage.Ref(uint64(p.Extent)<<refUnitBits | p.Offset/paging.UnitBytes)
 }
 
 // locationOf is the inverse of refOf.
-func locationOf(r tier.Ref) paging.Location {
+func locationOf(r storage.Ref) paging.Location {
 	unit := uint64(r) & (1<<refUnitBits - 1)
 	return paging.Location{Extent: paging.ExtentID(r >> refUnitBits), Offset: unit * paging.UnitBytes}
 }
 
-func appendPageKey(b []byte, r tier.Ref) []byte {
+func appendPageKey(b []byte, r storage.Ref) []byte {
 	b = append(b, pagePrefix)
 	return binary.BigEndian.AppendUint64(b, uint64(r))
 }
 
 // refOfKey decodes a page key.
-func refOfKey(key []byte) (tier.Ref, bool) {
+func refOfKey(key []byte) (storage.Ref, bool) {
 	if len(key) != pageKeyBytes || key[0] != pagePrefix {
 		return 0, false
 	}
-	return tier.Ref(binary.BigEndian.Uint64(key[1:])), true
+	return storage.Ref(binary.BigEndian.Uint64(key[1:])), true
 }
 
 const namespaceKeyBytes = 1 + 4 + 8
@@ -138,7 +138,7 @@ func decodeRecord(key, value []byte) (record, error) {
 	r.part = le.Uint16(value[2:])
 	r.bytes = le.Uint32(value[4:])
 	r.sum = le.Uint64(value[8:])
-	r.ref = tier.Ref(le.Uint64(value[16:]))
+	r.ref = storage.Ref(le.Uint64(value[16:]))
 	r.meta = le.Uint64(value[24:])
 	r.namespace = le.Uint32(value[32:])
 	copy(r.hash[:], value[36:])

@@ -6,33 +6,33 @@ import (
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/pebbledb"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // recordsPerProgress is the number of records between progress reports.
 const recordsPerProgress = 1 << 16
 
-// Recover implements tier.Durable. It rebuilds the allocator from the index, and calls keep for
+// Recover implements storage.Durable. It rebuilds the allocator from the index, and calls keep for
 // each page so that the caller can assign it an owner or reject it.
 //
 // It drops records whose slot is missing or already taken, whose namespace is unknown, or whose
 // storage key does not match. Slots without a record become free.
 func (t *Tier) Recover(
 	ctx context.Context,
-	keep func(tier.Record) (owner uint32, ok bool),
+	keep func(storage.Record) (owner uint32, ok bool),
 	progress func(done, total int64),
 ) error {
 	t.mu.Lock()
 	state := t.state
 	alreadyCalled := t.recovering
 	t.recovering = true
-	if state != tier.Closed && !alreadyCalled {
+	if state != storage.Closed && !alreadyCalled {
 		t.workers.Add(1) // Close must not release the files while recovery is moving pages
 	}
 	t.mu.Unlock()
 
-	if state == tier.Closed {
+	if state == storage.Closed {
 		return paging.ErrClosed
 	}
 	if alreadyCalled {
@@ -55,7 +55,7 @@ func (t *Tier) Recover(
 // recover does the work of Recover under the watchdog. It increments heartbeat to show progress.
 func (t *Tier) recover(
 	ctx context.Context,
-	keep func(tier.Record) (uint32, bool),
+	keep func(storage.Record) (uint32, bool),
 	progress func(done, total int64),
 	heartbeat *atomic.Int64,
 ) error {
@@ -88,13 +88,13 @@ func (t *Tier) recover(
 }
 
 // finishRecovery makes the tier Ready and queues the dropped records for deletion.
-func (t *Tier) finishRecovery(deletes []tier.Ref) {
+func (t *Tier) finishRecovery(deletes []storage.Ref) {
 	// Queue the deletes before becoming Ready, so that they cannot remove a new record that reuses
 	// the same ref.
 	t.queue.remove(deletes, false /* urgent */)
 	t.mu.Lock()
-	if t.state == tier.Loading {
-		t.state = tier.Ready
+	if t.state == storage.Loading {
+		t.state = storage.Ready
 	}
 	t.mu.Unlock()
 	wake(t.growNow)
@@ -103,8 +103,8 @@ func (t *Tier) finishRecovery(deletes []tier.Ref) {
 // recovery holds the state of one Recover call.
 type recovery struct {
 	t       *Tier
-	keep    func(tier.Record) (uint32, bool)
-	deletes []tier.Ref // records without a slot, to be deleted
+	keep    func(storage.Record) (uint32, bool)
+	deletes []storage.Ref // records without a slot, to be deleted
 }
 
 // restoreRecord restores the page of one index entry, or arranges for the entry to be deleted.
@@ -135,7 +135,7 @@ func (r *recovery) restoreRecord(key, value []byte) {
 		return
 	}
 
-	page := tier.Page{
+	page := storage.Page{
 		ID:           paging.PageID{BlockID: paging.BlockID{Namespace: ns.id, Hash: rec.hash}, Part: int(rec.part)},
 		Key:          rec.key,
 		Bytes:        rec.bytes,
@@ -148,7 +148,7 @@ func (r *recovery) restoreRecord(key, value []byte) {
 
 	// Offer the page to the caller without holding t.mu, because the caller takes its own lock and
 	// may free pages meanwhile.
-	owner, ok := r.keep(tier.Record{Page: page, Ref: rec.ref})
+	owner, ok := r.keep(storage.Record{Page: page, Ref: rec.ref})
 	if !ok || owner >= badSlotOwner {
 		t.Free(rec.ref)
 		return

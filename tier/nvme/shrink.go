@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/pebbledb"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // shrinkBatchPages is the number of pages that are moved or deleted per commit.
@@ -67,7 +68,7 @@ type storedBlock struct {
 
 // storedPage is a page with its current slot and its slot after the shrink.
 type storedPage struct {
-	from, to tier.Ref // to is 0 until the page has a place in the plan
+	from, to storage.Ref // to is 0 until the page has a place in the plan
 	bytes    uint32
 }
 
@@ -96,7 +97,7 @@ func (t *Tier) readBlocks(ctx context.Context, heartbeat *atomic.Int64) ([]store
 
 		t.segments[locationOf(rec.ref).Extent].writtenSlot = rec.ref
 		b := &blocks[i]
-		b.rank = max(b.rank, tier.MetaRank(&tier.Page{Meta: rec.meta, GrantSeconds: rec.grant}))
+		b.rank = max(b.rank, tier.MetaRank(&storage.Page{Meta: rec.meta, GrantSeconds: rec.grant}))
 		b.bytes += int64(roundUp(int(rec.bytes)))
 		b.pages = append(b.pages, storedPage{from: rec.ref, bytes: rec.bytes})
 	}
@@ -230,7 +231,7 @@ func (p *shrinkPlan) placeBlock(b storedBlock) bool {
 }
 
 // changes returns the records to delete and the pages to move.
-func (p *shrinkPlan) changes() (deletes []tier.Ref, moves []storedPage) {
+func (p *shrinkPlan) changes() (deletes []storage.Ref, moves []storedPage) {
 	for _, b := range p.dropped {
 		for _, page := range b.pages {
 			deletes = append(deletes, page.from)
@@ -251,7 +252,7 @@ func (t *Tier) movePages(ctx context.Context, pages []storedPage, heartbeat *ato
 	copies, ctx := errgroup.WithContext(ctx)
 	copies.SetLimit(t.cfg.WriteDepth)
 	written := map[*segment]bool{}
-	sources := make([]tier.Ref, len(pages))
+	sources := make([]storage.Ref, len(pages))
 	for i, page := range pages {
 		sources[i] = page.from
 		written[t.segments[locationOf(page.to).Extent]] = true

@@ -11,13 +11,13 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
 // storeRankedBlocks stores 48 blocks of two pages, scattered over the disk, and returns their pages
 // with the most valuable block first.
-func storeRankedBlocks(t *testing.T, cfg Config) (pages []tier.Page) {
+func storeRankedBlocks(t *testing.T, cfg Config) (pages []storage.Page) {
 	t.Helper()
 	var src [][]byte
 
@@ -43,7 +43,7 @@ func storeRankedBlocks(t *testing.T, cfg Config) (pages []tier.Page) {
 
 	tr := mustOpen(t, cfg)
 	for _, i := range rand.New(rand.NewPCG(1, 1)).Perm(len(pages)) {
-		if err := tr.Store(t.Context(), pages[i:i+1], src[i:i+1], []uint32{1}, make([]tier.Ref, 1)); err != nil {
+		if err := tr.Store(t.Context(), pages[i:i+1], src[i:i+1], []uint32{1}, make([]storage.Ref, 1)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -55,7 +55,7 @@ func storeRankedBlocks(t *testing.T, cfg Config) (pages []tier.Page) {
 
 // checkMostValuableKept opens a tier and checks that the pages it kept are a prefix of ranked, and
 // that they fill most of the budget.
-func checkMostValuableKept(t *testing.T, cfg Config, ranked []tier.Page) {
+func checkMostValuableKept(t *testing.T, cfg Config, ranked []storage.Page) {
 	t.Helper()
 	tr, found := reopen(t, cfg)
 	defer tr.Close()

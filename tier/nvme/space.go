@@ -12,7 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file tracks the tier's space. A slot is in flight from its allocation until its record is
@@ -31,7 +31,7 @@ type segment struct {
 	id           paging.ExtentID
 	file         file
 	bytes        int64
-	writtenSlot  tier.Ref     // some slot that has been written, or 0; guarded by Tier.mu
+	writtenSlot  storage.Ref  // some slot that has been written, or 0; guarded by Tier.mu
 	syncFailures atomic.Int32 // failed syncs, each of which invalidates the uncommitted writes
 }
 
@@ -52,13 +52,13 @@ type space struct {
 	deletingBytes    int64      // segments being deleted
 	segmentsToDelete []*segment // segments waiting for the preallocator to delete them
 
-	runningReads       map[*read]struct{}    // queued or running reads
-	readPins           map[tier.Ref]int32    // number of reads that use each slot
-	deletedWhilePinned map[tier.Ref]struct{} // slots that the last read must free
-	waitingStores      int                   // Store calls waiting for space
+	runningReads       map[*read]struct{}       // queued or running reads
+	readPins           map[storage.Ref]int32    // number of reads that use each slot
+	deletedWhilePinned map[storage.Ref]struct{} // slots that the last read must free
+	waitingStores      int                      // Store calls waiting for space
 
-	badSlots     []tier.Ref // slots taken out of service after a write error
-	badSlotBytes int64      // page bytes of those slots
+	badSlots     []storage.Ref // slots taken out of service after a write error
+	badSlotBytes int64         // page bytes of those slots
 
 	growing         bool            // a segment is being created
 	growID          paging.ExtentID // number of that segment
@@ -81,8 +81,8 @@ func (s *space) init(segmentBytes int64) {
 	s.segmentSize = segmentBytes
 	s.emptySince = map[paging.ExtentID]time.Time{}
 	s.runningReads = map[*read]struct{}{}
-	s.readPins = map[tier.Ref]int32{}
-	s.deletedWhilePinned = map[tier.Ref]struct{}{}
+	s.readPins = map[storage.Ref]int32{}
+	s.deletedWhilePinned = map[storage.Ref]struct{}{}
 	s.changed = make(chan struct{})
 	s.namespaceNumbers = map[namespaceKey]uint32{}
 	s.namespaces = map[uint32]namespace{}
@@ -219,7 +219,7 @@ func wake(c chan struct{}) {
 }
 
 // freeUncommittedLocked frees a slot that has no record.
-func (t *Tier) freeUncommittedLocked(r tier.Ref, bytes uint32) {
+func (t *Tier) freeUncommittedLocked(r storage.Ref, bytes uint32) {
 	t.inFlightBytes -= int64(bytes)
 	t.alloc.free(r)
 	t.notifySpaceLocked()
@@ -235,10 +235,10 @@ func (t *Tier) releaseBadSlotsLocked() {
 	t.notifySpaceLocked()
 }
 
-// Free implements tier.Tier. The records are deleted by the next group commit.
-func (t *Tier) Free(refs ...tier.Ref) {
+// Free implements storage.Tier. The records are deleted by the next group commit.
+func (t *Tier) Free(refs ...storage.Ref) {
 	t.mu.Lock()
-	closed := t.state == tier.Closed
+	closed := t.state == storage.Closed
 	t.mu.Unlock()
 	if !closed {
 		t.queueDeletes(refs)
@@ -246,9 +246,9 @@ func (t *Tier) Free(refs ...tier.Ref) {
 }
 
 // queueDeletes marks pages dead and queues their records for deletion. It also works during Close.
-func (t *Tier) queueDeletes(refs []tier.Ref) {
+func (t *Tier) queueDeletes(refs []storage.Ref) {
 	t.mu.Lock()
-	dead := make([]tier.Ref, 0, len(refs))
+	dead := make([]storage.Ref, 0, len(refs))
 	for _, r := range refs {
 		if r != 0 && t.markDeadLocked(r) {
 			dead = append(dead, r)
@@ -260,7 +260,7 @@ func (t *Tier) queueDeletes(refs []tier.Ref) {
 }
 
 // pageAtLocked returns the slot at r if it holds a page that has not been freed, or nil.
-func (s *space) pageAtLocked(r tier.Ref) *slot {
+func (s *space) pageAtLocked(r storage.Ref) *slot {
 	if slot := s.alloc.slotAt(r); slot != nil && slot.owner < badSlotOwner {
 		return slot
 	}
@@ -268,7 +268,7 @@ func (s *space) pageAtLocked(r tier.Ref) *slot {
 }
 
 // markDeadLocked turns a stored page into a dead slot. It returns false if r holds no page.
-func (t *Tier) markDeadLocked(r tier.Ref) bool {
+func (t *Tier) markDeadLocked(r storage.Ref) bool {
 	s := t.pageAtLocked(r)
 	if s == nil {
 		check.That(false, "free of %v, which holds no page", locationOf(r))
@@ -282,7 +282,7 @@ func (t *Tier) markDeadLocked(r tier.Ref) bool {
 }
 
 // finishDeletes frees the slots whose records are durably deleted.
-func (t *Tier) finishDeletes(refs []tier.Ref) {
+func (t *Tier) finishDeletes(refs []storage.Ref) {
 	if len(refs) == 0 {
 		return
 	}
@@ -311,7 +311,7 @@ func (t *Tier) finishDeletes(refs []tier.Ref) {
 }
 
 // pinLocked prevents reuse of a slot during a read.
-func (t *Tier) pinLocked(r tier.Ref, bytes uint32) error {
+func (t *Tier) pinLocked(r storage.Ref, bytes uint32) error {
 	s := t.pageAtLocked(r)
 	if s == nil {
 		return fmt.Errorf("no page at %d: %w", uint64(r), paging.ErrNotFound)
@@ -324,7 +324,7 @@ func (t *Tier) pinLocked(r tier.Ref, bytes uint32) error {
 }
 
 // unpinLocked undoes pinLocked. It frees the slot if its record was deleted during the reads.
-func (t *Tier) unpinLocked(r tier.Ref) {
+func (t *Tier) unpinLocked(r storage.Ref) {
 	t.readPins[r]--
 	if t.readPins[r] > 0 {
 		return
@@ -338,7 +338,7 @@ func (t *Tier) unpinLocked(r tier.Ref) {
 	}
 }
 
-// Reclaim implements tier.Durable. It returns the owners whose pages the caller must free to make
+// Reclaim implements storage.Durable. It returns the owners whose pages the caller must free to make
 // room for a page of the given size.
 func (t *Tier) Reclaim(bytes uint32, evictable func(owner uint32) bool) ([]uint32, bool) {
 	t.mu.Lock()

@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -179,8 +179,8 @@ func TestAlignment(t *testing.T) {
 			number := uint64(sizeIndex*1000 + offset)
 			tiertest.FillPage(src, testNS, number)
 			page := tiertest.PageDescriptor(testNS, number, src)
-			refs := make([]tier.Ref, 1)
-			if err := disk.Store(t.Context(), []tier.Page{page}, [][]byte{src}, []uint32{1}, refs); err != nil {
+			refs := make([]storage.Ref, 1)
+			if err := disk.Store(t.Context(), []storage.Page{page}, [][]byte{src}, []uint32{1}, refs); err != nil {
 				t.Fatal(err)
 			}
 
@@ -220,8 +220,8 @@ func TestAlignment(t *testing.T) {
 	for number := range uint64(20) {
 		tiertest.FillPage(mem[0], testNS, number)
 		page := tiertest.PageDescriptor(testNS, number, mem[0])
-		refs := make([]tier.Ref, 1)
-		if err := disk.Store(t.Context(), []tier.Page{page}, [][]byte{mem[0]}, []uint32{1}, refs); err != nil {
+		refs := make([]storage.Ref, 1)
+		if err := disk.Store(t.Context(), []storage.Page{page}, [][]byte{mem[0]}, []uint32{1}, refs); err != nil {
 			t.Fatal(err)
 		}
 		if err := disk.Load(t.Context(), page, refs[0], mem[1]); err != nil {
@@ -238,9 +238,9 @@ func TestAlignment(t *testing.T) {
 func TestAdjacentWritesAreCoalesced(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
-	pages := make([]tier.Page, 32)
+	pages := make([]storage.Page, 32)
 	src := make([][]byte, 32)
-	refs := make([]tier.Ref, 32)
+	refs := make([]storage.Ref, 32)
 	for i := range pages {
 		pages[i], src[i] = tiertest.Page(testNS, uint64(i), 4000)
 	}

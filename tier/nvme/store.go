@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/pebbledb"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // maxRunBytes limits how many adjacent pages are coalesced into one write. Larger writes are no
@@ -26,10 +26,10 @@ type storeCall struct {
 	src     [][]byte
 	records []record // one per page; ref is set once it has a slot
 	owners  []uint32
-	next    tier.Ref // the unit after the latest slot
+	next    storage.Ref // the unit after the latest slot
 
 	mu          sync.Mutex
-	refs        []tier.Ref    // refs of the durable pages
+	refs        []storage.Ref // refs of the durable pages
 	err         error         // first error
 	pending     int           // pages without a result
 	srcReaders  int           // runs whose src may still be read
@@ -48,9 +48,9 @@ type run struct {
 	syncFailures int32 // value of seg.syncFailures when the write began
 }
 
-// Store implements tier.Durable. Slots of pages that are not durable when ctx ends are freed in the
+// Store implements storage.Durable. Slots of pages that are not durable when ctx ends are freed in the
 // background.
-func (t *Tier) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
+func (t *Tier) Store(ctx context.Context, pages []storage.Page, src [][]byte, owners []uint32, refs []storage.Ref) error {
 	call, err := t.newStoreCall(pages, src, owners, refs)
 	if err != nil || len(pages) == 0 {
 		return err
@@ -60,7 +60,7 @@ func (t *Tier) Store(ctx context.Context, pages []tier.Page, src [][]byte, owner
 }
 
 // newStoreCall validates the arguments of Store and builds each page's record.
-func (t *Tier) newStoreCall(pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) (*storeCall, error) {
+func (t *Tier) newStoreCall(pages []storage.Page, src [][]byte, owners []uint32, refs []storage.Ref) (*storeCall, error) {
 	count := len(pages)
 	if len(src) != count || len(owners) != count || len(refs) != count {
 		return nil, fmt.Errorf("store %d pages from %d sources, %d owners, %d refs: %w",
@@ -98,7 +98,7 @@ func (t *Tier) newStoreCall(pages []tier.Page, src [][]byte, owners []uint32, re
 	}
 	return &storeCall{
 		src: src, records: records, owners: owners,
-		refs: make([]tier.Ref, count), pending: count, done: make(chan struct{}),
+		refs: make([]storage.Ref, count), pending: count, done: make(chan struct{}),
 	}, nil
 }
 
@@ -155,7 +155,7 @@ func (t *Tier) sendToWriter(ctx context.Context, r *run) {
 }
 
 // awaitStore waits for every page's result, or until the call is interrupted.
-func (t *Tier) awaitStore(ctx context.Context, call *storeCall, refs []tier.Ref) error {
+func (t *Tier) awaitStore(ctx context.Context, call *storeCall, refs []storage.Ref) error {
 	var cause error
 	select {
 	case <-call.done:

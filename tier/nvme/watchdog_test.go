@@ -13,7 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // hungOpenVolume is a volume whose Open blocks until released.
@@ -77,7 +77,7 @@ func testHungDiskDuringOpen(t *testing.T, stage string) {
 
 		index.enabled.Store(true)
 		start := time.Now()
-		err = disk.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil)
+		err = disk.Recover(t.Context(), func(storage.Record) (uint32, bool) { return 1, true }, nil)
 		if d := time.Since(start); d > releaseTimeout {
 			t.Errorf("returned after %v; it waited for a hung read", d)
 		}
@@ -117,7 +117,7 @@ func testSlowDisk(t *testing.T) {
 	tr = mustOpenUnrecovered(t, cfg)
 	var recovered atomic.Int32
 	start := time.Now()
-	err := tr.Recover(t.Context(), func(tier.Record) (uint32, bool) {
+	err := tr.Recover(t.Context(), func(storage.Record) (uint32, bool) {
 		<-time.After(150 * time.Millisecond)
 		recovered.Add(1)
 		return 1, true
@@ -150,14 +150,14 @@ func TestHungDirectory(t *testing.T) {
 				}
 
 				start := time.Now()
-				awaitState(t, tr, tier.Bypass)
+				awaitState(t, tr, storage.Bypass)
 				d, reason := time.Since(start), tr.Usage().Reason
 				if d > 2*tr.cfg.HangTimeout || !strings.Contains(reason, "hung") {
 					t.Errorf("bypass after %v for the reason %q, want a hang reported within two timeouts", d, reason)
 				}
 
 				close(unblock)
-				awaitState(t, tr, tier.Ready)
+				awaitState(t, tr, storage.Ready)
 				mustStore(t, tr, 1000, 65_536)
 			})
 		})

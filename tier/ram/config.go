@@ -27,7 +27,7 @@ type Config struct {
 	// for none). Engines prepare pages for a commit in staging memory. The default shrinks by up to
 	// half if Quotas need the space.
 	StagingBytes int64
-	// Quotas lists the tenants; see tier.Arena.SetQuotas.
+	// Quotas lists the tenants; see storage.Arena.SetQuotas.
 	Quotas map[string]int64
 	// WritableTenants lists the tenants whose extents lack the write seal. If there is one, the tier
 	// uses no reserved huge pages, because any spare extent may go to it.
@@ -46,7 +46,7 @@ type Config struct {
 	// overhead that kvtier doctor asks for is what the process itself uses.
 	MarginBytes int64
 
-	// Mapped, if set, is called with each new extent and its NUMA node, which may be tier.AnyNUMANode,
+	// Mapped, if set, is called with each new extent and its NUMA node, which may be storage.AnyNUMANode,
 	// before it is used. release is called before the extent is unmapped.
 	Mapped func(extent []byte, numaNode int) (release func())
 	// Changed, if set, is called without locks held when a tenant gains or loses an extent.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // twoSockets is a fake /sys and /proc with the usable NUMA nodes 0 and 2. Node 1 is outside the
@@ -46,8 +46,8 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 	a := openArena(t, cfg)
 	testutil.Eventually(t, "two extents are populated at once", func() bool { return started.Load() == 3 })
 	refs, err := allocUntilFull(t, a, "x", 1<<20)
-	if !errors.Is(err, tier.ErrGrowing) {
-		t.Errorf("while extents are being created: %v, want %v", err, tier.ErrGrowing)
+	if !errors.Is(err, storage.ErrGrowing) {
+		t.Errorf("while extents are being created: %v, want %v", err, storage.ErrGrowing)
 	}
 	a.Free(refs...)
 	close(proceed)
@@ -74,7 +74,7 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 	allocOnNode(18, 2, 2)
 	allocOnNode(9, 2, 0) // node 2 is full
 	allocOnNode(9, 7, 0) // there is no node 7
-	if _, err := a.Alloc("x", 1<<20, 1, 0); err == nil || errors.Is(err, tier.ErrGrowing) {
+	if _, err := a.Alloc("x", 1<<20, 1, 0); err == nil || errors.Is(err, storage.ErrGrowing) {
 		t.Errorf("Alloc in a full arena: got %v, want an error other than ErrGrowing", err)
 	}
 }

@@ -12,7 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -51,7 +51,7 @@ func TestConformance(t *testing.T) {
 // and not when it is freed.
 func TestGenerationIncrementsBeforeReuse(t *testing.T) {
 	a := openArena(t, Config{BudgetBytes: 8 << 20, StagingBytes: -1})
-	r, err := a.Alloc("x", 64<<10, 1, tier.AnyNUMANode)
+	r, err := a.Alloc("x", 64<<10, 1, storage.AnyNUMANode)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -63,9 +63,9 @@ func TestGenerationIncrementsBeforeReuse(t *testing.T) {
 	}
 
 	// Slots of another size that cover the old one make it stale too.
-	var refs []tier.Ref
+	var refs []storage.Ref
 	for a.Slot(r, 64<<10, 0).Generation == old.Generation {
-		s, err := a.Alloc("x", 12<<10, 1, tier.AnyNUMANode)
+		s, err := a.Alloc("x", 12<<10, 1, storage.AnyNUMANode)
 		if err != nil {
 			t.Fatalf("the extent is full and the old slot still has its generation: %v", err)
 		}
@@ -124,17 +124,17 @@ func TestBudget(t *testing.T) {
 
 func TestLargestPageFits(t *testing.T) {
 	a := openArena(t, Config{BudgetBytes: 64 << 20, MaxPageBytes: 20 << 20, StagingBytes: -1})
-	if _, err := a.Alloc("x", 20<<20, 1, tier.AnyNUMANode); err != nil {
+	if _, err := a.Alloc("x", 20<<20, 1, storage.AnyNUMANode); err != nil {
 		t.Errorf("a page of MaxPageBytes: %v", err)
 	}
 }
 
 // allocUntilFull allocates pages of the given size for a tenant until Alloc fails, and returns that
 // error.
-func allocUntilFull(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []tier.Ref, last error) {
+func allocUntilFull(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []storage.Ref, last error) {
 	t.Helper()
 	for {
-		r, err := a.Alloc(tenant, bytes, uint32(len(refs)+1), tier.AnyNUMANode)
+		r, err := a.Alloc(tenant, bytes, uint32(len(refs)+1), storage.AnyNUMANode)
 		if err != nil {
 			return refs, err
 		}
@@ -189,14 +189,14 @@ func TestGrowthWaitsForMemory(t *testing.T) {
 
 	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
 	u := a.Usage()
-	if !strings.Contains(u.Reason, "lower the RAM budget or raise the memory limit") || u.State != tier.Ready {
+	if !strings.Contains(u.Reason, "lower the RAM budget or raise the memory limit") || u.State != storage.Ready {
 		t.Errorf("got state %v with reason %q, want ready with advice on the memory limit", u.State, u.Reason)
 	}
 	if u.AllocatedBytes >= u.BudgetBytes {
 		t.Errorf("got %d bytes allocated, want less than the budget of %d", u.AllocatedBytes, u.BudgetBytes)
 	}
 
-	if _, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode); err != nil {
+	if _, err := a.Alloc("x", 4096, 1, storage.AnyNUMANode); err != nil {
 		t.Errorf("Alloc from an existing extent: %v", err)
 	}
 }

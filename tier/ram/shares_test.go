@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // These tests check how tenants share an arena. Each extent (shared-memory allocation) belongs to
@@ -37,7 +37,7 @@ type sharedArena struct {
 // storedPage is a page that a tenant has allocated.
 type storedPage struct {
 	tenant string
-	ref    tier.Ref
+	ref    storage.Ref
 	bytes  uint32
 	pinned bool // the page is not freed when its extent is recalled
 }
@@ -58,7 +58,7 @@ func runWithTenants(t *testing.T, budget int64, quotas map[string]int64, test fu
 func (s *sharedArena) store(tenant string, bytes uint32) error {
 	s.lastOwner++
 	for {
-		ref, err := s.Alloc(tenant, bytes, s.lastOwner, tier.AnyNUMANode)
+		ref, err := s.Alloc(tenant, bytes, s.lastOwner, storage.AnyNUMANode)
 		if u := s.Usage(); u.AllocatedBytes > u.BudgetBytes {
 			s.t.Fatalf("allocated %d of %d bytes", u.AllocatedBytes, u.BudgetBytes)
 		}
@@ -71,7 +71,7 @@ func (s *sharedArena) store(tenant string, bytes uint32) error {
 			s.pages[s.lastOwner] = storedPage{tenant: tenant, ref: ref, bytes: bytes}
 			return nil
 		}
-		if !errors.Is(err, tier.ErrGrowing) && !errors.Is(err, tier.ErrRecalling) {
+		if !errors.Is(err, storage.ErrGrowing) && !errors.Is(err, storage.ErrRecalling) {
 			return err
 		}
 

@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/internal/testutil"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // An engine may have pinned the pages that it punches out, so the node must never replace them.
@@ -33,7 +33,7 @@ func TestPunchedMemoryIsNotReplaced(t *testing.T) {
 			return unix.Fallocate(fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, pageBytes/2, pageBytes)
 		},
 	} {
-		ref, err := a.Alloc("x", pageBytes, 7, tier.AnyNUMANode)
+		ref, err := a.Alloc("x", pageBytes, 7, storage.AnyNUMANode)
 		check(err)
 		mapper.Update()
 		slot := a.Slot(ref, pageBytes, 0)
@@ -64,7 +64,7 @@ func TestPunchedMemoryIsNotReplaced(t *testing.T) {
 // A tenant that is removed and added again keeps its extents, but must not keep its write access.
 func TestWritableDescriptorsFollowTheTenants(t *testing.T) {
 	a := openArena(t, Config{BudgetBytes: 8 << 20, StagingBytes: -1, WritableTenants: []string{"x"}})
-	if _, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode); err != nil {
+	if _, err := a.Alloc("x", 4096, 1, storage.AnyNUMANode); err != nil {
 		t.Fatal(err)
 	}
 	own, other := a.NewMapper("x"), a.NewMapper("y")
@@ -85,7 +85,7 @@ func TestTenantGrowsWhileAForfeitedExtentIsMapped(t *testing.T) {
 		a := awaitFullSize(t, openArena(t, Config{
 			BudgetBytes: 2 << 20, ExtentBytes: 1 << 20, MaxPageBytes: 4096, StagingBytes: -1,
 		}))
-		ref, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode)
+		ref, err := a.Alloc("x", 4096, 1, storage.AnyNUMANode)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -94,7 +94,7 @@ func TestTenantGrowsWhileAForfeitedExtentIsMapped(t *testing.T) {
 		a.Forfeit(extents[0].ID)
 
 		time.Sleep(10 * time.Second)
-		if _, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode); err != nil {
+		if _, err := a.Alloc("x", 4096, 1, storage.AnyNUMANode); err != nil {
 			t.Errorf("the other extent is not used: %v", err)
 		}
 	})

@@ -5,14 +5,14 @@ import (
 	"sync"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // AdaptArena returns a Driver that stores pages in slots that it allocates for tenant, so that the
 // conformance suite can exercise an arena. The Driver ignores contexts and trusts the arguments of
 // Store.
-func AdaptArena(a tier.Arena, tenant string) Driver {
-	if device, ok := a.(tier.Device); ok {
+func AdaptArena(a storage.Arena, tenant string) Driver {
+	if device, ok := a.(storage.Device); ok {
 		return &deviceDriver{Device: device, tenant: tenant}
 	}
 	return &hostDriver{Arena: a, tenant: tenant}
@@ -20,14 +20,14 @@ func AdaptArena(a tier.Arena, tenant string) Driver {
 
 // hostDriver adapts an arena whose slots the CPU reads and writes through Bytes.
 type hostDriver struct {
-	tier.Arena
+	storage.Arena
 
 	tenant  string
 	closeMu sync.RWMutex // read-locked while a slice from Bytes is in use, because Close unmaps it
 }
 
 // Store implements Driver.
-func (d *hostDriver) Store(_ context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
+func (d *hostDriver) Store(_ context.Context, pages []storage.Page, src [][]byte, owners []uint32, refs []storage.Ref) error {
 	d.closeMu.RLock()
 	defer d.closeMu.RUnlock()
 
@@ -38,12 +38,12 @@ func (d *hostDriver) Store(_ context.Context, pages []tier.Page, src [][]byte, o
 }
 
 // Load implements Driver.
-func (d *hostDriver) Load(_ context.Context, p tier.Page, r tier.Ref, dst []byte) error {
+func (d *hostDriver) Load(_ context.Context, p storage.Page, r storage.Ref, dst []byte) error {
 	d.closeMu.RLock()
 	defer d.closeMu.RUnlock()
 
 	switch {
-	case d.Usage().State == tier.Closed:
+	case d.Usage().State == storage.Closed:
 		return paging.ErrClosed
 	case len(dst) != int(p.Bytes):
 		return paging.ErrInvalid
@@ -53,7 +53,7 @@ func (d *hostDriver) Load(_ context.Context, p tier.Page, r tier.Ref, dst []byte
 	return nil
 }
 
-// Close implements tier.Tier.
+// Close implements storage.Tier.
 func (d *hostDriver) Close() error {
 	d.closeMu.Lock()
 	defer d.closeMu.Unlock()
@@ -63,7 +63,7 @@ func (d *hostDriver) Close() error {
 // deviceDriver adapts an arena in device memory. It needs no lock, because a Device's Close waits
 // for running transfers.
 type deviceDriver struct {
-	tier.Device
+	storage.Device
 
 	tenant string
 }
@@ -71,10 +71,10 @@ type deviceDriver struct {
 // Store implements Driver.
 func (d *deviceDriver) Store(
 	_ context.Context,
-	pages []tier.Page,
+	pages []storage.Page,
 	src [][]byte,
 	owners []uint32,
-	refs []tier.Ref,
+	refs []storage.Ref,
 ) error {
 	return allocAndFill(d, d.tenant, pages, owners, refs, func(i int) error {
 		errs := make([]error, 1)
@@ -84,26 +84,26 @@ func (d *deviceDriver) Store(
 }
 
 // Load implements Driver.
-func (d *deviceDriver) Load(_ context.Context, p tier.Page, r tier.Ref, dst []byte) error {
+func (d *deviceDriver) Load(_ context.Context, p storage.Page, r storage.Ref, dst []byte) error {
 	errs := make([]error, 1)
-	d.LoadAll([]tier.Page{p}, []tier.Ref{r}, [][]byte{dst}, errs)
+	d.LoadAll([]storage.Page{p}, []storage.Ref{r}, [][]byte{dst}, errs)
 	return errs[0]
 }
 
 // allocAndFill allocates refs[i] for each page and then calls fill(i). A page for which either step
 // fails gets ref 0. It returns the last error.
 func allocAndFill(
-	a tier.Arena,
+	a storage.Arena,
 	tenant string,
-	pages []tier.Page,
+	pages []storage.Page,
 	owners []uint32,
-	refs []tier.Ref,
+	refs []storage.Ref,
 	fill func(i int) error,
 ) error {
 	var lastErr error
 	for i, p := range pages {
 		var err error
-		if refs[i], err = a.Alloc(tenant, p.Bytes, owners[i], tier.AnyNUMANode); err != nil {
+		if refs[i], err = a.Alloc(tenant, p.Bytes, owners[i], storage.AnyNUMANode); err != nil {
 			refs[i], lastErr = 0, err
 		} else if err := fill(i); err != nil {
 			a.Free(refs[i])

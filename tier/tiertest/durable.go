@@ -8,10 +8,10 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
-// This file holds the conformance tests that only apply to a tier.Durable, whose contents survive a
+// This file holds the conformance tests that only apply to a storage.Durable, whose contents survive a
 // restart.
 
 // testSurvivesRestart checks that pages survive two restarts, and that Recover can drop them.
@@ -20,7 +20,7 @@ func (s Subject) testSurvivesRestart(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 2))
 
 	// Store 60 pages. Update the metadata of every second one, and free every third.
-	want := map[tier.Page]uint64{} // the number of each page that should survive
+	want := map[storage.Page]uint64{} // the number of each page that should survive
 	var bytes int64
 	sizes := [...]uint32{1, 4096, 20_000, 65_536, 100_000}
 	for number := range uint64(60) {
@@ -28,8 +28,8 @@ func (s Subject) testSurvivesRestart(t *testing.T) {
 		if number%2 == 0 {
 			// The update must survive, but must not bring back a page that is then freed.
 			page.Meta++
-			update := tier.Page{ID: page.ID, Bytes: page.Bytes, Checksum: page.Checksum, Meta: page.Meta}
-			h.tier.(tier.Durable).UpdateMeta(update, ref)
+			update := storage.Page{ID: page.ID, Bytes: page.Bytes, Checksum: page.Checksum, Meta: page.Meta}
+			h.tier.(storage.Durable).UpdateMeta(update, ref)
 		}
 		if number%3 == 0 {
 			h.tier.Free(ref)
@@ -47,7 +47,7 @@ func (s Subject) testSurvivesRestart(t *testing.T) {
 
 		reopened := s.Reopen(t)
 		h.tier = reopened
-		refs := recoverAll(t, reopened, want, func(page tier.Page) bool { return round == 0 || want[page]%2 == 0 })
+		refs := recoverAll(t, reopened, want, func(page storage.Page) bool { return round == 0 || want[page]%2 == 0 })
 		if round == 1 {
 			for page := range want {
 				if want[page]%2 != 0 {
@@ -76,28 +76,28 @@ func (s Subject) testSurvivesRestart(t *testing.T) {
 // keep decides which of them the tier retains.
 func recoverAll(
 	t *testing.T,
-	d tier.Durable,
-	want map[tier.Page]uint64,
-	keep func(tier.Page) bool,
-) map[tier.Page]tier.Ref {
+	d storage.Durable,
+	want map[storage.Page]uint64,
+	keep func(storage.Page) bool,
+) map[storage.Page]storage.Ref {
 	t.Helper()
 
 	// Until Recover has run, the tier reports Loading and rejects writes.
-	if u := d.Usage(); u.State != tier.Loading {
-		t.Errorf("before Recover: state %v, want %v", u.State, tier.Loading)
+	if u := d.Usage(); u.State != storage.Loading {
+		t.Errorf("before Recover: state %v, want %v", u.State, storage.Loading)
 	}
 
 	p, b := Page(Namespace(1).ID(), 1<<50, 4096)
-	err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, make([]tier.Ref, 1))
+	err := d.Store(t.Context(), []storage.Page{p}, [][]byte{b}, []uint32{1}, make([]storage.Ref, 1))
 	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("store before Recover: got %v, want %v", err, paging.ErrUnavailable)
 	}
 
 	// Each page must be reported once and be loadable from inside the callback. Progress must never
 	// go backwards or exceed its total.
-	refs := map[tier.Page]tier.Ref{}
+	refs := map[storage.Page]storage.Ref{}
 	var last int64
-	err = d.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
+	err = d.Recover(t.Context(), func(rec storage.Record) (uint32, bool) {
 		if _, ok := want[rec.Page]; !ok {
 			t.Errorf("recovered an unexpected page: %+v", rec.Page)
 		}
@@ -131,7 +131,7 @@ func (s Subject) testNamespaces(t *testing.T) {
 	first := Namespace(1)
 	second := Namespace(2)
 	second.Salt = []byte{1, 2, 3}
-	durable, ok := s.Open(t, Budget, first).(tier.Durable)
+	durable, ok := s.Open(t, Budget, first).(storage.Durable)
 	if !ok {
 		t.Fatal("a tier with Reopen is not Durable")
 	}
@@ -142,8 +142,8 @@ func (s Subject) testNamespaces(t *testing.T) {
 	page, content := Page(second.ID(), 1, 4096)
 	const generation = 0
 	owners := []uint32{1}
-	refs := make([]tier.Ref, 1)
-	err := durable.Store(t.Context(), []tier.Page{page}, [][]byte{content}, owners, refs)
+	refs := make([]storage.Ref, 1)
+	err := durable.Store(t.Context(), []storage.Page{page}, [][]byte{content}, owners, refs)
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("store into an unregistered namespace: got %v, want %v", err, paging.ErrUnknownNamespace)
 	}
@@ -154,13 +154,13 @@ func (s Subject) testNamespaces(t *testing.T) {
 		}
 	}
 
-	if err := durable.Store(t.Context(), []tier.Page{page}, [][]byte{content}, owners, refs); err != nil {
+	if err := durable.Store(t.Context(), []storage.Page{page}, [][]byte{content}, owners, refs); err != nil {
 		t.Fatal(err)
 	}
 
 	// Both namespaces and the page survive a restart.
 	durable = s.restart(t, durable)
-	if err := durable.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil); err != nil {
+	if err := durable.Recover(t.Context(), func(storage.Record) (uint32, bool) { return 1, true }, nil); err != nil {
 		t.Fatal(err)
 	}
 
@@ -172,7 +172,7 @@ func (s Subject) testNamespaces(t *testing.T) {
 	// Drop the namespace, and register it again before the drop has been written.
 	durable.Free(refs[0])
 	writeDrop := durable.DropNamespace(second.ID(), generation)
-	err = durable.Store(t.Context(), []tier.Page{page}, [][]byte{content}, owners, refs)
+	err = durable.Store(t.Context(), []storage.Page{page}, [][]byte{content}, owners, refs)
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("store into a namespace that was dropped: got %v, want %v", err, paging.ErrUnknownNamespace)
 	}
@@ -180,7 +180,7 @@ func (s Subject) testNamespaces(t *testing.T) {
 	if err := durable.PutNamespace(second, generation); err != nil {
 		t.Fatal(err)
 	}
-	if err := durable.Store(t.Context(), []tier.Page{page}, [][]byte{content}, owners, refs); err != nil {
+	if err := durable.Store(t.Context(), []storage.Page{page}, [][]byte{content}, owners, refs); err != nil {
 		t.Fatal(err)
 	}
 	if err := writeDrop(); err != nil { // a late delete must not affect the re-registered namespace
@@ -189,7 +189,7 @@ func (s Subject) testNamespaces(t *testing.T) {
 
 	durable = s.restart(t, durable)
 	pages := 0
-	err = durable.Recover(t.Context(), func(tier.Record) (uint32, bool) { pages++; return 1, true }, nil)
+	err = durable.Recover(t.Context(), func(storage.Record) (uint32, bool) { pages++; return 1, true }, nil)
 	if err != nil || pages != 1 {
 		t.Errorf("recovered %d pages of the re-registered namespace, want 1: %v", pages, err)
 	}
@@ -206,7 +206,7 @@ func (s Subject) testNamespaces(t *testing.T) {
 }
 
 // restart closes d and reopens it, without calling Recover.
-func (s Subject) restart(t *testing.T, d tier.Durable) tier.Durable {
+func (s Subject) restart(t *testing.T, d storage.Durable) storage.Durable {
 	t.Helper()
 	if err := d.Close(); err != nil {
 		t.Fatalf("close: %v", err)
@@ -215,7 +215,7 @@ func (s Subject) restart(t *testing.T, d tier.Durable) tier.Durable {
 }
 
 // checkNamespaces fails the test unless d stores exactly the namespaces in want.
-func checkNamespaces(t *testing.T, d tier.Durable, want ...paging.NamespaceID) {
+func checkNamespaces(t *testing.T, d storage.Durable, want ...paging.NamespaceID) {
 	t.Helper()
 	var got []paging.NamespaceID
 	for _, ns := range d.Namespaces() {

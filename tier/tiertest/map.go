@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
-// Map is an in-memory tier.Durable, used as a fast substitute for a disk. Like a real disk, it
+// Map is an in-memory storage.Durable, used as a fast substitute for a disk. Like a real disk, it
 // rounds each page up to a multiple of paging.UnitBytes when charging its budget. Reopen simulates
 // a restart.
 type Map struct {
@@ -20,9 +20,9 @@ type Map struct {
 	budget int64
 
 	mu         sync.Mutex
-	state      tier.State
-	next       tier.Ref // the ref of the next page to be stored
-	pages      map[tier.Ref]*mapPage
+	state      storage.State
+	next       storage.Ref // the ref of the next page to be stored
+	pages      map[storage.Ref]*mapPage
 	used       int64 // slot bytes
 	pageBytes  int64
 	namespaces map[namespaceKey]*paging.Namespace
@@ -36,18 +36,18 @@ type namespaceKey struct {
 
 // mapPage is a stored page with a copy of its contents.
 type mapPage struct {
-	page  tier.Page
+	page  storage.Page
 	owner uint32
 	bytes []byte
 }
 
-var _ tier.Durable = (*Map)(nil)
+var _ storage.Durable = (*Map)(nil)
 
 // NewMap returns an empty Map of this kind and budget, in the state Loading.
 func NewMap(kind paging.Tier, budgetBytes int64) *Map {
 	return &Map{
 		kind: kind, budget: budgetBytes, next: 1,
-		pages: map[tier.Ref]*mapPage{}, namespaces: map[namespaceKey]*paging.Namespace{},
+		pages: map[storage.Ref]*mapPage{}, namespaces: map[namespaceKey]*paging.Namespace{},
 	}
 }
 
@@ -62,15 +62,15 @@ func (m *Map) Reopen() *Map {
 	}
 }
 
-// Kind implements tier.Tier.
+// Kind implements storage.Tier.
 func (m *Map) Kind() paging.Tier { return m.kind }
 
 // checkReadyLocked returns an error unless the Map accepts writes.
 func (m *Map) checkReadyLocked() error {
 	switch m.state {
-	case tier.Ready:
+	case storage.Ready:
 		return nil
-	case tier.Closed:
+	case storage.Closed:
 		return paging.ErrClosed
 	}
 	return fmt.Errorf("%v: %w", m.state, paging.ErrUnavailable)
@@ -81,8 +81,8 @@ func slotBytes(bytes uint32) int64 {
 	return (int64(bytes) + paging.UnitBytes - 1) &^ (paging.UnitBytes - 1)
 }
 
-// Store implements tier.Durable.
-func (m *Map) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
+// Store implements storage.Durable.
+func (m *Map) Store(ctx context.Context, pages []storage.Page, src [][]byte, owners []uint32, refs []storage.Ref) error {
 	if len(src) != len(pages) || len(owners) != len(pages) || len(refs) != len(pages) {
 		return fmt.Errorf("slices of different lengths: %w", paging.ErrInvalid)
 	}
@@ -124,8 +124,8 @@ func (m *Map) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners
 	return err
 }
 
-// Load implements tier.Durable.
-func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error {
+// Load implements storage.Durable.
+func (m *Map) Load(ctx context.Context, p storage.Page, r storage.Ref, dst []byte) error {
 	if len(dst) != int(p.Bytes) {
 		return fmt.Errorf("page has %d bytes but the buffer has %d: %w", p.Bytes, len(dst), paging.ErrInvalid)
 	}
@@ -136,7 +136,7 @@ func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) err
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	if m.state == tier.Closed {
+	if m.state == storage.Closed {
 		return paging.ErrClosed
 	}
 
@@ -164,31 +164,31 @@ func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) err
 // probeBytes is how much a Probe claims to read.
 const probeBytes = 8 << 20
 
-// Probe implements tier.Durable. Like a Load, it takes no time.
+// Probe implements storage.Durable. Like a Load, it takes no time.
 func (*Map) Probe(context.Context) (bytes int64, took time.Duration) { return probeBytes, 0 }
 
-// LoadAll implements tier.Durable.
-func (m *Map) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+// LoadAll implements storage.Durable.
+func (m *Map) LoadAll(ctx context.Context, pages []storage.Page, refs []storage.Ref, dst [][]byte, errs []error) {
 	for i, p := range pages {
 		errs[i] = m.Load(ctx, p, refs[i], dst[i])
 	}
 }
 
-// UpdateMeta implements tier.Durable.
-func (m *Map) UpdateMeta(p tier.Page, r tier.Ref) {
+// UpdateMeta implements storage.Durable.
+func (m *Map) UpdateMeta(p storage.Page, r storage.Ref) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if stored, ok := m.pages[r]; ok && m.state != tier.Closed {
+	if stored, ok := m.pages[r]; ok && m.state != storage.Closed {
 		p.Key = stored.page.Key
 		stored.page = p
 	}
 }
 
-// Free implements tier.Tier.
-func (m *Map) Free(refs ...tier.Ref) {
+// Free implements storage.Tier.
+func (m *Map) Free(refs ...storage.Ref) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.state == tier.Closed {
+	if m.state == storage.Closed {
 		return
 	}
 	for _, r := range refs {
@@ -197,7 +197,7 @@ func (m *Map) Free(refs ...tier.Ref) {
 }
 
 // freeLocked removes the page at r, if there is one.
-func (m *Map) freeLocked(r tier.Ref) {
+func (m *Map) freeLocked(r storage.Ref) {
 	if p, ok := m.pages[r]; ok {
 		m.used -= slotBytes(p.page.Bytes)
 		m.pageBytes -= int64(p.page.Bytes)
@@ -206,7 +206,7 @@ func (m *Map) freeLocked(r tier.Ref) {
 }
 
 // Corrupt flips one bit of the page at r.
-func (m *Map) Corrupt(r tier.Ref) {
+func (m *Map) Corrupt(r storage.Ref) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p, ok := m.pages[r]; ok {
@@ -214,32 +214,32 @@ func (m *Map) Corrupt(r tier.Ref) {
 	}
 }
 
-// Usage implements tier.Tier.
-func (m *Map) Usage() tier.Usage {
+// Usage implements storage.Tier.
+func (m *Map) Usage() storage.Usage {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return tier.Usage{
+	return storage.Usage{
 		State: m.state, BudgetBytes: m.budget, AllocatedBytes: m.used, UsedBytes: m.used,
 		PageBytes: m.pageBytes, Pages: int64(len(m.pages)),
 	}
 }
 
-// Close implements tier.Tier.
+// Close implements storage.Tier.
 func (m *Map) Close() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.state = tier.Closed
+	m.state = storage.Closed
 	return nil
 }
 
-// Recover implements tier.Durable. Pages are returned in insertion order.
+// Recover implements storage.Durable. Pages are returned in insertion order.
 func (m *Map) Recover(
 	ctx context.Context,
-	keep func(tier.Record) (uint32, bool),
+	keep func(storage.Record) (uint32, bool),
 	progress func(done, total int64),
 ) error {
 	m.mu.Lock()
-	if m.state != tier.Loading {
+	if m.state != storage.Loading {
 		m.mu.Unlock()
 		return fmt.Errorf("recovery has already run: %w", paging.ErrInvalid)
 	}
@@ -254,7 +254,7 @@ func (m *Map) Recover(
 		}
 
 		m.mu.Lock()
-		rec := tier.Record{Page: m.pages[r].page, Ref: r}
+		rec := storage.Record{Page: m.pages[r].page, Ref: r}
 		m.mu.Unlock()
 
 		owner, ok := keep(rec)
@@ -274,24 +274,24 @@ func (m *Map) Recover(
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	if m.state == tier.Loading {
-		m.state = tier.Ready
+	if m.state == storage.Loading {
+		m.state = storage.Ready
 	}
 	return nil
 }
 
-// PutNamespace implements tier.Durable.
+// PutNamespace implements storage.Durable.
 func (m *Map) PutNamespace(ns *paging.Namespace, generation uint64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.state == tier.Closed {
+	if m.state == storage.Closed {
 		return paging.ErrClosed
 	}
 	m.namespaces[namespaceKey{ns.ID(), generation}] = ns
 	return nil
 }
 
-// DropNamespace implements tier.Durable.
+// DropNamespace implements storage.Durable.
 func (m *Map) DropNamespace(id paging.NamespaceID, generation uint64) (write func() error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -299,25 +299,25 @@ func (m *Map) DropNamespace(id paging.NamespaceID, generation uint64) (write fun
 	return func() error { return nil }
 }
 
-// Namespaces implements tier.Durable.
-func (m *Map) Namespaces() []tier.StoredNamespace {
+// Namespaces implements storage.Durable.
+func (m *Map) Namespaces() []storage.StoredNamespace {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	list := make([]tier.StoredNamespace, 0, len(m.namespaces))
+	list := make([]storage.StoredNamespace, 0, len(m.namespaces))
 	for key, ns := range m.namespaces {
-		list = append(list, tier.StoredNamespace{Namespace: ns, Generation: key.generation})
+		list = append(list, storage.StoredNamespace{Namespace: ns, Generation: key.generation})
 	}
 	return list
 }
 
-// Erase implements tier.Durable. There is nothing to erase, because Free discards the bytes.
+// Erase implements storage.Durable. There is nothing to erase, because Free discards the bytes.
 func (m *Map) Erase(context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.checkReadyLocked()
 }
 
-// Reclaim implements tier.Durable. It selects the oldest pages.
+// Reclaim implements storage.Durable. It selects the oldest pages.
 func (m *Map) Reclaim(bytes uint32, evictable func(owner uint32) bool) ([]uint32, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -6,7 +6,7 @@ import (
 	"strconv"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Namespace returns a distinct, valid test namespace for each number.
@@ -37,17 +37,17 @@ func Namespace(number int) *paging.Namespace {
 }
 
 // Page returns the descriptor and deterministic contents of test page n.
-func Page(ns paging.NamespaceID, n uint64, bytes uint32) (tier.Page, []byte) {
+func Page(ns paging.NamespaceID, n uint64, bytes uint32) (storage.Page, []byte) {
 	b := make([]byte, bytes)
 	FillPage(b, ns, n)
 	return PageDescriptor(ns, n, b), b
 }
 
 // PageDescriptor returns the descriptor of test page n of a namespace, with contents b.
-func PageDescriptor(ns paging.NamespaceID, n uint64, b []byte) tier.Page {
+func PageDescriptor(ns paging.NamespaceID, n uint64, b []byte) storage.Page {
 	var hash paging.BlockHash
 	binary.LittleEndian.PutUint64(hash[:], n)
-	return tier.Page{
+	return storage.Page{
 		ID:       paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: hash}},
 		Key:      paging.StorageKey(ns, hash, 0),
 		Bytes:    uint32(len(b)),

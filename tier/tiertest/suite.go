@@ -9,19 +9,19 @@ import (
 
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file is the conformance suite that every storage driver must pass. Test pages are generated
 // from a page number (see Page), so a test can check every byte that it loads without keeping a
 // copy.
 
-// Driver is a tier that stores and loads pages as described at tier.Durable. AdaptArena turns a
-// tier.Arena into one.
+// Driver is a tier that stores and loads pages as described at storage.Durable. AdaptArena turns a
+// storage.Arena into one.
 type Driver interface {
-	tier.Tier
-	Store(ctx context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error
-	Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error
+	storage.Tier
+	Store(ctx context.Context, pages []storage.Page, src [][]byte, owners []uint32, refs []storage.Ref) error
+	Load(ctx context.Context, p storage.Page, r storage.Ref, dst []byte) error
 }
 
 // Subject tells the suite how to open the driver under test.
@@ -30,7 +30,7 @@ type Subject struct {
 	Open func(t *testing.T, budgetBytes int64, namespaces ...*paging.Namespace) Driver
 	// Reopen reopens the most recently opened tier after it was closed, without calling Recover. It
 	// is nil for volatile tiers.
-	Reopen func(t *testing.T) tier.Durable
+	Reopen func(t *testing.T) storage.Durable
 }
 
 // Budget is the tier size that most tests use.
@@ -67,8 +67,8 @@ type harness struct {
 // storedPage is a page that a test has stored and not yet freed.
 type storedPage struct {
 	number uint64 // the number that Page generated it from
-	page   tier.Page
-	ref    tier.Ref
+	page   storage.Page
+	ref    storage.Ref
 }
 
 // open opens an empty tier of Budget bytes, which is closed when the test ends.
@@ -81,13 +81,13 @@ func (s Subject) open(t *testing.T) *harness {
 }
 
 // closeQuietly closes a tier that may already be closed.
-func closeQuietly(tr tier.Tier) { _ = tr.Close() }
+func closeQuietly(tr storage.Tier) { _ = tr.Close() }
 
 // store stores one page with contents b, and checks that a ref is returned if and only if
 // Store succeeds.
-func (h *harness) store(p tier.Page, b []byte, owner uint32) (tier.Ref, error) {
-	var refs [1]tier.Ref
-	err := h.tier.Store(h.t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{owner}, refs[:])
+func (h *harness) store(p storage.Page, b []byte, owner uint32) (storage.Ref, error) {
+	var refs [1]storage.Ref
+	err := h.tier.Store(h.t.Context(), []storage.Page{p}, [][]byte{b}, []uint32{owner}, refs[:])
 	if (refs[0] != 0) != (err == nil) {
 		h.t.Errorf("Store: ref %d with error %v", refs[0], err)
 	}
@@ -95,7 +95,7 @@ func (h *harness) store(p tier.Page, b []byte, owner uint32) (tier.Ref, error) {
 }
 
 // mustStore generates page number n with the given length and stores it with owner n.
-func (h *harness) mustStore(n uint64, bytes uint32) (tier.Page, tier.Ref) {
+func (h *harness) mustStore(n uint64, bytes uint32) (storage.Page, storage.Ref) {
 	h.t.Helper()
 	p, b := Page(h.ns, n, bytes)
 	r, err := h.store(p, b, uint32(n))
@@ -106,7 +106,7 @@ func (h *harness) mustStore(n uint64, bytes uint32) (tier.Page, tier.Ref) {
 }
 
 // mustLoad loads page number n from r and compares every byte.
-func (h *harness) mustLoad(n uint64, p tier.Page, r tier.Ref) {
+func (h *harness) mustLoad(n uint64, p storage.Page, r storage.Ref) {
 	h.t.Helper()
 	dst := make([]byte, p.Bytes)
 	if err := h.tier.Load(h.t.Context(), p, r, dst); err != nil {
@@ -148,7 +148,7 @@ func (s Subject) testRoundTrip(t *testing.T) {
 	}
 
 	// Every page has its own ref and reads back intact.
-	seen := map[tier.Ref]bool{}
+	seen := map[storage.Ref]bool{}
 	for i, stored := range all {
 		if stored.ref == 0 || seen[stored.ref] {
 			t.Errorf("page %d has a zero or duplicate ref %d", i, stored.ref)
@@ -173,12 +173,12 @@ func (s Subject) testRoundTrip(t *testing.T) {
 func (s Subject) testWrongArguments(t *testing.T) {
 	h := s.open(t)
 	p, b := Page(h.ns, 1, 4096)
-	refs := make([]tier.Ref, 1)
+	refs := make([]storage.Ref, 1)
 	for name, err := range map[string]error{
-		"short source":    h.tier.Store(t.Context(), []tier.Page{p}, [][]byte{b[:4095]}, []uint32{1}, refs),
-		"no owners":       h.tier.Store(t.Context(), []tier.Page{p}, [][]byte{b}, nil, refs),
-		"two sources":     h.tier.Store(t.Context(), []tier.Page{p}, [][]byte{b, b}, []uint32{1}, refs),
-		"page of 0 bytes": h.tier.Store(t.Context(), []tier.Page{{ID: p.ID}}, [][]byte{{}}, []uint32{1}, refs),
+		"short source":    h.tier.Store(t.Context(), []storage.Page{p}, [][]byte{b[:4095]}, []uint32{1}, refs),
+		"no owners":       h.tier.Store(t.Context(), []storage.Page{p}, [][]byte{b}, nil, refs),
+		"two sources":     h.tier.Store(t.Context(), []storage.Page{p}, [][]byte{b, b}, []uint32{1}, refs),
+		"page of 0 bytes": h.tier.Store(t.Context(), []storage.Page{{ID: p.ID}}, [][]byte{{}}, []uint32{1}, refs),
 	} {
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
@@ -266,10 +266,10 @@ func (s Subject) testFull(t *testing.T) {
 func (s Subject) testPartialBatch(t *testing.T) {
 	h := s.open(t)
 	const size, count = 1 << 20, 2 * Budget >> 20
-	pages := make([]tier.Page, count)
+	pages := make([]storage.Page, count)
 	src := make([][]byte, count)
 	owners := make([]uint32, count)
-	refs := make([]tier.Ref, count)
+	refs := make([]storage.Ref, count)
 	for i := range pages {
 		pages[i], src[i] = Page(h.ns, uint64(i), size)
 		refs[i] = 99 // Store must reset the refs of pages that it does not store
@@ -373,10 +373,10 @@ type worker struct {
 // step stores a batch, then verifies and frees random pages.
 func (w *worker) step(t *testing.T) {
 	n := 1 + w.rng.IntN(6)
-	pages := make([]tier.Page, n)
+	pages := make([]storage.Page, n)
 	src := make([][]byte, n)
 	owners := make([]uint32, n)
-	refs := make([]tier.Ref, n)
+	refs := make([]storage.Ref, n)
 	first := w.next
 	for i := range pages {
 		pages[i], src[i] = Page(w.h.ns, w.next, uint32(1+w.rng.IntN(200_000)))
@@ -416,8 +416,8 @@ func (s Subject) testCancelledContext(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	p, b := Page(h.ns, 1, 4096)
-	refs := make([]tier.Ref, 1)
-	err := h.tier.Store(ctx, []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
+	refs := make([]storage.Ref, 1)
+	err := h.tier.Store(ctx, []storage.Page{p}, [][]byte{b}, []uint32{1}, refs)
 	if (err != nil && !errors.Is(err, paging.ErrExpired)) || (err == nil) != (refs[0] != 0) {
 		t.Errorf("Store: got ref %d and error %v, want either a ref or ErrExpired", refs[0], err)
 	}
@@ -458,8 +458,8 @@ func (s Subject) testCloseWhileBusy(t *testing.T) {
 					err = h.tier.Load(t.Context(), page, ref, make([]byte, page.Bytes))
 				} else {
 					newPage, content := Page(h.ns, uint64(worker)<<32|round, 30_000)
-					refs := make([]tier.Ref, 1)
-					err = h.tier.Store(t.Context(), []tier.Page{newPage}, [][]byte{content}, []uint32{7}, refs)
+					refs := make([]storage.Ref, 1)
+					err = h.tier.Store(t.Context(), []storage.Page{newPage}, [][]byte{content}, []uint32{7}, refs)
 					h.tier.Free(refs...)
 				}
 
@@ -508,8 +508,8 @@ func (s Subject) testAfterClose(t *testing.T) {
 	}
 
 	h.tier.Free(r)
-	if u := h.tier.Usage(); u.State != tier.Closed {
-		t.Errorf("usage: state %v, want %v", u.State, tier.Closed)
+	if u := h.tier.Usage(); u.State != storage.Closed {
+		t.Errorf("usage: state %v, want %v", u.State, storage.Closed)
 	}
 }
 
@@ -519,16 +519,16 @@ func (s Subject) testReclaim(t *testing.T) {
 	h := s.open(t)
 	reclaim := func(evictable func(uint32) bool) ([]uint32, bool) {
 		switch tr := h.tier.(type) {
-		case tier.Durable:
+		case storage.Durable:
 			return tr.Reclaim(bigBytes, evictable)
-		case tier.Arena:
+		case storage.Arena:
 			return tr.Reclaim(Namespace(1).Tenant, bigBytes, evictable)
 		}
 		return nil, false
 	}
 
 	// Fill the tier with 256 KiB pages. The owner of each is its page number.
-	refs := map[uint32]tier.Ref{}
+	refs := map[uint32]storage.Ref{}
 	for number := uint32(0); ; number++ {
 		page, content := Page(h.ns, uint64(number), 256<<10)
 		ref, err := h.store(page, content, number)

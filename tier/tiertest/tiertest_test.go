@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -24,7 +24,7 @@ func TestMap(t *testing.T) {
 			}
 			return &tiertest.Faulty{Durable: last}
 		},
-		Reopen: func(*testing.T) tier.Durable {
+		Reopen: func(*testing.T) storage.Durable {
 			last = last.Reopen()
 			return &tiertest.Faulty{Durable: last}
 		},

@@ -14,7 +14,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 const (
@@ -151,7 +151,7 @@ func (s *Service) localNamespaces(selection paging.Selection) (all []*kvtierv1.N
 // unreadDisks lists this node's disks that may hold namespaces which it does not know.
 func (s *Service) unreadDisks() (names []string) {
 	for _, d := range s.Hierarchy.Disks() {
-		if d.State != tier.Ready && d.State != tier.Bypass {
+		if d.State != storage.Ready && d.State != storage.Bypass {
 			names = append(names, s.Locator.Self().Name+":"+d.Name)
 		}
 	}

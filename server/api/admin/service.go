@@ -26,6 +26,7 @@ import (
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Service implements kvtierv1.AdminServiceServer. Package rpc authorizes the callers. The fields
@@ -346,7 +347,7 @@ func poolStatus(m *metrics.ClusterSnapshot) *kvtierv1.PoolStatus {
 }
 
 // usageStatus returns the status fields that all tiers have in common.
-func usageStatus(kind kvtierv1.Tier, u *tier.Usage) *kvtierv1.TierStatus {
+func usageStatus(kind kvtierv1.Tier, u *storage.Usage) *kvtierv1.TierStatus {
 	out := &kvtierv1.TierStatus{
 		Tier:           kind,
 		State:          u.State.String(),
@@ -360,7 +361,7 @@ func usageStatus(kind kvtierv1.Tier, u *tier.Usage) *kvtierv1.TierStatus {
 		LoadedFraction: 1,
 	}
 
-	if u.State == tier.Ready && u.Growing {
+	if u.State == storage.Ready && u.Growing {
 		out.State = "growing"
 	}
 	return out

@@ -7,6 +7,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/api/metrics"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/waittime"
 )
 
 // nodeTraffic returns this node's load and counters.
@@ -57,11 +58,11 @@ func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 }
 
 // encodeWaitTimes converts the time spent waiting in each stage to its protobuf form.
-func encodeWaitTimes(w *tier.WaitTimes) *kvtierv1.WaitTimes {
+func encodeWaitTimes(w *waittime.Times) *kvtierv1.WaitTimes {
 	return &kvtierv1.WaitTimes{
-		Queue:   durationpb.New(w[tier.StageQueue]),
-		Disk:    durationpb.New(w[tier.StageDisk]),
-		Network: durationpb.New(w[tier.StageNetwork]),
-		Device:  durationpb.New(w[tier.StageDevice]),
+		Queue:   durationpb.New(w[waittime.StageQueue]),
+		Disk:    durationpb.New(w[waittime.StageDisk]),
+		Network: durationpb.New(w[waittime.StageNetwork]),
+		Device:  durationpb.New(w[waittime.StageDevice]),
 	}
 }

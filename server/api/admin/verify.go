@@ -10,6 +10,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // maxVerifyDetails limits the discrepancies that one response describes.
@@ -68,7 +69,7 @@ func (s *Service) peerFor(node []byte) (kvtierv1.PeerServiceClient, error) {
 func (s *Service) checkDisksLoaded() error {
 	m := s.Monitor.Snapshot()
 	for i := range m.Disks {
-		if d := &m.Disks[i]; d.State == tier.Loading {
+		if d := &m.Disks[i]; d.State == storage.Loading {
 			return fmt.Errorf("disk %s is still loading; try again later: %w", d.Path, paging.ErrUnavailable)
 		}
 	}

@@ -11,6 +11,7 @@ import (
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // This file exports a Snapshot to Prometheus. The components keep their own counters, so each
@@ -168,7 +169,7 @@ func (m *Snapshot) collect(emit emitFunc) {
 	}
 	for name, u := range m.Devices {
 		emit(deviceBytes, float64(u.PageBytes), name)
-		emit(deviceReady, boolValue(u.State == tier.Ready), name)
+		emit(deviceReady, boolValue(u.State == storage.Ready), name)
 	}
 
 	if len(m.Disks) > 0 {
@@ -212,14 +213,14 @@ func collectDecisions(emit emitFunc, h *tier.Metrics) {
 }
 
 // collectTier exports the usage and evictions of one tier.
-func collectTier(emit emitFunc, name string, u *tier.Usage, evicted int64) {
+func collectTier(emit emitFunc, name string, u *storage.Usage, evicted int64) {
 	emit(tierBytes, float64(u.BudgetBytes), name, "budget")
 	emit(tierBytes, float64(u.AllocatedBytes), name, "held")
 	emit(tierBytes, float64(u.UsedBytes), name, "used")
 	emit(tierBytes, float64(u.PageBytes), name, "page")
 	emit(tierBytes, float64(u.InFlightBytes), name, "in_flight")
 	emit(tierBytes, float64(u.DeadBytes), name, "dead")
-	emit(tierReady, boolValue(u.State == tier.Ready), name)
+	emit(tierReady, boolValue(u.State == storage.Ready), name)
 	emit(evictedBlocks, float64(evicted), name)
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // The states of a node, as reported by Health.
@@ -87,8 +88,8 @@ func (m *Monitor) configProblems() (out []string) {
 
 // tierProblems reports failed or impaired devices and disks, and blocks that are lost to a limit.
 func (m *Monitor) tierProblems() (out []string) {
-	addTierProblem := func(t paging.Tier, u tier.Usage) {
-		if u.State == tier.Bypass {
+	addTierProblem := func(t paging.Tier, u storage.Usage) {
+		if u.State == storage.Bypass {
 			out = append(out, fmt.Sprintf("tier %v is bypassed: %s", t, u.Reason))
 		} else if u.Degraded {
 			out = append(out, fmt.Sprintf("tier %v: %s", t, u.Reason))
@@ -96,7 +97,7 @@ func (m *Monitor) tierProblems() (out []string) {
 	}
 
 	for _, d := range m.Devices {
-		if u := d.Usage(); u.State == tier.Bypass && u.Reason != "" {
+		if u := d.Usage(); u.State == storage.Bypass && u.Reason != "" {
 			out = append(out, fmt.Sprintf("tier hbm is bypassed on device %v: %s", d, u.Reason))
 		} else if u.Degraded {
 			out = append(out, fmt.Sprintf("tier hbm on device %v: %s", d, u.Reason))

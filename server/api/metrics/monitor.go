@@ -30,6 +30,7 @@ import (
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/server/sessions/drainrebalance"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // maxScrapes limits concurrent requests to /metrics.
@@ -84,12 +85,12 @@ type Snapshot struct {
 	TLS       auth.CertStatus // zero without TLS
 	Hierarchy tier.Metrics
 	Traffic   []tier.ModelTraffic
-	RAM       tier.Usage
+	RAM       storage.Usage
 	Disks     []disks.Status
-	NVMe      disks.Status          // all disks together
-	HBM       *tier.Usage           // nil without the tier
-	Devices   map[string]tier.Usage // HBM usage by device name
-	Cluster   *ClusterSnapshot      // nil unless the node is in a cluster
+	NVMe      disks.Status             // all disks together
+	HBM       *storage.Usage           // nil without the tier
+	Devices   map[string]storage.Usage // HBM usage by device name
+	Cluster   *ClusterSnapshot         // nil unless the node is in a cluster
 
 	ObjectStore *kvtierv1.ObjectStoreStatus // nil without one
 	ErasureLag  time.Duration
@@ -146,7 +147,7 @@ func (m *Monitor) Snapshot() Snapshot {
 	}
 	if total := m.Devices.TotalUsage(); m.Devices.HasHBM() || total.Reason != "" {
 		s.HBM = &total
-		s.Devices = make(map[string]tier.Usage)
+		s.Devices = make(map[string]storage.Usage)
 		for _, d := range m.Devices {
 			s.Devices[d.String()] = d.Usage()
 		}

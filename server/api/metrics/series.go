@@ -2,7 +2,7 @@ package metrics
 
 import (
 	"github.com/kvtier/kvtier/server/node/disks"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // nodeSeries lists the metrics without labels that every node has.
@@ -251,9 +251,9 @@ func perDisk(name, help string, read func(d *disks.Status) float64) series[disks
 // diskSeries lists the metrics that are exported for each disk.
 var diskSeries = []series[disks.Status]{
 	perDisk("ready", "1 if the disk stores pages, 0 if it is loading, bypassed or failed.",
-		func(d *disks.Status) float64 { return boolValue(d.State == tier.Ready) }),
+		func(d *disks.Status) float64 { return boolValue(d.State == storage.Ready) }),
 	perDisk("loading", "1 while the disk's index is loaded at startup.",
-		func(d *disks.Status) float64 { return boolValue(d.State == tier.Loading) }),
+		func(d *disks.Status) float64 { return boolValue(d.State == storage.Loading) }),
 	perDisk("failures_total", "Times the disk went out of service.",
 		func(d *disks.Status) float64 { return float64(d.Failures) }),
 	perDisk("resets_total", "Times the disk was emptied because of a damaged index or an earlier node identity.",

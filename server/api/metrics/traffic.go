@@ -2,7 +2,7 @@ package metrics
 
 import (
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/waittime"
 )
 
 // Metrics of the cache traffic of each tenant and model.
@@ -65,9 +65,9 @@ func collectTraffic(emit emitFunc, m *Snapshot) {
 		emitForModel(prefillSaved, t.PrefillSavedSeconds)
 		emitForModel(refusedWrites, float64(t.OverQuotaWrites), paging.ReasonOverQuota.String())
 		emitForModel(refusedWrites, float64(t.NoSpaceWrites), paging.ReasonNoSpace.String())
-		for stage := range tier.Stage(tier.NumStages) {
+		for stage := range waittime.Stage(waittime.NumStages) {
 			emitForModel(waitSeconds, t.ReadWait[stage].Seconds(), "read", stage.String())
-			if stage != tier.StageNetwork {
+			if stage != waittime.StageNetwork {
 				emitForModel(waitSeconds, t.WriteWait[stage].Seconds(), "write", stage.String())
 			}
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/waittime"
 )
 
 // This file implements ReadPages and WritePages, which carry page data over gRPC for clients that
@@ -99,7 +100,7 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 
 	start := time.Now()
 	err = p.sendPages(stream, pages)
-	p.Hierarchy.CountReadWait(req.Namespace, tier.StageNetwork, time.Since(start))
+	p.Hierarchy.CountReadWait(req.Namespace, waittime.StageNetwork, time.Since(start))
 	return err
 }
 

@@ -13,7 +13,7 @@ import (
 	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/writebudget"
 )
 
 // budgetSaveInterval limits the writes that a crash can leave uncounted.
@@ -25,14 +25,14 @@ const budgetSaveInterval = 10 * time.Second
 type budgetFile struct {
 	path    string
 	log     *slog.Logger
-	byDisk  map[string]*tier.WriteBudget // empty if writes are unlimited
-	saved   []byte                       // JSON of the last saved state, to skip unchanged saves
-	failing bool                         // the last save failed, so further failures are not logged
+	byDisk  map[string]*writebudget.Budget // empty if writes are unlimited
+	saved   []byte                         // JSON of the last saved state, to skip unchanged saves
+	failing bool                           // the last save failed, so further failures are not logged
 }
 
 // budgetRecord is the JSON form of the file.
 type budgetRecord struct {
-	Disks map[string]tier.WriteHistory `json:"disks"`
+	Disks map[string]writebudget.History `json:"disks"`
 }
 
 // loadBudgets creates each disk's budget and restores its recent writes from the file, if that is
@@ -49,9 +49,9 @@ func loadBudgets(cfg config.Config, log *slog.Logger) *budgetFile {
 		log.Warn("cannot read the write budgets; they start unspent", "file", f.path, "error", err)
 	}
 
-	f.byDisk = map[string]*tier.WriteBudget{}
+	f.byDisk = map[string]*writebudget.Budget{}
 	for _, disk := range cfg.DiskPaths() {
-		f.byDisk[disk] = tier.NewWriteBudget(int64(cfg.NVMeWriteBudget))
+		f.byDisk[disk] = writebudget.New(int64(cfg.NVMeWriteBudget))
 		f.byDisk[disk].Restore(record.Disks[disk])
 	}
 	return f
@@ -84,7 +84,7 @@ func (f *budgetFile) saveLoop(ctx context.Context) {
 
 // save writes the file if any budget has changed.
 func (f *budgetFile) save() error {
-	histories := map[string]tier.WriteHistory{}
+	histories := map[string]writebudget.History{}
 	for disk, budget := range f.byDisk {
 		histories[disk] = budget.History()
 	}

@@ -14,13 +14,14 @@ import (
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // OpenFunc opens the driver of one disk. It returns the same errors as nvme.Open.
-type OpenFunc func(ctx context.Context, cfg nvme.Config) (tier.Durable, error)
+type OpenFunc func(ctx context.Context, cfg nvme.Config) (storage.Durable, error)
 
 // OpenNVMe is the production OpenFunc.
-func OpenNVMe(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+func OpenNVMe(ctx context.Context, cfg nvme.Config) (storage.Durable, error) {
 	driver, err := nvme.Open(ctx, cfg)
 	if err != nil {
 		return nil, err

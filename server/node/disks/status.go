@@ -3,14 +3,14 @@ package disks
 import (
 	"fmt"
 
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // Status is the state of one disk, or of all together. Counters start when the node does.
 type Status struct {
 	Path           string
-	tier.Usage     // a failed disk has no budget
-	IO             tier.IO
+	storage.Usage  // a failed disk has no budget
+	IO             storage.IO
 	LoadedFraction float64 // fraction of the index; below 1 only while Loading
 	Resets         int64   // times the disk was emptied because its index was damaged or another node wrote it
 	Failures       int64   // times the disk went out of service
@@ -23,12 +23,12 @@ type Status struct {
 // Problem returns a line for the operator if the disk is not fully in service, or "".
 func (s *Status) Problem() string {
 	switch {
-	case s.State == tier.Loading:
+	case s.State == storage.Loading:
 		return fmt.Sprintf("disk %s is loading its index (%.0f%%); pages that are not loaded yet are misses",
 			s.Path, 100*s.LoadedFraction)
-	case s.State == tier.Failed:
+	case s.State == storage.Failed:
 		return fmt.Sprintf("disk %s has failed and is being retried: %s", s.Path, s.Reason)
-	case s.State == tier.Bypass:
+	case s.State == storage.Bypass:
 		return fmt.Sprintf("disk %s is bypassed: %s", s.Path, s.Reason)
 	case s.Degraded:
 		return fmt.Sprintf("disk %s: %s", s.Path, s.Reason)
@@ -39,7 +39,7 @@ func (s *Status) Problem() string {
 // Total combines the usage and resets of all disks. The combined state is Loading if any disk is
 // loading, otherwise Ready if any disk is ready, and otherwise Bypass.
 func Total(disks []Status) (total Status) {
-	inState := map[tier.State]int{}
+	inState := map[storage.State]int{}
 	for _, d := range disks {
 		inState[d.State]++
 		total.LoadedFraction += d.LoadedFraction
@@ -56,19 +56,19 @@ func Total(disks []Status) (total Status) {
 	total.LoadedFraction /= float64(max(len(disks), 1))
 
 	switch {
-	case inState[tier.Loading] > 0:
-		total.State = tier.Loading
-	case inState[tier.Ready] > 0:
-		total.State = tier.Ready
+	case inState[storage.Loading] > 0:
+		total.State = storage.Loading
+	case inState[storage.Ready] > 0:
+		total.State = storage.Ready
 	default:
-		total.State = tier.Bypass
+		total.State = storage.Bypass
 		total.Reason = "no disk accepts writes; new pages are kept in RAM only"
 	}
 	return total
 }
 
 // addCounters adds the fields of io that are not gauges.
-func addCounters(sum *tier.IO, io tier.IO) {
+func addCounters(sum *storage.IO, io storage.IO) {
 	sum.Reads += io.Reads
 	sum.Writes += io.Writes
 	sum.ReadBytes += io.ReadBytes

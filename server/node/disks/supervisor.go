@@ -13,6 +13,8 @@ import (
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/storage"
+	"github.com/kvtier/kvtier/tier/writebudget"
 )
 
 // Backoff range for retrying a failed disk. The backoff only resets once the disk has stayed in
@@ -25,7 +27,7 @@ const (
 // monitoredDriver is a driver that reports I/O statistics and signals when its disk has failed, as
 // nvme.Tier does.
 type monitoredDriver interface {
-	IO() tier.IO
+	IO() storage.IO
 	Lost() <-chan error
 }
 
@@ -38,20 +40,20 @@ type supervisor struct {
 	cfg      nvme.Config
 	open     OpenFunc
 	hier     *tier.Hierarchy
-	budget   *tier.WriteBudget
+	budget   *writebudget.Budget
 	loaded   chan struct{} // closed after the first attempt to attach
 	closeErr error         // set before run returns
 
 	// mu guards the fields below. Only the run goroutine changes this group, so it may read them
 	// without the lock.
 	mu       sync.Mutex
-	driver   tier.Durable // nil while closed
+	driver   storage.Durable // nil while closed
 	attached bool
 	failure  string // why the disk is out of service, or ""
 	resets   int64
 	failures int64
-	pastIO   tier.IO // counters of the drivers that were closed
-	fsBytes  int64   // see Status.FileSystemBytes
+	pastIO   storage.IO // counters of the drivers that were closed
+	fsBytes  int64      // see Status.FileSystemBytes
 
 	progress float64 // of loading the index, from 0 to 1; guarded by mu
 }
@@ -228,9 +230,9 @@ func (s *supervisor) status() Status {
 	case s.attached:
 		status.Usage = s.driver.Usage()
 	case s.failure != "":
-		status.Usage = tier.Usage{State: tier.Failed, Reason: s.failure}
+		status.Usage = storage.Usage{State: storage.Failed, Reason: s.failure}
 	default:
-		status.Usage = tier.Usage{State: tier.Loading, BudgetBytes: s.cfg.BudgetBytes}
+		status.Usage = storage.Usage{State: storage.Loading, BudgetBytes: s.cfg.BudgetBytes}
 		status.LoadedFraction = min(s.progress, 0.99) // the total is only an estimate
 	}
 	return status

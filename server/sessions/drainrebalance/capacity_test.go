@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -170,7 +170,7 @@ func TestDrainSurvivesAPartitionDuringAFlush(t *testing.T) {
 		drained.put(3, 100)
 		time.Sleep(20 * time.Second) // wait for write-back
 		for _, m := range tc.Running(drained) {
-			m.FaultyDisk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(2 * time.Second); return nil })
+			m.FaultyDisk.SetStore(func(context.Context, []storage.Page) error { time.Sleep(2 * time.Second); return nil })
 		}
 
 		id := leader.startDrain(drained, nil)
@@ -209,7 +209,7 @@ func TestDrainOfABrokenDisk(t *testing.T) {
 		time.Sleep(20 * time.Second) // wait for write-back
 		drained.Crash()              // so that the blocks are only on its disk
 		unreadableHashes := slices.Concat(chain(3, 300)[100:110], chain(1, 40)[20:23])
-		drained.LoadFault = func(_ context.Context, p tier.Page) error {
+		drained.LoadFault = func(_ context.Context, p storage.Page) error {
 			if slices.Contains(unreadableHashes, p.ID.Hash) {
 				return paging.ErrIO
 			}
@@ -241,7 +241,7 @@ func TestDrainWithUnreadableDisk(t *testing.T) {
 		drained.createSession("a", 1, 40)
 		time.Sleep(20 * time.Second) // wait for write-back
 		drained.Crash()              // so that the blocks are only on its disk
-		drained.LoadFault = func(context.Context, tier.Page) error { return paging.ErrUnavailable }
+		drained.LoadFault = func(context.Context, storage.Page) error { return paging.ErrUnavailable }
 		drained.Start()
 		tc.Eventually(time.Minute, "the node to rejoin", func() bool {
 			return otherNodes[0].StateOf(drained.ID) == nodeUp && otherNodes[0].Cluster.Reachable(drained.ID) &&
@@ -276,7 +276,7 @@ func TestDrainPrefersTargetsWithDisks(t *testing.T) {
 		}, true},
 		"small disk": {func(withDisk, _ *testNode) { withDisk.restartWithDisk(1 << 20) }, false},
 		"failing disk": {func(withDisk, _ *testNode) {
-			withDisk.FaultyDisk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
+			withDisk.FaultyDisk.SetStore(func(context.Context, []storage.Page) error { return paging.ErrIO })
 		}, false},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // A node of withGrants has room for 1024 blocks, and may grant half of them. Chain 1 is the granted prompt.
@@ -74,7 +75,7 @@ func (m *testNode) flood(firstChain int) {
 
 func (m *testNode) delayDisk(d time.Duration) {
 	until := time.Now().Add(d)
-	m.FaultyDisk.SetStore(func(ctx context.Context, _ []tier.Page) error {
+	m.FaultyDisk.SetStore(func(ctx context.Context, _ []storage.Page) error {
 		sleep(ctx, time.Until(until))
 		return ctx.Err()
 	})

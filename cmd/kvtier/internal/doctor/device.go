@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/node/config"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/storage"
 )
 
 // deviceOverheadBytes is the memory that device streams need beyond the tier's budget.
@@ -49,7 +49,7 @@ func (h *Host) FindDevices(c config.Config) (devices attach.Devices, _ error) {
 	// A missing device is an error only if CUDA was requested explicitly. With "auto", OpenDevice
 	// falls back to emulation.
 	for _, spec := range specs {
-		d := &attach.Device{Device: spec, NUMANode: tier.AnyNUMANode}
+		d := &attach.Device{Device: spec, NUMANode: storage.AnyNUMANode}
 		switch {
 		case spec.Kind != config.DeviceHost && spec.Ordinal < len(report.Devices):
 			found := report.Devices[spec.Ordinal]
@@ -66,13 +66,13 @@ func (h *Host) FindDevices(c config.Config) (devices attach.Devices, _ error) {
 	return devices, nil
 }
 
-// numaNodeOf returns the NUMA node of a PCI device, or tier.AnyNUMANode.
+// numaNodeOf returns the NUMA node of a PCI device, or storage.AnyNUMANode.
 func (h *Host) numaNodeOf(address string) int {
 	text, _ := fs.ReadFile(h.files, "sys/bus/pci/devices/"+address+"/numa_node")
 	if node, err := strconv.Atoi(strings.TrimSpace(string(text))); err == nil && node >= 0 {
 		return node
 	}
-	return tier.AnyNUMANode
+	return storage.AnyNUMANode
 }
 
 // OpenDevice opens one device for an HBM tier of the given size. With "auto", it falls back to

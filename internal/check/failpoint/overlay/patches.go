@@ -163,7 +163,7 @@ var patches = []patch{
 		// Pages loaded from disk are not verified. read-adjacent-slot needs this too, or the
 		// checksum would catch the wrong read.
 		file:        "tier/nvme/load.go",
-		anchor:      "func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {",
+		anchor:      "func (t *Tier) verify(ctx context.Context, p storage.Page, dst []byte) error {",
 		replacement: `$0 if failpoint.On("skip-disk-checksum") || failpoint.On("read-adjacent-slot") { return nil }`,
 	},
 }

@@ -1,11 +1,12 @@
-package tier
+// Package writebudget limits the daily writes of a disk, and divides them among tenants.
+package writebudget
 
 import (
 	"sync"
 	"time"
 )
 
-// A WriteBudget counts the bytes of the last 24 hours in buckets of ten minutes. One extra bucket
+// A Budget counts the bytes of the last 24 hours in buckets of ten minutes. One extra bucket
 // covers the partly elapsed current one, so that no period of 24 hours exceeds the budget.
 const (
 	budgetBucketSeconds  = 10 * 60
@@ -13,7 +14,7 @@ const (
 	budgetBuckets        = 24*budgetBucketsPerHour + 1
 )
 
-// WriteBudget limits the bytes written to one disk in any 24 hours, to protect its endurance.
+// Budget limits the bytes written to one disk in any 24 hours, to protect its endurance.
 //
 // Valuable writes (durable commits, reused blocks and high-priority blocks) may use all of it.
 // Other writes stop once 3/4 is spent, and are paced to about 1/16 per hour so that one burst
@@ -22,51 +23,51 @@ const (
 // Half of each of these limits is reserved for the tenants in equal shares. A share is not lent,
 // because bytes that have been written cannot be taken back.
 //
-// It is safe for concurrent use. A nil WriteBudget is unlimited.
-type WriteBudget struct {
+// It is safe for concurrent use. A nil Budget is unlimited.
+type Budget struct {
 	mu          sync.Mutex
 	bytesPerDay int64
 	tenants     []string // those that have a share
 
-	newest   int64 // see WriteHistory
+	newest   int64 // see History
 	byTenant map[string]*tenantWrites
 	total    writeTotals
 }
 
-// writeTotals is the bytes written in the two periods that a WriteBudget limits, and those set aside by Reserve.
+// writeTotals is the bytes written in the two periods that a Budget limits, and those set aside by Reserve.
 type writeTotals struct{ day, hour, reserved int64 }
 
-// tenantWrites is one tenant's part of a WriteBudget.
+// tenantWrites is one tenant's part of a Budget.
 type tenantWrites struct {
 	writeTotals
 	buckets [budgetBuckets]int64
 }
 
-// WriteHistory is the state of a WriteBudget that outlives a restart.
-type WriteHistory struct {
+// History is the state of a Budget that outlives a restart.
+type History struct {
 	// Newest is the Unix time of each tenant's first bucket, in units of ten minutes.
 	Newest int64 `json:"newest"`
 	// Tenants holds the bytes that each tenant wrote in each ten minutes, newest first.
 	Tenants map[string][budgetBuckets]int64 `json:"tenants"`
 }
 
-// NewWriteBudget returns an unspent budget, or nil if bytesPerDay is 0.
-func NewWriteBudget(bytesPerDay int64) *WriteBudget {
+// New returns an unspent budget, or nil if bytesPerDay is 0.
+func New(bytesPerDay int64) *Budget {
 	if bytesPerDay <= 0 {
 		return nil
 	}
-	return &WriteBudget{bytesPerDay: bytesPerDay, byTenant: map[string]*tenantWrites{}}
+	return &Budget{bytesPerDay: bytesPerDay, byTenant: map[string]*tenantWrites{}}
 }
 
 // SetLimit changes the bytes per day, which must be positive. b must not be nil.
-func (b *WriteBudget) SetLimit(bytesPerDay int64) {
+func (b *Budget) SetLimit(bytesPerDay int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.bytesPerDay = bytesPerDay
 }
 
 // SetTenants replaces the tenants that have a share.
-func (b *WriteBudget) SetTenants(tenants []string) {
+func (b *Budget) SetTenants(tenants []string) {
 	if b == nil {
 		return
 	}
@@ -77,7 +78,7 @@ func (b *WriteBudget) SetTenants(tenants []string) {
 }
 
 // Allows reports whether a tenant's write fits the budget. It reserves nothing.
-func (b *WriteBudget) Allows(now time.Time, tenant string, bytes int64, valuable bool) bool {
+func (b *Budget) Allows(now time.Time, tenant string, bytes int64, valuable bool) bool {
 	if b == nil {
 		return true
 	}
@@ -99,7 +100,7 @@ func (b *WriteBudget) Allows(now time.Time, tenant string, bytes int64, valuable
 
 // fitsLocked reports whether a write fits the tenant's share of a limit, or else what the shares of the
 // others leave of it. spent selects the period that the limit applies to.
-func (b *WriteBudget) fitsLocked(tenant string, bytes, limit int64, spent func(writeTotals) int64) bool {
+func (b *Budget) fitsLocked(tenant string, bytes, limit int64, spent func(writeTotals) int64) bool {
 	var reserved int64
 	for _, name := range b.tenants {
 		unused := limit / int64(2*len(b.tenants))
@@ -117,7 +118,7 @@ func (b *WriteBudget) fitsLocked(tenant string, bytes, limit int64, spent func(w
 }
 
 // Spend records a tenant's write.
-func (b *WriteBudget) Spend(now time.Time, tenant string, bytes int64) {
+func (b *Budget) Spend(now time.Time, tenant string, bytes int64) {
 	if b == nil {
 		return
 	}
@@ -131,7 +132,7 @@ func (b *WriteBudget) Spend(now time.Time, tenant string, bytes int64) {
 
 // Reserve sets bytes aside for a tenant's later writes, or releases them if bytes is negative. Allows counts them
 // as spent, but Usage does not.
-func (b *WriteBudget) Reserve(tenant string, bytes int64) {
+func (b *Budget) Reserve(tenant string, bytes int64) {
 	if b == nil {
 		return
 	}
@@ -141,7 +142,7 @@ func (b *WriteBudget) Reserve(tenant string, bytes int64) {
 	b.addLocked(tenant, writeTotals{reserved: bytes})
 }
 
-func (b *WriteBudget) addLocked(tenant string, bytes writeTotals) {
+func (b *Budget) addLocked(tenant string, bytes writeTotals) {
 	if b.byTenant[tenant] == nil {
 		b.byTenant[tenant] = new(tenantWrites)
 	}
@@ -158,7 +159,7 @@ func (t *writeTotals) add(other writeTotals) {
 }
 
 // Usage returns the bytes written in the last 24 hours and the limit. Both are 0 if b is unlimited.
-func (b *WriteBudget) Usage(now time.Time) (spent, bytesPerDay int64) {
+func (b *Budget) Usage(now time.Time) (spent, bytesPerDay int64) {
 	if b == nil {
 		return 0, 0
 	}
@@ -171,11 +172,11 @@ func (b *WriteBudget) Usage(now time.Time) (spent, bytesPerDay int64) {
 }
 
 // History returns the state to persist. b must not be nil.
-func (b *WriteBudget) History() WriteHistory {
+func (b *Budget) History() History {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
-	history := WriteHistory{Newest: b.newest, Tenants: map[string][budgetBuckets]int64{}}
+	history := History{Newest: b.newest, Tenants: map[string][budgetBuckets]int64{}}
 	for tenant, writes := range b.byTenant {
 		history.Tenants[tenant] = writes.buckets
 	}
@@ -183,7 +184,7 @@ func (b *WriteBudget) History() WriteHistory {
 }
 
 // Restore replaces the state with an earlier History. b must not be nil.
-func (b *WriteBudget) Restore(history WriteHistory) {
+func (b *Budget) Restore(history History) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
@@ -196,7 +197,7 @@ func (b *WriteBudget) Restore(history WriteHistory) {
 }
 
 // sumLocked recomputes the totals from the buckets, and forgets tenants without recent writes.
-func (b *WriteBudget) sumLocked() {
+func (b *Budget) sumLocked() {
 	b.total = writeTotals{}
 	for tenant, writes := range b.byTenant {
 		writes.day, writes.hour = sumBuckets(writes.buckets[:]), sumBuckets(writes.buckets[:budgetBucketsPerHour])
@@ -208,7 +209,7 @@ func (b *WriteBudget) sumLocked() {
 }
 
 // advanceLocked shifts the buckets so that the first one covers now.
-func (b *WriteBudget) advanceLocked(now time.Time) {
+func (b *Budget) advanceLocked(now time.Time) {
 	bucket := now.Unix() / budgetBucketSeconds
 	elapsed := bucket - b.newest
 	switch {

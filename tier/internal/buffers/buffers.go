@@ -1,4 +1,5 @@
-package tier
+// Package buffers provides aligned buffers for disk reads that bypass the RAM tier.
+package buffers
 
 import (
 	"cmp"
@@ -9,9 +10,9 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// bufferPools provides the buffers of bufferReads: from Config.LoadBuffers while that has room, and
+// Pools provides buffers from a fixed region while that has room, and
 // otherwise from the heap. It is safe for concurrent use.
-type bufferPools struct {
+type Pools struct {
 	byCapacity sync.Map // a *sync.Pool of heap buffers for each capacity
 	region     []byte
 
@@ -22,13 +23,14 @@ type bufferPools struct {
 
 type byteRange struct{ start, end int }
 
-func newBufferPools(region []byte) *bufferPools {
-	return &bufferPools{region: region, free: []byteRange{{0, len(region)}}, taken: map[*[]byte]byteRange{}}
+// NewPools returns pools that own region, which may be empty.
+func NewPools(region []byte) *Pools {
+	return &Pools{region: region, free: []byteRange{{0, len(region)}}, taken: map[*[]byte]byteRange{}}
 }
 
-// get returns a buffer of n bytes that is aligned for direct I/O. Its contents are undefined. The caller
-// must pass it to put.
-func (p *bufferPools) get(n int) *[]byte {
+// Get returns a buffer of n bytes that is aligned for direct I/O. Its contents are undefined. The caller
+// must pass it to Put.
+func (p *Pools) Get(n int) *[]byte {
 	capacity := (n + paging.UnitBytes - 1) / paging.UnitBytes * paging.UnitBytes
 	b := p.takeFromRegion(capacity)
 	if b == nil {
@@ -42,7 +44,7 @@ func (p *bufferPools) get(n int) *[]byte {
 }
 
 // takeFromRegion returns the first n consecutive free bytes of the region, or nil.
-func (p *bufferPools) takeFromRegion(n int) *[]byte {
+func (p *Pools) takeFromRegion(n int) *[]byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	i := slices.IndexFunc(p.free, func(r byteRange) bool { return r.end-r.start >= n })
@@ -60,8 +62,8 @@ func (p *bufferPools) takeFromRegion(n int) *[]byte {
 	return b
 }
 
-// put frees a buffer, which may hold another tenant's page right afterwards.
-func (p *bufferPools) put(b *[]byte) {
+// Put frees a buffer, which may hold another tenant's page right afterwards.
+func (p *Pools) Put(b *[]byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	r, inRegion := p.taken[b]
@@ -85,7 +87,7 @@ func (p *bufferPools) put(b *[]byte) {
 	p.free = slices.Replace(p.free, from, to, r)
 }
 
-func (p *bufferPools) poolFor(capacity int) *sync.Pool {
+func (p *Pools) poolFor(capacity int) *sync.Pool {
 	pool, ok := p.byCapacity.Load(capacity)
 	if !ok {
 		pool, _ = p.byCapacity.LoadOrStore(capacity, new(sync.Pool))

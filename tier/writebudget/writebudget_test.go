@@ -1,10 +1,10 @@
-package tier_test
+package writebudget_test
 
 import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/writebudget"
 )
 
 // With a budget of 1,600 bytes a day, ordinary writes get 100 bytes an hour and 1,200 in total.
@@ -13,7 +13,7 @@ func TestWriteBudget(t *testing.T) {
 	t.Parallel()
 	const ordinary, valuable = false, true
 	now := time.Unix(1_800_000_000, 0)
-	budget := tier.NewWriteBudget(1600)
+	budget := writebudget.New(1600)
 
 	// expectAllowed writes single bytes until the budget refuses one, and checks how many it
 	// allowed.
@@ -36,7 +36,7 @@ func TestWriteBudget(t *testing.T) {
 	expectAllowed("valuable writes", valuable, 400)
 
 	history := budget.History()
-	budget = tier.NewWriteBudget(1600)
+	budget = writebudget.New(1600)
 	budget.Restore(history)
 	now = now.Add(12 * time.Hour)
 	expectAllowed("after a restart, within 24 hours", valuable, 0)
@@ -48,7 +48,7 @@ func TestWriteBudget(t *testing.T) {
 	now = now.Add(25 * time.Hour)
 	expectAllowed("a day later", valuable, 1600)
 
-	if unlimited := tier.NewWriteBudget(0); !unlimited.Allows(now, "a", 1<<60, ordinary) {
+	if unlimited := writebudget.New(0); !unlimited.Allows(now, "a", 1<<60, ordinary) {
 		t.Error("an unlimited budget refused a write")
 	}
 }
@@ -66,10 +66,10 @@ func TestWriteBudgetIsShared(t *testing.T) {
 		{true, false, 1200, 25},
 		{false, false, 75, 25},
 	} {
-		budget := tier.NewWriteBudget(1600)
+		budget := writebudget.New(1600)
 		write := func(tenant string, valuable bool) (bytes int) {
 			history := budget.History()
-			budget = tier.NewWriteBudget(1600)
+			budget = writebudget.New(1600)
 			budget.SetTenants([]string{"hog", "a"})
 			budget.Restore(history)
 			for ; bytes <= 1600 && budget.Allows(now, tenant, 1, valuable); bytes++ {

@@ -1,9 +1,8 @@
-package tier
+// Package waittime measures how long reads and writes wait, and attributes that time to the network, the
+// disks, the devices or queueing.
+package waittime
 
 import "time"
-
-// This file measures how long reads and writes wait, and attributes that time to the network, the
-// disks, the devices or queueing.
 
 // Stage identifies the resource that a caller is waiting for.
 type Stage uint8
@@ -22,26 +21,26 @@ const (
 // String returns the name used in metrics.
 func (s Stage) String() string { return [...]string{"network", "disk", "device", "queue"}[s] }
 
-// WaitTimes divides elapsed time among the stages.
-type WaitTimes [NumStages]time.Duration
+// Times divides elapsed time among the stages.
+type Times [NumStages]time.Duration
 
-// waitClock times one caller's wait. Transfers overlap, so each moment is charged to the first stage
-// in which one of them is running, and the stages add up to the elapsed time. addRunning accepts a
-// nil clock. Guarded by the indexLock.
-type waitClock struct {
-	total   *WaitTimes
+// Clock times one caller's wait. Transfers overlap, so each moment is charged to the first stage
+// in which one of them is running, and the stages add up to the elapsed time. AddRunning accepts a
+// nil clock. It is not safe for concurrent use.
+type Clock struct {
+	total   *Times
 	running [StageQueue]int // number of running transfers per stage
 	stage   Stage
 	since   time.Time
 }
 
-// startWaitClock starts a clock in StageQueue that adds its measurements to total.
-func startWaitClock(total *WaitTimes) *waitClock {
-	return &waitClock{total: total, stage: StageQueue, since: time.Now()}
+// StartClock starts a clock in StageQueue that adds its measurements to total.
+func StartClock(total *Times) *Clock {
+	return &Clock{total: total, stage: StageQueue, since: time.Now()}
 }
 
-// addRunning notes that transfers have started or, if delta is negative, ended.
-func (c *waitClock) addRunning(stage Stage, delta int) {
+// AddRunning notes that transfers have started or, if delta is negative, ended.
+func (c *Clock) AddRunning(stage Stage, delta int) {
 	if c == nil {
 		return
 	}
@@ -52,13 +51,13 @@ func (c *waitClock) addRunning(stage Stage, delta int) {
 		current++
 	}
 	if current != c.stage {
-		c.charge()
+		c.Charge()
 		c.stage = current
 	}
 }
 
-// charge adds the time since the previous call to the current stage.
-func (c *waitClock) charge() {
+// Charge adds the time since the previous call to the current stage.
+func (c *Clock) Charge() {
 	now := time.Now()
 	c.total[c.stage] += now.Sub(c.since)
 	c.since = now

@@ -1,4 +1,9 @@
-package tier
+// Package storage defines the interfaces between tier.Hierarchy and its storage drivers. A page is the
+// unit of storage, and a slot is the 4 KiB-aligned location that holds one. The RAM and HBM drivers
+// allocate slots from extents: large shared-memory allocations that each belong to one tenant. A
+// page's owner is the id of its block in the Hierarchy's index, which the driver stores with the
+// slot.
+package storage
 
 import (
 	"context"
@@ -8,37 +13,17 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// This file defines the interfaces between the Hierarchy and its storage drivers. A page is the
-// unit of storage, and a slot is the 4 KiB-aligned location that holds one. The RAM and HBM drivers
-// allocate slots from extents: large shared-memory allocations that each belong to one tenant. A
-// page's owner is the id of its block in the Hierarchy's index, which the driver stores with the
-// slot.
-
 // Page identifies one stored copy of a page.
 type Page struct {
 	ID       paging.PageID
 	Key      paging.Key // paging.StorageKey of ID
 	Bytes    uint32     // length, 1 to paging.MaxPageBytes
 	Checksum uint64     // paging.Checksum of the stored bytes
-	Meta     uint64     // a Durable persists it and returns it from Recover; see MetaRank
+	Meta     uint64     // a Durable persists it and returns it from Recover; see tier.MetaRank
 	Parent   uint64     // identifies the previous block of its chain, or 0; persisted like Meta
 
 	Generation   uint64 // of its namespace; see paging.PurgeList
 	GrantSeconds uint32 // its granted lifetime, or 0; persisted like Meta
-}
-
-// MetaRank maps a page's record to a number that is higher for a more valuable block: by the Rank that the record
-// gives it now, then by last use, and then chain heads before tails. It reads Meta and GrantSeconds.
-func MetaRank(p *Page) uint64 {
-	// See packMeta for the bit layout.
-	const positionMask = 1<<20 - 1
-	rank := p.Meta & 0x7f
-	position := p.Meta >> 12 & positionMask
-	lastUsed := p.Meta >> 32
-	if p.GrantSeconds > 0 && recordedGrantEnd(p) > nowSeconds() {
-		rank = uint64(RankGranted)
-	}
-	return rank<<52 | lastUsed<<20 | (positionMask - position)
 }
 
 // Ref is a tier's opaque handle for one page. It is valid in this process from the Store, Alloc or

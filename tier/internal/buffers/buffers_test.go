@@ -1,4 +1,4 @@
-package tier
+package buffers
 
 import (
 	"bytes"
@@ -10,7 +10,7 @@ import (
 
 func TestBuffersNeverOverlapAndMergeWhenFreed(t *testing.T) {
 	region := make([]byte, 32*paging.UnitBytes)
-	pools, random := newBufferPools(region), rand.New(rand.NewPCG(1, 2))
+	pools, random := NewPools(region), rand.New(rand.NewPCG(1, 2))
 	held := map[byte]*[]byte{}
 	for range 2000 {
 		owner := byte(random.IntN(16))
@@ -18,15 +18,15 @@ func TestBuffersNeverOverlapAndMergeWhenFreed(t *testing.T) {
 			if bytes.Count(*b, []byte{owner}) != len(*b) {
 				t.Fatal("another owner has written to a buffer")
 			}
-			pools.put(b)
+			pools.Put(b)
 		}
 		size := 1 + random.IntN(4*paging.UnitBytes)
-		held[owner] = pools.get(size)
+		held[owner] = pools.Get(size)
 		copy(*held[owner], bytes.Repeat([]byte{owner}, size))
 	}
 
 	for _, b := range held {
-		pools.put(b)
+		pools.Put(b)
 	}
 	if pools.takeFromRegion(len(region)) == nil {
 		t.Errorf("the empty region is fragmented: %v", pools.free)
